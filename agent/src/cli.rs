@@ -9,12 +9,12 @@ mod completions;
 #[cfg(feature = "demo")]
 mod demo;
 mod emit;
+mod escape;
 mod log;
 mod node;
-mod one_line;
 mod outages;
 mod passcode;
-mod reach;
+mod query;
 mod replay;
 mod replay_range;
 mod sink;
@@ -31,39 +31,39 @@ use std::path::Path;
 use std::pin::pin;
 use std::process::ExitCode;
 
-use ::topology::{Mesh, NoSuchNode, Topology};
+use ::topology::{Mesh, Topology, UnknownNodeError};
 use clap::{Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::status::check::{State, Verdict};
+use crate::cli::escape::EscapedLine;
+use crate::cli::status::check::{NagiosResult, NagiosState};
 use crate::status::RELEASE;
 
 const EXIT_FAILURE: u8 = 1;
 /// The exit code for a usage error, which clap also uses.
 const EXIT_USAGE: u8 = 2;
 /// `EX_CONFIG` from sysexits.h. systemd does not restart the service after this exit code.
-const WRONG_TOPOLOGY: u8 = 78;
+const EXIT_INVALID_TOPOLOGY: u8 = 78;
 /// The topology file used by the systemd units, and the default for `-t`.
-const TOPOLOGY: &str = "/etc/packetboat/topology.yaml";
+const DEFAULT_TOPOLOGY_FILE: &str = "/etc/packetboat/topology.yaml";
 /// The parent of each node's default directory. systemd creates the state directories here.
 const STATE_ROOT_DIR: &str = "/var/lib/packetboat";
 /// Maximum number of worker threads in an agent.
-const WORKERS_MAX: usize = 4;
+const MAX_WORKER_THREADS: usize = 4;
 
 /// A store-and-forward agent for metrics: buffers them on disk during outages and delivers them at least once.
 #[derive(Debug, Parser)]
 #[command(name = "packetboat", version = RELEASE)]
-struct Arguments {
+struct CliArguments {
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     /// Run a demo mesh in one process and simulate a link outage
     #[cfg(feature = "demo")]
     Demo(demo::DemoArguments),
@@ -106,7 +106,7 @@ enum Command {
     Completions(completions::CompletionsArguments),
 }
 
-impl Command {
+impl CliCommand {
     fn has_own_log(&self) -> bool {
         match self {
             #[cfg(feature = "demo")]
@@ -117,13 +117,13 @@ impl Command {
 }
 
 /// Loads a topology. On failure, returns all its validation errors.
-fn load(file: &Path) -> Result<Mesh, Failure> {
-    Topology::load(file).map_err(|errors| Failure::Topology(errors.to_string()))
+fn load_topology(file: &Path) -> Result<Mesh, CliError> {
+    Topology::load(file).map_err(|errors| CliError::InvalidTopology(errors.to_string()))
 }
 
 /// Runs `node` on `runtime` until SIGTERM or SIGINT, then shuts it down gracefully. A second signal aborts the
 /// shutdown.
-fn until_told_to_stop<T>(
+fn run_until_stop_signal<T>(
     mut runtime: Builder,
     node: impl AsyncFnOnce(CancellationToken) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -134,7 +134,7 @@ fn until_told_to_stop<T>(
 
         tokio::select! {
             result = &mut node_task => return result,
-            () = signals.next() => {
+            () = signals.wait_for_signal() => {
                 tracing::info!("stopping: committing received metrics and waiting for outstanding receipts");
                 stop.cancel();
             }
@@ -142,7 +142,7 @@ fn until_told_to_stop<T>(
 
         tokio::select! {
             result = node_task => result,
-            () = signals.next() => anyhow::bail!("received a second signal; stopped immediately"),
+            () = signals.wait_for_signal() => anyhow::bail!("received a second signal; stopped immediately"),
         }
     })
 }
@@ -158,7 +158,7 @@ impl StopSignals {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    async fn next(&mut self) {
+    async fn wait_for_signal(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -168,28 +168,28 @@ impl StopSignals {
 
 /// Returns the runtime builder for an agent, leaving one core for the spool thread. The worker count is capped because
 /// additional workers only cause needless wakeups.
-fn runtime_beside_a_spool() -> Builder {
+fn agent_runtime_builder() -> Builder {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let mut runtime = Builder::new_multi_thread();
-    runtime.worker_threads((cores - 1).clamp(1, WORKERS_MAX));
+    runtime.worker_threads((cores - 1).clamp(1, MAX_WORKER_THREADS));
     runtime
 }
 
 /// How a command failed.
-enum Failure {
+enum CliError {
     /// All validation errors in the topology, formatted for printing.
-    Topology(String),
+    InvalidTopology(String),
     /// Anything else.
     Other(anyhow::Error),
 }
 
-impl Failure {
-    fn wrong_node(file: &Path, error: &NoSuchNode) -> Self {
-        Self::Topology(format!("{}: {error}", file.display()))
+impl CliError {
+    fn no_such_node(file: &Path, error: &UnknownNodeError) -> Self {
+        Self::InvalidTopology(format!("{}: {error}", file.display()))
     }
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Failure {
+impl<E: Into<anyhow::Error>> From<E> for CliError {
     fn from(error: E) -> Self {
         Self::Other(error.into())
     }
@@ -198,7 +198,7 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
 /// Parses a command line without running it, to test the examples in the manual. The first word is the program name.
 #[cfg(feature = "probe")]
 pub fn check_arguments(words: &[String]) -> Result<(), String> {
-    match Arguments::try_parse_from(words) {
+    match CliArguments::try_parse_from(words) {
         Err(error) if error.use_stderr() => Err(error.to_string()),
         // clap also returns `--help` and `--version` as errors.
         _ => Ok(()),
@@ -207,68 +207,70 @@ pub fn check_arguments(words: &[String]) -> Result<(), String> {
 
 /// Parses the arguments, runs the command, and reports any error.
 pub fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let arguments = match CliArguments::try_parse() {
         Ok(arguments) => arguments,
         // Nagios would interpret exit code 2 (usage error) as CRITICAL.
         Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
             let message = error.to_string();
             let first_paragraph = message.split("\n\n").next().unwrap_or_default();
             let words: Vec<_> = first_paragraph.split_whitespace().collect();
-            return Verdict::new(State::Unknown, words.join(" ")).print();
+            return NagiosResult::new(NagiosState::Unknown, words.join(" ")).print();
         }
         Err(error) => error.exit(),
     };
 
-    allow_all_files();
+    raise_open_file_limit();
     if !arguments.command.has_own_log() {
         log::to_stderr("info");
     }
 
     let result = match arguments.command {
         #[cfg(feature = "demo")]
-        Command::Demo(arguments) => return demo::run(&arguments),
-        Command::Agent(arguments) => node::agent(&arguments),
-        Command::Consumer(arguments) => node::consumer(&arguments),
-        Command::Emit(arguments) => return emit::run(&arguments),
-        Command::Topology(command) => ignore_broken_pipe(topology::run(&command)),
-        Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
+        CliCommand::Demo(arguments) => return demo::run(&arguments),
+        CliCommand::Agent(arguments) => node::run_agent(&arguments),
+        CliCommand::Consumer(arguments) => node::run_consumer(&arguments),
+        CliCommand::Emit(arguments) => return emit::run(&arguments),
+        CliCommand::Topology(command) => ignore_broken_pipe(topology::run(&command)),
+        CliCommand::Spool(command) => ignore_broken_pipe(spool::run(&command)),
         // A broken pipe must not be mistaken for a completed drain.
-        Command::Drain(arguments) => admin::drain(&arguments),
-        Command::Replay(arguments) => replay::run(&arguments),
-        Command::Pause(arguments) => admin::pause(&arguments),
-        Command::Resume(arguments) => admin::resume(&arguments),
-        Command::Status(arguments) if arguments.check => return status::check(&arguments).print(),
-        Command::Tap(arguments) => ignore_broken_pipe(tap::run(&arguments)),
-        Command::Support(arguments) => support::run(&arguments),
-        Command::Status(arguments) => ignore_broken_pipe(status::run(&arguments)),
-        Command::Outages(arguments) => ignore_broken_pipe(outages::run(&arguments)),
-        Command::Audit(arguments) => ignore_broken_pipe(audit::run(&arguments)),
-        Command::Sink(arguments) => ignore_broken_pipe(sink::run(&arguments)),
-        Command::Passcode => passcode::run(),
-        Command::Completions(arguments) => ignore_broken_pipe(completions::run(&arguments)),
+        CliCommand::Drain(arguments) => admin::drain(&arguments),
+        CliCommand::Replay(arguments) => replay::run(&arguments),
+        CliCommand::Pause(arguments) => admin::pause(&arguments),
+        CliCommand::Resume(arguments) => admin::resume(&arguments),
+        CliCommand::Status(arguments) if arguments.check => {
+            return status::run_nagios_check(&arguments).print();
+        }
+        CliCommand::Tap(arguments) => ignore_broken_pipe(tap::run(&arguments)),
+        CliCommand::Support(arguments) => support::run(&arguments),
+        CliCommand::Status(arguments) => ignore_broken_pipe(status::run(&arguments)),
+        CliCommand::Outages(arguments) => ignore_broken_pipe(outages::run(&arguments)),
+        CliCommand::Audit(arguments) => ignore_broken_pipe(audit::run(&arguments)),
+        CliCommand::Sink(arguments) => ignore_broken_pipe(sink::run(&arguments)),
+        CliCommand::Passcode => passcode::run(),
+        CliCommand::Completions(arguments) => ignore_broken_pipe(completions::run(&arguments)),
     };
 
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure::Topology(errors)) => print_error(&errors, WRONG_TOPOLOGY),
-        Err(Failure::Other(error)) => {
-            print_error(&format!("packetboat: {}", OneLine(format_args!("{error:#}"))), EXIT_FAILURE)
+        Err(CliError::InvalidTopology(errors)) => print_error(&errors, EXIT_INVALID_TOPOLOGY),
+        Err(CliError::Other(error)) => {
+            print_error(&format!("packetboat: {}", EscapedLine(format_args!("{error:#}"))), EXIT_FAILURE)
         }
     }
 }
 
 /// Raises the soft file descriptor limit to the hard limit. The usual soft limit of 1,024 exists only for programs that
 /// call `select`.
-fn allow_all_files() {
+fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If a sandbox forbids this, continue with the current limit.
     _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Treats a closed pipe as success. A reader such as `head` closes the pipe once it has read enough.
-fn ignore_broken_pipe(result: Result<(), Failure>) -> Result<(), Failure> {
+fn ignore_broken_pipe(result: Result<(), CliError>) -> Result<(), CliError> {
     match result {
-        Err(Failure::Other(error)) if error.chain().any(is_broken_pipe) => Ok(()),
+        Err(CliError::Other(error)) if error.chain().any(is_broken_pipe) => Ok(()),
         other => other,
     }
 }

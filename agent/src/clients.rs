@@ -2,110 +2,114 @@
 //! socket.
 //!
 //! Connections are counted per protocol. Otherwise producers blocked by a full spool could lock out the subscriber that
-//! would empty it. When file descriptors are scarce, the inputs share them (see [`InputFiles`]).
+//! would empty it. When file descriptors are scarce, the inputs share them (see [`InputFdBudget`]).
 
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
 pub(crate) mod budget;
-pub(crate) mod files;
-pub(crate) mod habits;
+pub(crate) mod client_errors;
+pub(crate) mod fd_budget;
 pub(crate) mod network;
 pub(crate) mod producers;
-mod rhythm;
+mod recurring_event;
+pub(crate) mod send_pattern;
 pub(crate) mod session_errors;
 pub(crate) mod sessions;
 mod silent;
-pub(crate) mod troubled_clients;
-pub(crate) mod turn;
+pub(crate) mod yield_budget;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use line::Input;
+use line::InputKind;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use topology::model;
 
-use crate::clients::files::InputFiles;
-use crate::clients::network::{Peer, with_a_share};
+use crate::clients::fd_budget::InputFdBudget;
+use crate::clients::network::{ClientAddress, quota_network};
 
 /// Burst allowance: an idle client accumulates up to this much unused rate.
-const SAVED: Duration = Duration::from_secs(1);
+const BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// All clients of an agent. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Clients(Arc<Shared>);
+pub struct ClientLimiter(Arc<ClientLimiterState>);
 
 #[derive(Debug)]
-struct Shared {
-    limits: RwLock<model::Limits>,
-    files: RwLock<InputFiles>,
+struct ClientLimiterState {
+    limits: RwLock<model::ClientLimits>,
+    fd_budget: RwLock<InputFdBudget>,
     /// The connections of all clients, by input.
-    open: [AtomicUsize; Input::ALL.len()],
+    open_connections: [AtomicUsize; InputKind::ALL.len()],
     /// Connected clients, and disconnected clients whose lines still count against their rate limit. Bounded by twice
     /// the connection limit.
-    present: Mutex<HashMap<Peer, Client>>,
-    refused_logins: AtomicU64,
+    clients: Mutex<HashMap<ClientAddress, ClientUsage>>,
+    rejected_logins: AtomicU64,
 }
 
 /// The connections and the rate limit state of one client.
 #[derive(Debug, Default)]
-struct Client {
+struct ClientUsage {
     /// Open connections, by input.
-    connections: [usize; Input::ALL.len()],
+    connections: [usize; InputKind::ALL.len()],
     /// When the client would have finished sending its lines at the allowed rate.
-    paid_up: Option<Instant>,
+    finish_time: Option<Instant>,
     /// Throttling delay left over from closed connections. The client's next connection inherits it.
-    left_to_wait: Duration,
+    leftover_delay: Duration,
 }
 
 /// Counts one connection of a client until it is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    clients: Clients,
-    client: Peer,
-    input: Input,
+    limiter: ClientLimiter,
+    client: ClientAddress,
+    input: InputKind,
     /// When the connection would have finished sending its lines with its share of the rate.
-    paid_up: Option<Instant>,
-    /// Held from [`ConnectionPermit::silence`] until the client sends a line or frame.
-    silence: Option<Arc<()>>,
+    finish_time: Option<Instant>,
+    /// Held from [`ConnectionPermit::silence_token`] until the client sends a line or frame.
+    silence_token: Option<Arc<()>>,
 }
 
-impl Clients {
+impl ClientLimiter {
     /// Starts without any client.
-    pub fn new(limits: model::Limits) -> Self {
-        Self(Arc::new(Shared {
+    pub fn new(limits: model::ClientLimits) -> Self {
+        Self(Arc::new(ClientLimiterState {
             limits: limits.into(),
-            files: InputFiles::UNLIMITED.into(),
-            open: Default::default(),
-            present: Mutex::default(),
-            refused_logins: AtomicU64::new(0),
+            fd_budget: InputFdBudget::UNLIMITED.into(),
+            open_connections: Default::default(),
+            clients: Mutex::default(),
+            rejected_logins: AtomicU64::new(0),
         }))
     }
 
     /// Updates the limits. Existing connections over the new limits stay open.
-    pub fn limit(&self, limits: model::Limits) {
+    pub fn set_limits(&self, limits: model::ClientLimits) {
         *self.0.limits.write() = limits;
     }
 
     /// Limits connections to the file descriptor budget `files`.
-    pub(crate) fn fit(&self, files: InputFiles) {
-        *self.0.files.write() = files;
+    pub(crate) fn set_fd_budget(&self, files: InputFdBudget) {
+        *self.0.fd_budget.write() = files;
     }
 
-    fn limits(&self) -> model::Limits {
+    fn limits(&self) -> model::ClientLimits {
         *self.0.limits.read()
     }
 
     /// Admits a new connection from a client. On failure, returns the client's connection limit.
-    pub fn enter(&self, peer: impl Into<Peer>, input: Input) -> Result<ConnectionPermit, usize> {
+    pub fn admit_connection(
+        &self,
+        peer: impl Into<ClientAddress>,
+        input: InputKind,
+    ) -> Result<ConnectionPermit, usize> {
         let peer = peer.into();
-        let client_id = peer.client();
-        let max_connections = self.connections_of(peer, input);
+        let client_id = peer.quota_key();
+        let max_connections = self.max_client_connections(peer, input);
 
-        let mut clients = self.0.present.lock();
+        let mut clients = self.0.clients.lock();
         self.evict_if_full(&mut clients);
         let client = clients.entry(client_id).or_default();
 
@@ -114,24 +118,30 @@ impl Clients {
             return Err(max_connections);
         }
         *connections += 1;
-        self.0.open[input as usize].fetch_add(1, Ordering::Relaxed);
+        self.0.open_connections[input as usize].fetch_add(1, Ordering::Relaxed);
 
-        let inherited_delay = std::mem::take(&mut client.left_to_wait);
+        let inherited_delay = std::mem::take(&mut client.leftover_delay);
         drop(clients);
 
         let paid_up = if inherited_delay.is_zero() { None } else { Some(Instant::now() + inherited_delay) };
-        Ok(ConnectionPermit { clients: self.clone(), client: client_id, input, paid_up, silence: None })
+        Ok(ConnectionPermit {
+            limiter: self.clone(),
+            client: client_id,
+            input,
+            finish_time: paid_up,
+            silence_token: None,
+        })
     }
 
     /// Removes disconnected clients if the table is at its limit.
-    fn evict_if_full(&self, clients: &mut HashMap<Peer, Client>) {
+    fn evict_if_full(&self, clients: &mut HashMap<ClientAddress, ClientUsage>) {
         let max_clients = 2 * self.limits().connections;
         if clients.len() < max_clients {
             return;
         }
 
         let now = Instant::now();
-        clients.retain(|_, client| client.counts(now));
+        clients.retain(|_, client| client.needs_tracking(now));
 
         // As a last resort, also forget clients whose lines still count against their rate limit.
         if clients.len() >= max_clients {
@@ -141,43 +151,43 @@ impl Clients {
 
     /// Returns a client's connection limit for one protocol. The default is a quarter of the total, or the whole total
     /// for loopback.
-    fn connections_of(&self, peer: Peer, input: Input) -> usize {
-        let model::Limits { connections, connections_per_client, .. } = self.limits();
-        let available_fds = self.0.files.read().left_for(input, |_| 0);
+    fn max_client_connections(&self, peer: ClientAddress, input: InputKind) -> usize {
+        let model::ClientLimits { connections, connections_per_client, .. } = self.limits();
+        let available_fds = self.0.fd_budget.read().connection_limit(input, |_| 0);
         let total_limit = connections.min(available_fds);
 
-        let is_loopback = matches!(peer, Peer::Address(address) if with_a_share(address).is_none());
+        let is_loopback = matches!(peer, ClientAddress::Address(address) if quota_network(address).is_none());
         let default_limit = if is_loopback { total_limit } else { (total_limit / 4).max(1) };
         connections_per_client.unwrap_or(default_limit)
     }
 
     /// Returns the current limit on the total number of connections to `input`.
-    pub fn connections_max(&self, input: Input) -> usize {
-        let fd_budget = self.0.files.read();
-        let available_fds = fd_budget.left_for(input, |other| self.connections(other));
+    pub fn max_connections(&self, input: InputKind) -> usize {
+        let fd_budget = self.0.fd_budget.read();
+        let available_fds = fd_budget.connection_limit(input, |other| self.connection_count(other));
         available_fds.min(self.limits().connections)
     }
 
     /// Returns the number of open connections to `input`.
-    pub(crate) fn connections(&self, input: Input) -> usize {
-        self.0.open[input as usize].load(Ordering::Relaxed)
+    pub(crate) fn connection_count(&self, input: InputKind) -> usize {
+        self.0.open_connections[input as usize].load(Ordering::Relaxed)
     }
 
     /// Counts a rejected login.
-    pub(crate) fn refused_login(&self) {
-        self.0.refused_logins.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_rejected_login(&self) {
+        self.0.rejected_logins.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of rejected logins since startup.
-    pub(crate) fn refused_logins(&self) -> u64 {
-        self.0.refused_logins.load(Ordering::Relaxed)
+    pub(crate) fn rejected_logins(&self) -> u64 {
+        self.0.rejected_logins.load(Ordering::Relaxed)
     }
 }
 
-impl Client {
+impl ClientUsage {
     /// Whether the client must be remembered: it is connected, or its lines still count against its rate.
-    fn counts(&self, now: Instant) -> bool {
-        self.is_connected() || self.paid_up.is_some_and(|finish_time| finish_time > now)
+    fn needs_tracking(&self, now: Instant) -> bool {
+        self.is_connected() || self.finish_time.is_some_and(|finish_time| finish_time > now)
     }
 
     fn is_connected(&self) -> bool {
@@ -187,69 +197,70 @@ impl Client {
 
 impl ConnectionPermit {
     /// The protocol of the connection.
-    pub(crate) fn input(&self) -> Input {
+    pub(crate) fn input(&self) -> InputKind {
         self.input
     }
 
-    /// Returns a reference that stays alive until the connection sends a line, is [marked active](Self::spoke), or
+    /// Returns a reference that stays alive until the connection sends a line, is [marked active](Self::mark_active), or
     /// closes.
-    pub(crate) fn silence(&mut self) -> Weak<()> {
-        Arc::downgrade(self.silence.get_or_insert_default())
+    pub(crate) fn silence_token(&mut self) -> Weak<()> {
+        Arc::downgrade(self.silence_token.get_or_insert_default())
     }
 
     /// Marks the connection as active, even though it may never send a line.
-    pub(crate) fn spoke(&mut self) {
-        self.silence = None;
+    pub(crate) fn mark_active(&mut self) {
+        self.silence_token = None;
     }
 
     /// Charges `lines` to the client's rate limit. If the limit is exceeded, returns when reading may resume. A
     /// connection below its fair share of the rate is not throttled because of the client's other connections.
-    pub fn sent(&mut self, lines: u64, now: Instant) -> Option<Instant> {
+    pub fn charge_rate_limit(&mut self, lines: u64, now: Instant) -> Option<Instant> {
         if lines > 0 {
-            self.spoke();
+            self.mark_active();
         }
 
         // The cost is the time that the lines would take at the allowed rate.
-        let rate = self.clients.limits().lines_per_second?;
+        let rate = self.limiter.limits().lines_per_second?;
         let cost = Duration::from_secs_f64(lines as f64 / f64::from(rate));
 
-        let mut clients = self.clients.0.present.lock();
+        let mut clients = self.limiter.0.clients.lock();
         let client = clients.get_mut(&self.client)?;
-        let client_finish = advance_finish_time(&mut client.paid_up, cost, now);
+        let client_finish = advance_finish_time(&mut client.finish_time, cost, now);
 
         // Each connection has an equal share of the rate.
         let connections = u32::try_from(client.connections.iter().sum::<usize>()).unwrap_or(u32::MAX);
-        let connection_finish = advance_finish_time(&mut self.paid_up, cost.saturating_mul(connections), now);
+        let connection_finish =
+            advance_finish_time(&mut self.finish_time, cost.saturating_mul(connections), now);
 
-        let resume_at = client_finish.min(connection_finish).checked_sub(SAVED)?;
+        let resume_at = client_finish.min(connection_finish).checked_sub(BURST_ALLOWANCE)?;
         if resume_at > now { Some(resume_at) } else { None }
     }
 
     /// Returns when the client will be back within its rate limit, across all of its connections.
-    pub(crate) fn client_due(&self) -> Option<Instant> {
+    pub(crate) fn client_throttled_until(&self) -> Option<Instant> {
         // A reload may have removed the limit.
-        self.clients.limits().lines_per_second?;
+        self.limiter.limits().lines_per_second?;
 
-        let clients = self.clients.0.present.lock();
-        let finish_time = clients.get(&self.client)?.paid_up?;
-        finish_time.checked_sub(SAVED)
+        let clients = self.limiter.0.clients.lock();
+        let finish_time = clients.get(&self.client)?.finish_time?;
+        finish_time.checked_sub(BURST_ALLOWANCE)
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.clients.0.open[self.input as usize].fetch_sub(1, Ordering::Relaxed);
+        self.limiter.0.open_connections[self.input as usize].fetch_sub(1, Ordering::Relaxed);
 
-        let mut clients = self.clients.0.present.lock();
+        let mut clients = self.limiter.0.clients.lock();
         let Some(client) = clients.get_mut(&self.client) else { return };
         client.connections[self.input as usize] -= 1;
-        if let Some(finish_time) = self.paid_up {
-            client.left_to_wait += finish_time.saturating_duration_since(Instant::now());
+        if let Some(finish_time) = self.finish_time {
+            client.leftover_delay += finish_time.saturating_duration_since(Instant::now());
         }
 
         // Keep the entry while its lines count against the rate limit, so that reconnecting for each burst does not
         // evade the limit.
-        if !client.counts(Instant::now()) {
+        if !client.needs_tracking(Instant::now()) {
             clients.remove(&self.client);
         }
     }
@@ -273,9 +284,9 @@ mod tests {
     const WEB: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     const APP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 
-    fn clients(connections_per_client: usize, lines_per_second: Option<u32>) -> Clients {
+    fn clients(connections_per_client: usize, lines_per_second: Option<u32>) -> ClientLimiter {
         let connections_per_client = Some(connections_per_client);
-        Clients::new(model::Limits {
+        ClientLimiter::new(model::ClientLimits {
             connections: 100,
             connections_per_client,
             lines_per_second,
@@ -284,11 +295,11 @@ mod tests {
     }
 
     /// Connects from these addresses in turn, and returns how many connections were admitted.
-    fn let_in(clients: &Clients, addresses: &[&str]) -> usize {
+    fn count_admitted(clients: &ClientLimiter, addresses: &[&str]) -> usize {
         let addresses = addresses.iter().map(|address| address.parse::<IpAddr>().unwrap());
         let permits: Vec<ConnectionPermit> = addresses
             .cycle()
-            .map_while(|address| clients.enter(address, Input::Stomp).ok())
+            .map_while(|address| clients.admit_connection(address, InputKind::Stomp).ok())
             .take(100)
             .collect();
         permits.len()
@@ -296,55 +307,59 @@ mod tests {
 
     #[test]
     fn a_client_gets_a_quarter_of_the_connections_and_loopback_all() {
-        let limits = model::Limits { connections: 100, ..model::Limits::default() };
-        let default_clients = Clients::new(limits);
+        let limits = model::ClientLimits { connections: 100, ..model::ClientLimits::default() };
+        let default_clients = ClientLimiter::new(limits);
 
-        assert_eq!(let_in(&default_clients, &["192.0.2.1"]), 25);
+        assert_eq!(count_admitted(&default_clients, &["192.0.2.1"]), 25);
         assert_eq!(
-            let_in(&default_clients, &["2001:db8::1", "2001:db8::2:1"]),
+            count_admitted(&default_clients, &["2001:db8::1", "2001:db8::2:1"]),
             25,
             "both addresses are in one /64 network"
         );
-        assert_eq!(let_in(&default_clients, &["2001:db8::1", "2001:db8:0:1::1"]), 50);
+        assert_eq!(count_admitted(&default_clients, &["2001:db8::1", "2001:db8:0:1::1"]), 50);
         assert_eq!(
-            [let_in(&default_clients, &["127.0.0.1"]), let_in(&default_clients, &["::1"])],
+            [count_admitted(&default_clients, &["127.0.0.1"]), count_admitted(&default_clients, &["::1"])],
             [100, 100]
         );
 
-        let _permits: Vec<_> =
-            (0..25).map(|_| default_clients.enter(Peer::User(1000), Input::Unix).unwrap()).collect();
-        assert_eq!(default_clients.enter(Peer::User(1000), Input::Unix).unwrap_err(), 25);
-        drop(default_clients.enter(Peer::User(1001), Input::Unix).unwrap());
+        let _permits: Vec<_> = (0..25)
+            .map(|_| default_clients.admit_connection(ClientAddress::User(1000), InputKind::Unix).unwrap())
+            .collect();
+        assert_eq!(
+            default_clients.admit_connection(ClientAddress::User(1000), InputKind::Unix).unwrap_err(),
+            25
+        );
+        drop(default_clients.admit_connection(ClientAddress::User(1001), InputKind::Unix).unwrap());
 
-        assert_eq!(let_in(&clients(7, None), &["127.0.0.1"]), 7, "the topology sets this limit");
+        assert_eq!(count_admitted(&clients(7, None), &["127.0.0.1"]), 7, "the topology sets this limit");
     }
 
     #[test]
     fn connections_are_limited_per_client() {
         let clients = clients(2, None);
-        let first = clients.enter(WEB, Input::Stomp).unwrap();
-        let _second = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(clients.enter(WEB, Input::Stomp).unwrap_err(), 2);
-        let _other = clients.enter(APP, Input::Stomp).unwrap();
+        let first = clients.admit_connection(WEB, InputKind::Stomp).unwrap();
+        let _second = clients.admit_connection(WEB, InputKind::Stomp).unwrap();
+        assert_eq!(clients.admit_connection(WEB, InputKind::Stomp).unwrap_err(), 2);
+        let _other = clients.admit_connection(APP, InputKind::Stomp).unwrap();
 
         drop(first);
-        drop(clients.enter(WEB, Input::Stomp).unwrap());
-        assert_eq!(clients.0.present.lock().len(), 2);
+        drop(clients.admit_connection(WEB, InputKind::Stomp).unwrap());
+        assert_eq!(clients.0.clients.lock().len(), 2);
     }
 
     #[test]
     fn waiting_graphite_producers_do_not_block_stomp_clients() {
         let clients = clients(1, None);
-        let _blocked_producer = clients.enter(WEB, Input::Graphite).unwrap();
-        assert_eq!(clients.enter(WEB, Input::Graphite).unwrap_err(), 1);
-        drop(clients.enter(WEB, Input::Stomp).unwrap());
+        let _blocked_producer = clients.admit_connection(WEB, InputKind::Graphite).unwrap();
+        assert_eq!(clients.admit_connection(WEB, InputKind::Graphite).unwrap_err(), 1);
+        drop(clients.admit_connection(WEB, InputKind::Stomp).unwrap());
     }
 
     #[test]
     fn clients_without_connections_are_forgotten() {
         let clients = clients(2, Some(1));
-        drop(clients.enter(WEB, Input::Stomp).unwrap());
-        assert!(clients.0.present.lock().is_empty());
+        drop(clients.admit_connection(WEB, InputKind::Stomp).unwrap());
+        assert!(clients.0.clients.lock().is_empty());
     }
 
     #[test]
@@ -352,12 +367,18 @@ mod tests {
         let clients = clients(2, Some(100));
         let now = Instant::now();
 
-        assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), None);
-        assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), Some(now + SECOND));
+        assert_eq!(
+            clients.admit_connection(WEB, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
+            None
+        );
+        assert_eq!(
+            clients.admit_connection(WEB, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
+            Some(now + SECOND)
+        );
 
         let late = now + 3 * SECOND;
-        clients.0.present.lock().retain(|_, client| client.counts(late));
-        assert!(clients.0.present.lock().is_empty());
+        clients.0.clients.lock().retain(|_, client| client.needs_tracking(late));
+        assert!(clients.0.clients.lock().is_empty());
     }
 
     #[test]
@@ -365,17 +386,17 @@ mod tests {
         let clients = clients(2, Some(100));
         let now = Instant::now();
 
-        let mut first = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(first.sent(100, now), None);
-        assert_eq!(first.sent(50, now), Some(now + SECOND / 2));
+        let mut first = clients.admit_connection(WEB, InputKind::Stomp).unwrap();
+        assert_eq!(first.charge_rate_limit(100, now), None);
+        assert_eq!(first.charge_rate_limit(50, now), Some(now + SECOND / 2));
 
-        let mut second = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(second.sent(25, now), None, "it sends less than its share");
-        assert_eq!(second.sent(100, now), Some(now + SECOND * 3 / 2), "it has half of the rate");
-        assert_eq!(first.sent(0, now + 2 * SECOND), None);
+        let mut second = clients.admit_connection(WEB, InputKind::Stomp).unwrap();
+        assert_eq!(second.charge_rate_limit(25, now), None, "it sends less than its share");
+        assert_eq!(second.charge_rate_limit(100, now), Some(now + SECOND * 3 / 2), "it has half of the rate");
+        assert_eq!(first.charge_rate_limit(0, now + 2 * SECOND), None);
 
         assert_eq!(
-            clients.enter(APP, Input::Stomp).unwrap().sent(100, now),
+            clients.admit_connection(APP, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
             None,
             "other clients are not slowed"
         );
@@ -386,7 +407,8 @@ mod tests {
     fn many_connections_do_not_avoid_the_rate_limit() {
         let clients = clients(41, Some(100));
         let begin = Instant::now();
-        let mut permits: Vec<_> = (0..40).map(|_| clients.enter(WEB, Input::Stomp).unwrap()).collect();
+        let mut permits: Vec<_> =
+            (0..40).map(|_| clients.admit_connection(WEB, InputKind::Stomp).unwrap()).collect();
 
         let mut resume_times = vec![begin; permits.len()];
         let mut lines = 0;
@@ -395,19 +417,25 @@ mod tests {
             for (permit, resume_at) in permits.iter_mut().zip(&mut resume_times) {
                 if *resume_at <= now {
                     lines += 100;
-                    *resume_at = permit.sent(100, now).unwrap_or(now);
+                    *resume_at = permit.charge_rate_limit(100, now).unwrap_or(now);
                 }
             }
         }
         assert!((20_000..30_000).contains(&lines), "{lines}");
 
-        let mut quiet = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(quiet.sent(1, begin + SECOND * 200), None);
+        let mut quiet = clients.admit_connection(WEB, InputKind::Stomp).unwrap();
+        assert_eq!(quiet.charge_rate_limit(1, begin + SECOND * 200), None);
     }
 
     #[test]
     fn without_a_rate_limit_no_client_is_throttled() {
         let clients = clients(1, None);
-        assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(u64::MAX, Instant::now()), None);
+        assert_eq!(
+            clients
+                .admit_connection(WEB, InputKind::Stomp)
+                .unwrap()
+                .charge_rate_limit(u64::MAX, Instant::now()),
+            None
+        );
     }
 }

@@ -25,17 +25,17 @@ pub(crate) mod reader;
 pub(crate) mod replay;
 pub(crate) mod watermark;
 
-use self::acks::Acks;
-use self::replay::Replays;
+use self::acks::AckTracker;
+use self::replay::ReplayManager;
 use self::watermark::WatermarkTracker;
 
 /// The end-to-end delivery state of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct DeliveryState {
     /// The end-to-end acknowledgements that this node awaits or sends.
-    pub(crate) acks: Acks,
+    pub(crate) acks: AckTracker,
     /// The incoming and outgoing watermarks.
     pub(crate) watermarks: WatermarkTracker,
     /// The replays that this node requests from its peers, or serves to them.
-    pub(crate) replays: Replays,
+    pub(crate) replays: ReplayManager,
 }

@@ -11,25 +11,25 @@ pub(crate) struct FileFingerprint {
     inode: u64,
     size: u64,
     /// The mtime, in seconds and nanoseconds.
-    modified: (i64, i64),
+    mtime: (i64, i64),
     /// The ctime. It also reflects owner and mode changes, which may make the file readable.
-    changed: (i64, i64),
+    ctime: (i64, i64),
 }
 
 impl FileFingerprint {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
+    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
         Self {
             device: metadata.dev(),
             inode: metadata.ino(),
             size: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
+            mtime: (metadata.mtime(), metadata.mtime_nsec()),
+            ctime: (metadata.ctime(), metadata.ctime_nsec()),
         }
     }
 
     /// When the file changed last, in whole seconds since the Unix epoch.
-    pub(crate) fn changed_seconds(&self) -> i64 {
-        let (seconds, _nanoseconds) = self.changed;
+    pub(crate) fn ctime_seconds(&self) -> i64 {
+        let (seconds, _nanoseconds) = self.ctime;
         seconds
     }
 }
@@ -40,11 +40,11 @@ pub(crate) struct FileFingerprints(Vec<Option<FileFingerprint>>);
 
 impl FileFingerprints {
     /// Takes the fingerprints of `files`.
-    pub(crate) async fn of(files: impl Iterator<Item = &Path>) -> Self {
+    pub(crate) async fn from_paths(files: impl Iterator<Item = &Path>) -> Self {
         let mut fingerprints = Vec::new();
         for file in files {
             let metadata = tokio::fs::metadata(file).await.ok();
-            fingerprints.push(metadata.as_ref().map(FileFingerprint::of));
+            fingerprints.push(metadata.as_ref().map(FileFingerprint::from_metadata));
         }
         Self(fingerprints)
     }
@@ -59,7 +59,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a");
         let replacement = dir.path().join("b");
-        let mut before = FileFingerprints::of([file.as_path()].into_iter()).await;
+        let mut before = FileFingerprints::from_paths([file.as_path()].into_iter()).await;
         assert_eq!(before, FileFingerprints(vec![None]));
 
         let write = || std::fs::write(&file, "1").unwrap();
@@ -77,9 +77,9 @@ mod tests {
 
         for change in [&write as &dyn Fn(), &grow, &rename, &link, &remove] {
             change();
-            let after = FileFingerprints::of([file.as_path()].into_iter()).await;
+            let after = FileFingerprints::from_paths([file.as_path()].into_iter()).await;
             assert_ne!(after, before);
-            assert_eq!(FileFingerprints::of([file.as_path()].into_iter()).await, after);
+            assert_eq!(FileFingerprints::from_paths([file.as_path()].into_iter()).await, after);
             before = after;
         }
     }

@@ -8,28 +8,28 @@
 
 use std::fs;
 
-use forwarder::sink::prometheus::SampleFault;
-use forwarder::{LinkState, Wall};
+use forwarder::sink::prometheus::SampleError;
+use forwarder::{LinkState, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use spool::{ChangeAction, DeadLetter, DropReason, RestingBatch, Touched};
+use spool::{AffectedBatches, BatchInBackoff, ChangeAction, DeadLetter, DropReason};
 
-use crate::clients::troubled_clients::Trouble;
-use crate::delivery::acks::Direction;
-use crate::delivery::acks::reply::Reply;
-use crate::delivery::replay::message::SourceReport;
-use crate::delivery::replay::state::{ReplayState, RestartEvidence, RestartState, SourceState};
-use crate::delivery::watermark::message::Watermark;
-use crate::delivery::watermark::{Saved, SiteState, UnverifiedReason};
-use crate::ingest::taps::CopyHead;
-use crate::node::admin::Admin;
-use crate::node::control::Request;
-use crate::status::health::Health;
+use crate::clients::client_errors::ClientErrorKind;
+use crate::delivery::acks::ReplyDirection;
+use crate::delivery::acks::reply::AckReply;
+use crate::delivery::replay::message::ReplaySourceReport;
+use crate::delivery::replay::state::{ReplaySourceState, ReplayState, RestartEvidence, RestartState};
+use crate::delivery::watermark::message::WatermarkMessage;
+use crate::delivery::watermark::{SiteState, UnverifiedReason, WatermarkSnapshot};
+use crate::ingest::taps::TapRecordHeader;
+use crate::node::admin::DesiredAdminState;
+use crate::node::control::ControlRequest;
+use crate::status::health::HealthReport;
 use crate::status::next_hop::NextHopKind;
-use crate::status::problems::{Severity, Tense};
-use crate::status::{NodeKind, Status};
-use crate::survey::overview::{Level, NodeState};
+use crate::status::problems::{ImpactPhase, Severity};
+use crate::status::{NodeKind, NodeStatus};
+use crate::survey::overview::{HealthLevel, NodeState};
 
 /// Reads `formats/NAME.json`.
 pub(crate) fn read_snapshot(name: &str) -> Value {
@@ -65,38 +65,38 @@ fn read_variants<T: DeserializeOwned>(name: &str) -> impl Iterator<Item = T> {
 
 #[test]
 fn wire_messages_keep_their_format() {
-    assert_round_trip::<Watermark>("watermark");
-    assert_round_trip::<SourceReport>("replay_report");
-    assert_round_trip::<Reply>("ack_reply");
-    assert_round_trip::<Health>("health");
+    assert_round_trip::<WatermarkMessage>("watermark");
+    assert_round_trip::<ReplaySourceReport>("replay_report");
+    assert_round_trip::<AckReply>("ack_reply");
+    assert_round_trip::<HealthReport>("health");
 }
 
 #[test]
 fn state_files_keep_their_format() {
-    assert_round_trip::<Saved>("watermark_state");
+    assert_round_trip::<WatermarkSnapshot>("watermark_state");
     assert_round_trip::<ReplayState>("replay_state");
-    assert_round_trip::<Admin>("admin_state");
+    assert_round_trip::<DesiredAdminState>("admin_state");
 }
 
 #[test]
 fn control_messages_keep_their_format() {
-    assert_round_trip::<Vec<Request>>("control_requests");
+    assert_round_trip::<Vec<ControlRequest>>("control_requests");
     assert_round_trip::<Vec<ChangeAction>>("change_actions");
-    assert_round_trip::<Vec<Touched>>("change_response");
-    assert_round_trip::<Vec<RestingBatch>>("backoff_response");
-    assert_round_trip::<CopyHead>("tap_header");
+    assert_round_trip::<Vec<AffectedBatches>>("change_response");
+    assert_round_trip::<Vec<BatchInBackoff>>("backoff_response");
+    assert_round_trip::<TapRecordHeader>("tap_header");
 }
 
 #[test]
 fn the_status_keeps_its_format() {
-    assert_round_trip::<Status>("status");
+    assert_round_trip::<NodeStatus>("status");
 }
 
 #[test]
 fn dead_letters_keep_their_format() {
     let letter = DeadLetter {
         id: 1,
-        at_ms: Wall(2),
+        at_ms: WallTime(2),
         input: "stomp".to_owned(),
         sender: "web".to_owned(),
         reason: "fields".to_owned(),
@@ -109,24 +109,24 @@ fn dead_letters_keep_their_format() {
 
 #[test]
 fn variants_keep_their_json_keywords() {
-    assert_keywords("trouble", read_variants::<Trouble>("trouble"));
-    assert_keywords("direction", read_variants::<Direction>("direction"));
+    assert_keywords("trouble", read_variants::<ClientErrorKind>("trouble"));
+    assert_keywords("direction", read_variants::<ReplyDirection>("direction"));
     assert_keywords("restart_evidence", read_variants::<RestartEvidence>("restart_evidence"));
     assert_keywords("restart_state", read_variants::<RestartState>("restart_state"));
-    assert_keywords("source_state", read_variants::<SourceState>("source_state"));
+    assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
     assert_keywords("site_state", read_variants::<SiteState>("site_state"));
     assert_keywords("unverified_reason", read_variants::<UnverifiedReason>("unverified_reason"));
     assert_keywords("node_kind", read_variants::<NodeKind>("node_kind"));
     assert_keywords("next_hop_kind", read_variants::<NextHopKind>("next_hop_kind"));
     assert_keywords("severity", read_variants::<Severity>("severity"));
-    assert_keywords("tense", read_variants::<Tense>("tense"));
+    assert_keywords("tense", read_variants::<ImpactPhase>("tense"));
     assert_keywords("link_state", read_variants::<LinkState>("link_state"));
 }
 
 /// strum ignores `#[serde(rename)]`. Its names appear in metric labels and in the outage history.
 #[test]
 fn variants_are_displayed_as_their_json_keywords() {
-    assert_keywords("direction", read_variants::<Direction>("direction").map(<&str>::from));
+    assert_keywords("direction", read_variants::<ReplyDirection>("direction").map(<&str>::from));
     assert_keywords("site_state", read_variants::<SiteState>("site_state").map(<&str>::from));
     assert_keywords(
         "unverified_reason",
@@ -143,7 +143,7 @@ fn variants_are_displayed_as_their_json_keywords() {
 
 #[test]
 fn mesh_states_keep_their_keywords() {
-    let levels = [Level::Critical, Level::Warning, Level::Unknown, Level::Ok];
+    let levels = [HealthLevel::Critical, HealthLevel::Warning, HealthLevel::Unknown, HealthLevel::Ok];
     assert_keywords("level", levels);
     assert_keywords("level", levels.map(|level| NodeState::Rated(level).to_string()));
 
@@ -163,12 +163,12 @@ fn mesh_states_keep_their_keywords() {
 
 #[test]
 fn stored_reasons_keep_their_keywords() {
-    assert_keywords("line_reason", line::Reason::ALL.iter().map(|reason| reason.as_str()));
+    assert_keywords("line_reason", line::RejectionReason::ALL.iter().map(|reason| reason.as_str()));
 
-    let drop_reasons = DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE);
+    let drop_reasons = DropReason::LINK_REASONS.into_iter().chain(DropReason::NODE_REASONS);
     assert_keywords("drop_reason", drop_reasons.map(DropReason::as_str));
 
     for reason in read_variants::<String>("sample_reason") {
-        assert_eq!(SampleFault::of_reason(&reason).map(SampleFault::reason), Some(reason));
+        assert_eq!(SampleError::from_reason(&reason).map(SampleError::reason), Some(reason));
     }
 }

@@ -1,10 +1,10 @@
 //! Serves a node's state over HTTP: the web pages at `/` and `/mesh` with their JSON endpoints, `/metrics`,
 //! `/numbers.json`, `/healthz` and `/readyz`. All endpoints are read-only.
 
+mod coalescer;
 mod connections;
 mod page;
 mod server;
-mod shared_page;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,49 +21,49 @@ pub(crate) use server::serve;
 
 use spool::ReadConsistency;
 
-use crate::http::shared_page::SharedPage;
+use crate::http::coalescer::RequestCoalescer;
 use crate::metrics::CONTENT_TYPE;
-use crate::status::monitor::{Monitor, ShowError};
-use crate::survey::Surveyor;
+use crate::status::monitor::{NodeMonitor, StatusResponseError};
+use crate::survey::MeshSurveyor;
 
 /// The state shared by all request handlers.
-struct Shown {
-    monitor: Monitor,
+struct StatusServerState {
+    monitor: NodeMonitor,
     /// The surveyor for the current topology.
-    surveyor: watch::Receiver<Arc<Surveyor>>,
-    metrics_page: SharedPage,
-    status_page: SharedPage,
-    numbers_page: SharedPage,
-    dead_letters_page: SharedPage,
+    surveyor: watch::Receiver<Arc<MeshSurveyor>>,
+    metrics_response: RequestCoalescer,
+    status_response: RequestCoalescer,
+    audit_response: RequestCoalescer,
+    dead_letters_response: RequestCoalescer,
 }
 
-impl IntoResponse for ShowError {
+impl IntoResponse for StatusResponseError {
     fn into_response(self) -> Response {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("{self}\n")).into_response()
     }
 }
 
 /// The router for a node's status endpoints.
-pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) -> Router {
-    let state = Shown {
+pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<MeshSurveyor>>) -> Router {
+    let state = StatusServerState {
         monitor,
         surveyor,
-        metrics_page: SharedPage::default(),
-        status_page: SharedPage::default(),
-        numbers_page: SharedPage::default(),
-        dead_letters_page: SharedPage::default(),
+        metrics_response: RequestCoalescer::default(),
+        status_response: RequestCoalescer::default(),
+        audit_response: RequestCoalescer::default(),
+        dead_letters_response: RequestCoalescer::default(),
     };
 
-    page::routes()
-        .route("/metrics", get(metrics))
-        .route("/status.json", get(status))
-        .route("/numbers.json", get(numbers))
-        .route("/marks.json", get(watermarks))
-        .route("/history.json", get(history))
-        .route("/dead-letters.json", get(dead_letters))
-        .route("/mesh.json", get(mesh))
+    page::static_file_routes()
+        .route("/metrics", get(serve_metrics))
+        .route("/status.json", get(serve_status))
+        .route("/numbers.json", get(serve_audit_records))
+        .route("/marks.json", get(serve_watermarks))
+        .route("/history.json", get(serve_history))
+        .route("/dead-letters.json", get(serve_dead_letters))
+        .route("/mesh.json", get(serve_mesh_overview))
         .route("/healthz", get(async || "alive\n"))
-        .route("/readyz", get(ready))
+        .route("/readyz", get(serve_readiness))
         .fallback(async || {
             (
                 StatusCode::NOT_FOUND,
@@ -74,59 +74,74 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
         .with_state(Arc::new(state))
 }
 
-async fn metrics(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let body = state.metrics_page.get(state.monitor.metrics()).await?;
+async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusResponseError> {
+    let body = state.metrics_response.get_or_generate(state.monitor.render_metrics()).await?;
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], body).into_response())
 }
 
-fn json(body: Bytes) -> Response {
+fn json_response(body: Bytes) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-async fn status(State(state): State<Arc<Shown>>, headers: HeaderMap) -> Result<Response, ShowError> {
-    let body = state.status_page.get_recent(max_age(&headers), status_json(&state.monitor)).await?;
-    Ok(json(body))
+async fn serve_status(
+    State(state): State<Arc<StatusServerState>>,
+    headers: HeaderMap,
+) -> Result<Response, StatusResponseError> {
+    let body = state
+        .status_response
+        .get_with_max_age(accepted_max_age(&headers), status_json(&state.monitor))
+        .await?;
+    Ok(json_response(body))
 }
 
-async fn status_json(monitor: &Monitor) -> Result<Bytes, ShowError> {
-    let status = monitor.status(ReadConsistency::Exact).await?;
+async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusResponseError> {
+    let status = monitor.read_status(ReadConsistency::Exact).await?;
     Ok(serde_json::to_vec_pretty(&status)?.into())
 }
 
 /// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many
 /// open tabs cost little more than one.
-fn max_age(headers: &HeaderMap) -> Duration {
+fn accepted_max_age(headers: &HeaderMap) -> Duration {
     let cache_control = headers.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
     let seconds = cache_control.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());
     Duration::from_secs(seconds.unwrap_or_default())
 }
 
-async fn mesh(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+async fn serve_mesh_overview(
+    State(state): State<Arc<StatusServerState>>,
+) -> Result<Response, StatusResponseError> {
     let surveyor = Arc::clone(&state.surveyor.borrow());
-    let own_status = state.monitor.status(ReadConsistency::Exact);
-    Ok(json(surveyor.page(own_status).await?))
+    let own_status = state.monitor.read_status(ReadConsistency::Exact);
+    Ok(json_response(surveyor.overview_json(own_status).await?))
 }
 
-async fn numbers(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(state.numbers_page.get(state.monitor.numbers()).await?))
+async fn serve_audit_records(
+    State(state): State<Arc<StatusServerState>>,
+) -> Result<Response, StatusResponseError> {
+    Ok(json_response(state.audit_response.get_or_generate(state.monitor.audit_records_json()).await?))
 }
 
 /// A competing consumer that is shutting down adds `?leaving`, so that this node fetches its last records first.
-async fn watermarks(State(state): State<Arc<Shown>>, uri: Uri) -> Result<Response, ShowError> {
+async fn serve_watermarks(
+    State(state): State<Arc<StatusServerState>>,
+    uri: Uri,
+) -> Result<Response, StatusResponseError> {
     let is_peer_leaving = uri.query() == Some("leaving");
-    Ok(json(state.monitor.watermarks(is_peer_leaving).await?))
+    Ok(json_response(state.monitor.watermarks_json(is_peer_leaving).await?))
 }
 
-async fn history(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(state.monitor.history()?))
+async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusResponseError> {
+    Ok(json_response(state.monitor.history_json()?))
 }
 
-async fn dead_letters(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(state.dead_letters_page.get(state.monitor.dead_letters()).await?))
+async fn serve_dead_letters(
+    State(state): State<Arc<StatusServerState>>,
+) -> Result<Response, StatusResponseError> {
+    Ok(json_response(state.dead_letters_response.get_or_generate(state.monitor.dead_letters_json()).await?))
 }
 
-async fn ready(State(state): State<Arc<Shown>>) -> Response {
-    match state.monitor.refusal() {
+async fn serve_readiness(State(state): State<Arc<StatusServerState>>) -> Response {
+    match state.monitor.rejection_reason() {
         None => "accepting\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }

@@ -7,12 +7,12 @@
 //! [`intake::Intake`] is its entry point. The lines come from [`crate::inputs`], [`crate::stomp`] and subscriptions.
 
 pub(crate) mod cardinality;
+pub(crate) mod database_rejections;
 mod dead_letters;
 mod decisions;
 pub mod intake;
 mod name_list;
 mod open_batch;
-pub(crate) mod refused_samples;
 pub(crate) mod requests;
 pub mod route;
 pub mod rules;

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forwarder::LinkObserver;
-use forwarder::remote_write::LeftOut;
-use line::{Input, Reason};
+use forwarder::remote_write::OmittedDataCounts;
+use line::{InputKind, RejectionReason};
 use parking_lot::Mutex;
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
 use prometheus::{Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, Opts, TextEncoder};
@@ -26,11 +26,11 @@ use self::usage::ProcessUsage;
 pub use prometheus::Error as MetricsError;
 pub(crate) use prometheus::{Gauge, IntCounter, IntCounterVec};
 
-/// The content type of [`Metrics::text`].
+/// The content type of [`NodeMetrics::encode_text`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
 /// Duration buckets in seconds, from 0.2 ms to ten minutes.
-const SECONDS_BUCKETS: [f64; 15] =
+const DURATION_BUCKETS: [f64; 15] =
     [0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.0, 10.0, 30.0, 60.0, 300.0, 600.0];
 /// Metric age buckets in seconds, from 10 ms to a week.
 const AGE_BUCKETS: [f64; 15] = [
@@ -39,8 +39,8 @@ const AGE_BUCKETS: [f64; 15] = [
 
 /// The metrics of one agent or consumer.
 #[derive(Debug)]
-pub struct Metrics {
-    registry: Registry,
+pub struct NodeMetrics {
+    registry: MetricRegistry,
     poll_up: GaugeVec,
     accepted: IntCounterVec,
     rejected: IntCounterVec,
@@ -48,12 +48,12 @@ pub struct Metrics {
     commit_seconds: Histogram,
     links: LinkMetrics,
     /// By file.
-    certificates: Mutex<BTreeMap<String, CertificateShown>>,
+    certificates: Mutex<BTreeMap<String, CertificateView>>,
 }
 
 /// A certificate that the node uses, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CertificateShown {
+pub(crate) struct CertificateView {
     pub(crate) file: String,
     /// The time until expiry; negative once expired.
     pub(crate) expiry_seconds: Option<i64>,
@@ -61,7 +61,7 @@ pub(crate) struct CertificateShown {
     pub(crate) is_stale: bool,
 }
 
-impl CertificateShown {
+impl CertificateView {
     pub(crate) fn has_expired(&self) -> bool {
         self.expiry_seconds.is_some_and(|seconds| seconds < 0)
     }
@@ -69,9 +69,9 @@ impl CertificateShown {
 
 /// Creates metrics and registers them for exposition.
 #[derive(Debug, Default)]
-pub(crate) struct Registry(prometheus::Registry);
+pub(crate) struct MetricRegistry(prometheus::Registry);
 
-impl Registry {
+impl MetricRegistry {
     fn register<C: Collector + Clone + 'static>(
         &self,
         metric: Result<C, MetricsError>,
@@ -81,11 +81,11 @@ impl Registry {
         Ok(metric)
     }
 
-    pub(crate) fn counter(&self, name: &str, help: &str) -> Result<IntCounter, MetricsError> {
+    pub(crate) fn register_counter(&self, name: &str, help: &str) -> Result<IntCounter, MetricsError> {
         self.register(IntCounter::new(name, help))
     }
 
-    pub(crate) fn counters(
+    pub(crate) fn register_counter_vec(
         &self,
         name: &str,
         help: &str,
@@ -94,29 +94,34 @@ impl Registry {
         self.register(GenericCounterVec::new(Opts::new(name, help), labels))
     }
 
-    pub(crate) fn gauge(&self, name: &str, help: &str) -> Result<Gauge, MetricsError> {
+    pub(crate) fn register_gauge(&self, name: &str, help: &str) -> Result<Gauge, MetricsError> {
         self.register(Gauge::new(name, help))
     }
 
-    pub(crate) fn gauges(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec, MetricsError> {
+    pub(crate) fn register_gauge_vec(
+        &self,
+        name: &str,
+        help: &str,
+        labels: &[&str],
+    ) -> Result<GaugeVec, MetricsError> {
         self.register(GenericGaugeVec::new(Opts::new(name, help), labels))
     }
 
     /// Adds a gauge that has this value.
-    pub(crate) fn show(&self, name: &str, help: &str, value: f64) -> Result<(), MetricsError> {
-        self.gauge(name, help)?.set(value);
+    pub(crate) fn export_gauge(&self, name: &str, help: &str, value: f64) -> Result<(), MetricsError> {
+        self.register_gauge(name, help)?.set(value);
         Ok(())
     }
 
     /// Adds a gauge that has one series for each value of `label`.
-    pub(crate) fn show_each<'a>(
+    pub(crate) fn export_labeled_gauge<'a>(
         &self,
         name: &str,
         help: &str,
         label: &str,
         series: impl Iterator<Item = (&'a str, f64)>,
     ) -> Result<(), MetricsError> {
-        let gauges = self.gauges(name, help, &[label])?;
+        let gauges = self.register_gauge_vec(name, help, &[label])?;
         for (label_value, value) in series {
             gauges.with_label_values(&[label_value]).set(value);
         }
@@ -124,45 +129,51 @@ impl Registry {
     }
 
     /// Adds a histogram that has one series per link.
-    fn histograms(&self, name: &str, help: &str, buckets: &[f64]) -> Result<HistogramVec, MetricsError> {
+    fn register_link_histogram(
+        &self,
+        name: &str,
+        help: &str,
+        buckets: &[f64],
+    ) -> Result<HistogramVec, MetricsError> {
         let options = HistogramOpts::new(name, help).buckets(buckets.to_vec());
         self.register(HistogramVec::new(options, &["to"]))
     }
 }
 
-impl Metrics {
+impl NodeMetrics {
     /// Creates all metrics in a new registry.
     pub fn new() -> Result<Self, MetricsError> {
-        let registry = Registry::default();
+        let registry = MetricRegistry::default();
         registry.0.register(Box::new(ProcessUsage::new()?))?;
 
         let help = "Always 1. The labels name the version and the source revision.";
-        let build_info = registry.gauges("packetboat_build_info", help, &["version", "revision"])?;
+        let build_info =
+            registry.register_gauge_vec("packetboat_build_info", help, &["version", "revision"])?;
         build_info.with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")]).set(1.0);
 
         let commit_options = HistogramOpts::new(
             "packetboat_commit_seconds",
             "Duration of a spool transaction, including its fsync.",
         )
-        .buckets(SECONDS_BUCKETS.to_vec());
+        .buckets(DURATION_BUCKETS.to_vec());
 
         Ok(Self {
-            poll_up: registry.gauges(
+            poll_up: registry.register_gauge_vec(
                 "packetboat_poll_up",
                 "1 if the last poll of a munin-node or an exporter succeeded, otherwise 0.",
                 &["target"],
             )?,
-            accepted: registry.counters(
+            accepted: registry.register_counter_vec(
                 "packetboat_accepted_metrics_total",
                 "Metrics committed to the spool, by input.",
                 &["input"],
             )?,
-            rejected: registry.counters(
+            rejected: registry.register_counter_vec(
                 "packetboat_rejected_metrics_total",
                 "Rejected lines, by input and reason.",
                 &["input", "reason"],
             )?,
-            duplicates: registry.counters(
+            duplicates: registry.register_counter_vec(
                 "packetboat_duplicate_batches_total",
                 "Duplicate batches from other nodes that were ignored, by origin.",
                 &["origin"],
@@ -175,46 +186,46 @@ impl Metrics {
     }
 
     /// The registry, for adding metrics to the same endpoint.
-    pub(crate) fn registry(&self) -> &Registry {
+    pub(crate) fn registry(&self) -> &MetricRegistry {
         &self.registry
     }
 
     /// Records whether the last poll of `target` succeeded.
-    pub(crate) fn polled(&self, target: &str, is_up: bool) {
+    pub(crate) fn record_poll_result(&self, target: &str, is_up: bool) {
         self.poll_up.with_label_values(&[target]).set(f64::from(is_up));
     }
 
     /// Removes the series of a `target` that the agent no longer polls.
-    pub(crate) fn forget_poll(&self, target: &str) {
+    pub(crate) fn remove_poll_series(&self, target: &str) {
         // The series does not exist until the first poll completes.
         drop(self.poll_up.remove_label_values(&[target]));
     }
 
     /// Removes the series of a link that the node no longer has.
-    pub(crate) fn forget_link(&self, to: &str) {
-        self.links.forget(to);
+    pub(crate) fn remove_link_series(&self, to: &str) {
+        self.links.remove_link_series(to);
     }
 
     /// Removes all certificate series, after the node's set of certificates has changed.
-    pub(crate) fn forget_certificates(&self) {
+    pub(crate) fn clear_certificates(&self) {
         self.certificates.lock().clear();
     }
 
     /// The lines committed per input since startup.
-    pub(crate) fn accepted_by_input(&self) -> [u64; Input::ALL.len()] {
-        Input::ALL.map(|input| self.accepted.with_label_values(&[input.as_str()]).get())
+    pub(crate) fn accepted_by_input(&self) -> [u64; InputKind::ALL.len()] {
+        InputKind::ALL.map(|input| self.accepted.with_label_values(&[input.as_str()]).get())
     }
 
     /// Counts `lines` from `input` that were rejected for `reason`.
-    pub fn rejected(&self, input: Input, reason: Reason, lines: u64) {
+    pub fn record_rejected_lines(&self, input: InputKind, reason: RejectionReason, lines: u64) {
         self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).inc_by(lines);
     }
 
     /// The total number of lines rejected since startup, except for NaN values.
-    pub fn refused_lines(&self) -> u64 {
+    pub fn total_rejected_lines(&self) -> u64 {
         let mut total = 0;
-        for input in Input::ALL {
-            for reason in input.reasons().filter(|reason| *reason != Reason::Nan) {
+        for input in InputKind::ALL {
+            for reason in input.rejection_reasons().filter(|reason| *reason != RejectionReason::Nan) {
                 total += self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).get();
             }
         }
@@ -228,32 +239,32 @@ impl Metrics {
     }
 
     /// Counts the parts of a remote write request that were skipped for a subscriber.
-    pub(crate) fn left_out(&self, counts: LeftOut) {
-        self.links.left_out.add(counts);
+    pub(crate) fn record_omitted(&self, counts: OmittedDataCounts) {
+        self.links.omitted.add(counts);
     }
 
     /// Sets the gauges of the certificate in `file`. `expiry_seconds` is the time until it expires, if it was ever
     /// loaded. `is_stale` means that the file's current content is not in use.
-    pub fn certificate(&self, file: &Path, expiry_seconds: Option<i64>, is_stale: bool) {
+    pub fn set_certificate_status(&self, file: &Path, expiry_seconds: Option<i64>, is_stale: bool) {
         let file = file.display().to_string();
-        let view = CertificateShown { file: file.clone(), expiry_seconds, is_stale };
+        let view = CertificateView { file: file.clone(), expiry_seconds, is_stale };
         self.certificates.lock().insert(file, view);
     }
 
     /// The certificates that the gauges show.
-    pub(crate) fn certificates(&self) -> Vec<CertificateShown> {
+    pub(crate) fn certificates(&self) -> Vec<CertificateView> {
         self.certificates.lock().values().cloned().collect()
     }
 
     /// Encodes all metrics in the Prometheus text format.
-    pub fn text(&self) -> Result<Vec<u8>, MetricsError> {
-        self.text_with(&Registry::default())
+    pub fn encode_text(&self) -> Result<Vec<u8>, MetricsError> {
+        self.encode_text_with(&MetricRegistry::default())
     }
 
-    /// Like [`Self::text`], but also includes the scrape-time metrics in `scrape_registry`.
-    pub(crate) fn text_with(&self, scrape_registry: &Registry) -> Result<Vec<u8>, MetricsError> {
+    /// Like [`Self::encode_text`], but also includes the scrape-time metrics in `scrape_registry`.
+    pub(crate) fn encode_text_with(&self, scrape_registry: &MetricRegistry) -> Result<Vec<u8>, MetricsError> {
         let certificates = self.certificates();
-        scrape_registry.show_each(
+        scrape_registry.export_labeled_gauge(
             "packetboat_certificate_expiry_seconds",
             "Time until the certificate in use expires; negative once expired.",
             "file",
@@ -262,7 +273,7 @@ impl Metrics {
                 Some((&*certificate.file, seconds as f64))
             }),
         )?;
-        scrape_registry.show_each(
+        scrape_registry.export_labeled_gauge(
             "packetboat_certificate_stale",
             "1 if the file has changed but cannot be loaded because the certificate, key and chain do not match.",
             "file",
@@ -278,20 +289,20 @@ impl Metrics {
     }
 }
 
-impl CommitObserver for Metrics {
-    fn committed(&self, seconds: f64) {
+impl CommitObserver for NodeMetrics {
+    fn on_commit(&self, seconds: f64) {
         self.commit_seconds.observe(seconds);
     }
 
-    fn accepted(&self, lines_by_input: &[u32; Input::ALL.len()]) {
-        for (input, &lines) in Input::ALL.iter().zip(lines_by_input) {
+    fn on_batch_accepted(&self, lines_by_input: &[u32; InputKind::ALL.len()]) {
+        for (input, &lines) in InputKind::ALL.iter().zip(lines_by_input) {
             if lines > 0 {
                 self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
             }
         }
     }
 
-    fn duplicate(&self, origin: &str) {
+    fn on_duplicate(&self, origin: &str) {
         self.duplicates.with_label_values(&[origin]).inc();
     }
 }

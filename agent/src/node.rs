@@ -1,7 +1,7 @@
 //! Runs one node, either an agent or a consumer, and wires up its components in data flow order: listeners, intake,
 //! spool, jobs.
 //!
-//! The spool, intake, counters and monitor live as long as the process. A reload compares the old [`Setup`] with the
+//! The spool, intake, counters and monitor live as long as the process. A reload compares the old [`NodeSetup`] with the
 //! new one, and restarts only the jobs that changed. A consumer is a node that listens only for its HTTP status
 //! endpoints.
 //!
@@ -25,70 +25,77 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use forwarder::{Clock, LogThrottle, Wall};
-use spool::{OpenError, Spool, SpoolClosed, SpoolHandle, SpoolReadError, has_database};
+use forwarder::{Clock, LogThrottle, WallTime};
+use spool::{Spool, SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, has_database};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
 
-use self::admin::Orders;
-use self::control::Controlled;
-use self::jobs::{Jobs, Parts};
-use self::listeners::{Backends, Guards, Listening, Sockets};
-use self::reload::{Outcome, Reloads};
-use self::setup::Setup;
+use self::admin::AdminState;
+use self::control::ControlContext;
+use self::jobs::{JobRunner, NodeContext};
+use self::listeners::{BoundSockets, ListenerAuth, ListenerBackends, NodeServers};
+use self::reload::{ReloadOutcome, TopologyReloader};
+use self::setup::NodeSetup;
 use self::task_group::TaskGroup;
-use self::watermark_updater::{Asking, WatermarkUpdater};
-use crate::clients::Clients;
+use self::watermark_updater::{PeerQueryConfig, WatermarkUpdater};
+use crate::clients::ClientLimiter;
 use crate::delivery::DeliveryState;
 use crate::delivery::replay::state::{ReplayState, boot_id};
-use crate::delivery::watermark::Saved;
+use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
-use crate::ingest::rules::Rules;
+use crate::ingest::rules::NodeRules;
 use crate::inputs::post;
-use crate::metrics::Metrics;
-use crate::peers::Neighbours;
-use crate::status::monitor::{Monitor, Watched};
+use crate::metrics::NodeMetrics;
+use crate::peers::PeerTracker;
+use crate::status::monitor::{MonitoredComponents, NodeMonitor};
 use crate::stomp;
 use crate::survey::SurveyHistory;
 
 /// How long startup waits for another process to release the spool lock.
-const OWNED_TIME: Duration = Duration::from_secs(5);
+const SPOOL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry interval for the spool lock.
-const OWNED_RETRY: Duration = Duration::from_millis(20);
+const SPOOL_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The retry interval for a reload while the disk is full.
-const ROOM_RETRY: Duration = Duration::from_millis(250);
-const NO_ROOM: &str = "the reload is waiting because the spool disk is full; free up space";
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const DISK_FULL_MESSAGE: &str = "the reload is waiting because the spool disk is full; free up space";
 
 /// Runs a node until `stop`, then stops its components in order. After an error the process must exit.
-pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: CancellationToken) -> Result<()> {
-    let setup = heap::compact(setup);
-    let admin_state = if setup.is_agent() { Orders::read(&setup.spool.dir).await } else { Orders::default() };
-    let is_draining = admin_state.wanted().borrow().is_draining();
+pub(crate) async fn run(
+    setup: NodeSetup,
+    clock: Clock,
+    reloads: TopologyReloader,
+    stop: CancellationToken,
+) -> Result<()> {
+    let setup = heap::reallocate_and_trim(setup);
+    let admin_state =
+        if setup.is_agent() { AdminState::load(&setup.spool.dir).await } else { AdminState::default() };
+    let is_draining = admin_state.subscribe().borrow().is_draining();
 
     // Address and certificate errors must be detected before the spool is opened.
-    let sockets = Sockets::bind_all(&setup.listen, is_draining).await?;
-    let auth = Guards::none().reload(None, &setup, &clock).await?;
+    let sockets = BoundSockets::bind_all(&setup.listen, is_draining).await?;
+    let auth = ListenerAuth::disabled().reload(None, &setup, &clock).await?;
 
-    let metrics = Arc::new(Metrics::new()?);
+    let metrics = Arc::new(NodeMetrics::new()?);
     let is_new_spool = !has_database(&setup.spool.dir);
     let (spool, thread) =
         SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
     if is_new_spool && !setup.spool.links.is_empty() {
-        watermark_updater::note_new_spool(&setup.spool.dir, clock.now()).await;
+        watermark_updater::record_spool_creation(&setup.spool.dir, clock.now()).await;
     }
 
     let thread_exit = thread.spawn().context("cannot start the spool thread")?;
     let dir = setup.spool.dir.display().to_string();
     let mut spool_tasks = TaskGroup::default();
-    spool_tasks
-        .try_start("the spool", |stop| maintenance::close_spool(spool.clone(), thread_exit, dir, stop));
+    spool_tasks.spawn_fallible("the spool", |stop| {
+        maintenance::supervise_spool_thread(spool.clone(), thread_exit, dir, stop)
+    });
 
-    let node = Node::new(setup, auth, admin_state, spool, metrics, clock).await?;
+    let node = RunningNode::new(setup, auth, admin_state, spool, metrics, clock).await?;
     let result = tokio::select! {
         biased;
-        error = task_group::first_end([&mut spool_tasks]) => return Err(error),
+        error = task_group::wait_for_any_exit([&mut spool_tasks]) => return Err(error),
         result = node.serve(sockets, reloads, stop) => result,
     };
 
@@ -99,7 +106,7 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     }
 
     // If the spool has closed, its thread returns the underlying error.
-    spool_tasks.finish().await?;
+    spool_tasks.shut_down().await?;
     result?;
 
     tracing::info!("stopped");
@@ -108,35 +115,37 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
 
 /// Whether `error` only says that the spool thread has exited.
 fn is_spool_closed(error: &anyhow::Error) -> bool {
-    error.is::<SpoolClosed>() || matches!(error.downcast_ref(), Some(SpoolReadError::Closed(_)))
+    error.is::<SpoolClosedError>() || matches!(error.downcast_ref(), Some(SpoolReadError::Closed(_)))
 }
 
 /// Opens the spool. Retries briefly if another process holds the lock, because that may be a CLI command.
-async fn open_spool(setup: &Setup, clock: &Clock) -> Result<Spool, OpenError> {
-    let open = if setup.is_agent() { Spool::open } else { Spool::open_or_wait };
-    let deadline = Instant::now() + OWNED_TIME;
+async fn open_spool(setup: &NodeSetup, clock: &Clock) -> Result<Spool, SpoolOpenError> {
+    let open = if setup.is_agent() { Spool::open } else { Spool::open_tolerating_full_disk };
+    let deadline = Instant::now() + SPOOL_LOCK_TIMEOUT;
 
     loop {
         match open(setup.spool.clone(), clock.now()) {
-            Err(OpenError::Owned { .. }) if Instant::now() < deadline => sleep(OWNED_RETRY).await,
+            Err(SpoolOpenError::InUse { .. }) if Instant::now() < deadline => {
+                sleep(SPOOL_LOCK_RETRY_INTERVAL).await
+            }
             result => return result,
         }
     }
 }
 
 /// A running node.
-struct Node {
-    setup: Setup,
-    parts: Parts,
-    jobs: Jobs,
+struct RunningNode {
+    setup: NodeSetup,
+    context: NodeContext,
+    jobs: JobRunner,
     /// The rules carry match counters, so a reload replaces them only if they changed.
-    rules: Arc<Rules>,
-    clients: Clients,
-    monitor: Monitor,
-    surveys: SurveyHistory,
-    asking: watch::Sender<Asking>,
+    rules: Arc<NodeRules>,
+    clients: ClientLimiter,
+    monitor: NodeMonitor,
+    survey_history: SurveyHistory,
+    peer_query_config: watch::Sender<PeerQueryConfig>,
     /// When the current drain started.
-    draining_since_ms: Option<Wall>,
+    draining_since: Option<WallTime>,
 }
 
 /// What the main loop of a node has to handle next.
@@ -149,16 +158,16 @@ enum NodeEvent {
     AdminStateChanged,
 }
 
-impl Node {
+impl RunningNode {
     async fn new(
-        setup: Setup,
-        auth: Guards,
-        admin_state: Orders,
+        setup: NodeSetup,
+        auth: ListenerAuth,
+        admin_state: AdminState,
         spool: SpoolHandle,
-        metrics: Arc<Metrics>,
+        metrics: Arc<NodeMetrics>,
         clock: Clock,
     ) -> Result<Self> {
-        let rules = Arc::new(Rules::new(&setup.rules));
+        let rules = Arc::new(NodeRules::new(&setup.rules));
         let router = setup.router.clone().with_rules(Arc::clone(&rules));
         let intake =
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
@@ -174,10 +183,10 @@ impl Node {
             intake.cardinality().start_learning(clock.read());
         }
 
-        let clients = Clients::new(setup.limits);
-        let peers = Neighbours::none();
+        let clients = ClientLimiter::new(setup.limits);
+        let peers = PeerTracker::empty();
         let delivery = DeliveryState::default();
-        let monitor = Monitor::new(
+        let monitor = NodeMonitor::new(
             setup.node.clone(),
             intake.clone(),
             spool.clone(),
@@ -187,153 +196,152 @@ impl Node {
             clock.clone(),
         )?;
 
-        let draining_since_ms = admin_state.wanted().borrow().draining_since_ms;
+        let draining_since_ms = admin_state.subscribe().borrow().draining_since_ms;
         Ok(Self {
-            jobs: Jobs::new(&setup).await,
-            parts: Parts {
-                clock,
-                metrics,
-                spool,
-                intake,
-                neighbours: peers,
-                delivery,
-                guards: auth,
-                orders: admin_state,
-            },
+            jobs: JobRunner::new(&setup).await,
+            context: NodeContext { clock, metrics, spool, intake, peers, delivery, auth, admin_state },
             setup,
             rules,
             clients,
             monitor,
-            surveys: SurveyHistory::default(),
-            asking: watch::Sender::default(),
-            draining_since_ms,
+            survey_history: SurveyHistory::default(),
+            peer_query_config: watch::Sender::default(),
+            draining_since: draining_since_ms,
         })
     }
 
     /// Starts all tasks, handles reloads and drains until `stop`, then stops the tasks.
     async fn serve(
         mut self,
-        sockets: Vec<Sockets>,
-        mut reloads: Reloads,
+        sockets: Vec<BoundSockets>,
+        mut reloads: TopologyReloader,
         stop: CancellationToken,
     ) -> Result<()> {
-        reloads.show_in(&self.monitor);
+        reloads.report_active_topology(&self.monitor);
 
         // The first replies that the jobs send and receive depend on this state.
-        let snapshot = watermark_updater::read(&self.setup.spool.dir).await;
-        let watermark_tracker = &self.parts.delivery.watermarks;
-        watermark_tracker.follow(Arc::clone(&self.setup.watermarks));
-        watermark_tracker.restore(snapshot.clone(), self.parts.clock.now());
+        let snapshot = watermark_updater::load_snapshot(&self.setup.spool.dir).await;
+        let watermark_tracker = &self.context.delivery.watermarks;
+        watermark_tracker.reconfigure(Arc::clone(&self.setup.watermark_plan));
+        watermark_tracker.restore(snapshot.clone(), self.context.clock.now());
 
-        let replays = &self.parts.delivery.replays;
-        replays.reconfigure(self.setup.replays.clone());
-        replays.restore(ReplayState::load(&self.setup.spool.dir), boot_id(), self.parts.clock.now());
+        let replays = &self.context.delivery.replays;
+        replays.reconfigure(self.setup.replay_plan.clone());
+        replays.restore(ReplayState::load(&self.setup.spool.dir), boot_id(), self.context.clock.now());
 
         self.start_jobs().await?;
         let (mut sealing_tasks, mut maintenance_tasks) = self.start_maintenance(snapshot);
-        let mut servers = Listening::start(
+        let mut servers = NodeServers::start(
             sockets,
-            self.backends(),
+            self.build_backends(),
             &self.setup,
             &self.clients,
             &self.monitor,
-            &self.parts.clock,
+            &self.context.clock,
         );
 
-        systemd::ready();
+        systemd::notify_ready();
         tracing::info!("ready");
 
-        let mut desired_state = self.parts.orders.wanted();
+        let mut desired_state = self.context.admin_state.subscribe();
         loop {
-            let tasks =
-                self.jobs.tasks().chain(servers.tasks()).chain([&mut sealing_tasks, &mut maintenance_tasks]);
+            let tasks = self
+                .jobs
+                .task_groups()
+                .chain(servers.task_groups())
+                .chain([&mut sealing_tasks, &mut maintenance_tasks]);
             let event = tokio::select! {
                 biased;
-                error = task_group::first_end(tasks) => return Err(error),
+                error = task_group::wait_for_any_exit(tasks) => return Err(error),
                 () = stop.cancelled() => break,
-                (file, mesh) = reloads.next() => NodeEvent::Reload { file, mesh },
+                (file, mesh) = reloads.wait_for_reload() => NodeEvent::Reload { file, mesh },
                 Ok(()) = desired_state.changed() => NodeEvent::AdminStateChanged,
             };
 
             match event {
                 NodeEvent::AdminStateChanged => {
                     let draining_since = desired_state.borrow_and_update().draining_since_ms;
-                    self.drain(draining_since, &mut servers).await?;
+                    self.apply_drain_state(draining_since, &mut servers).await?;
                 }
                 NodeEvent::Reload { file, mesh } => {
-                    systemd::reloading();
+                    systemd::notify_reloading();
                     let outcome = self.reload(mesh, &mut servers, &stop).await?;
                     if outcome.is_ok() {
-                        reloads.show_in(&self.monitor);
+                        reloads.report_active_topology(&self.monitor);
                     }
-                    self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now()));
-                    systemd::ready();
+                    self.monitor.on_reload(reload::report_outcome(outcome, file, self.context.clock.now()));
+                    systemd::notify_ready();
                 }
             }
         }
 
-        systemd::stopping();
+        systemd::notify_stopping();
         // The listeners finish processing the data they have received, and the links wait for outstanding receipts.
-        let status_tasks = servers.finish_inputs().await?;
+        let status_tasks = servers.shut_down_inputs().await?;
 
         // Before the links stop, flush the lines that are still waiting for a group commit or a tick.
-        drop(self.parts.intake.pause().await);
-        self.parts.spool.flush().await?;
+        drop(self.context.intake.pause().await);
+        self.context.spool.flush().await?;
 
-        self.jobs.finish().await?;
-        sealing_tasks.finish().await?;
-        maintenance_tasks.finish().await?;
-        status_tasks.finish().await
+        self.jobs.shut_down().await?;
+        sealing_tasks.shut_down().await?;
+        maintenance_tasks.shut_down().await?;
+        status_tasks.shut_down().await
     }
 
     /// Starts the tasks that survive reloads. Returns one group for the intake, and one for the spool, monitor and
     /// control socket.
-    fn start_maintenance(&self, snapshot: Saved) -> (TaskGroup, TaskGroup) {
-        let Parts { spool, intake, orders: admin_state, clock, delivery, .. } = self.parts.clone();
+    fn start_maintenance(&self, snapshot: WatermarkSnapshot) -> (TaskGroup, TaskGroup) {
+        let NodeContext { spool, intake, admin_state, clock, delivery, .. } = self.context.clone();
         let monitor = &self.monitor;
         let spool_dir = &self.setup.spool.dir;
 
         let mut sealing_tasks = TaskGroup::default();
         let sealer = intake.clone();
-        sealing_tasks.start("batch sealing", |stop| async move { sealer.keep_sealing(stop).await });
+        sealing_tasks.spawn("batch sealing", |stop| async move { sealer.run_batch_sealers(stop).await });
 
         let mut tasks = TaskGroup::default();
-        tasks.start("problem reporting", |stop| maintenance::tell_problems(monitor.clone(), stop));
-        tasks.start("the topology watcher", |stop| maintenance::watch_topology(monitor.clone(), stop));
-        tasks.try_start("spool maintenance", |stop| maintenance::tick(spool.clone(), monitor.clone(), stop));
+        tasks.spawn("problem reporting", |stop| maintenance::report_problems(monitor.clone(), stop));
+        tasks.spawn("the topology watcher", |stop| maintenance::watch_topology(monitor.clone(), stop));
+        tasks.spawn_fallible("spool maintenance", |stop| {
+            maintenance::run_spool_maintenance(spool.clone(), monitor.clone(), stop)
+        });
 
         let certificate_check = maintenance::watch_next_hop_certificates(monitor.clone(), clock.clone());
         tasks.spawn_cancellable("the next hop certificate check", certificate_check);
 
         let updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
-        tasks.start("the watermark updater", |stop| {
-            updater.run(spool_dir.clone(), snapshot, self.asking.subscribe(), stop)
+        tasks.spawn("the watermark updater", |stop| {
+            updater.run(spool_dir.clone(), snapshot, self.peer_query_config.subscribe(), stop)
         });
 
         if self.setup.is_agent() {
             let intake = intake.clone();
             let spool_dir = spool_dir.clone();
-            tasks.start("saving the known series", |stop| async move {
-                intake.cardinality().keep_saving(&spool_dir, || intake.full().all(), stop).await
+            tasks.spawn("saving the known series", |stop| async move {
+                intake
+                    .cardinality()
+                    .save_periodically(&spool_dir, || intake.full_queues().are_all_full(), stop)
+                    .await
             });
         }
 
         let replays = delivery.replays.clone();
         tasks.spawn_cancellable("replays", replays.clone().run(spool.clone(), clock.clone()));
-        tasks.start("saving the replays", |stop| replays.clone().keep_saving(spool_dir.clone(), stop));
+        tasks.spawn("saving the replays", |stop| replays.clone().save_until_stopped(spool_dir.clone(), stop));
 
-        let carbon_poller = monitor.carbon().clone().keep_polling(clock.clone());
+        let carbon_poller = monitor.carbon_monitor().clone().poll_forever(clock.clone());
         tasks.spawn_cancellable("the carbon counters", carbon_poller);
 
-        let control_context = Controlled {
+        let control_context = ControlContext {
             spool,
             intake,
             monitor: monitor.clone(),
-            orders: admin_state,
+            admin_state,
             listen: self.setup.listen.clone(),
             clock,
             replays,
-            admin: Mutex::default(),
+            admin_lock: Mutex::default(),
         };
         // The control socket must be open by the time the HTTP endpoints report that the agent is ready.
         let control_server = control::serve(spool_dir.clone(), control_context);
@@ -344,29 +352,29 @@ impl Node {
 
     /// Starts the jobs that are not running yet, and publishes the current setup to the monitor.
     async fn start_jobs(&mut self) -> Result<()> {
-        let Self { setup, parts: context, draining_since_ms, .. } = self;
+        let Self { setup, context, draining_since: draining_since_ms, .. } = self;
         let is_draining = draining_since_ms.is_some();
 
-        self.clients.limit(setup.limits);
-        context.intake.cardinality().limit(setup.limits.series_per_client);
-        context.intake.cardinality().expect_growth(setup.expected_senders.new_series.clone());
-        context.intake.producers().set_expected(setup.expected_senders.clone());
-        self.clients.fit(setup.files);
+        self.clients.set_limits(setup.limits);
+        context.intake.cardinality().set_limit(setup.limits.series_per_client);
+        context.intake.cardinality().set_clients_expected_to_grow(setup.expected_senders.new_series.clone());
+        context.intake.producers().set_expected_senders(setup.expected_senders.clone());
+        self.clients.set_fd_budget(setup.fd_budget);
 
-        context.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, context.clock.steady());
-        context.delivery.watermarks.follow(Arc::clone(&setup.watermarks));
-        context.delivery.acks.follow(&setup.mesh.acknowledged);
+        context.peers.reconfigure(&setup.mesh.sending_peers, &setup.mesh.feeds, context.clock.steady());
+        context.delivery.watermarks.reconfigure(Arc::clone(&setup.watermark_plan));
+        context.delivery.acks.reconfigure(&setup.mesh.end_to_end_backlogs);
         context.spool.set_draining(is_draining);
-        context.delivery.replays.reconfigure(setup.replays.clone());
+        context.delivery.replays.reconfigure(setup.replay_plan.clone());
 
-        self.monitor.carbon().reconfigure(setup.graphite_webs());
-        self.asking.send_replace(setup.asking());
-        context.orders.forget_other_links(&setup.link_names()).await;
+        self.monitor.carbon_monitor().reconfigure(setup.graphite_webs());
+        self.peer_query_config.send_replace(setup.peer_query_config());
+        context.admin_state.clear_pauses_except(&setup.link_names()).await;
 
-        let links = self.jobs.start(setup, is_draining, context).await?;
+        let links = self.jobs.start_missing_jobs(setup, is_draining, context).await?;
 
-        let users = context.guards.users.clone();
-        self.monitor.watch(Watched {
+        let users = context.auth.users.clone();
+        self.monitor.set_components(MonitoredComponents {
             node: setup.node.clone(),
             links,
             users,
@@ -377,55 +385,60 @@ impl Node {
     }
 
     /// Builds the backends for the listeners.
-    fn backends(&self) -> Backends {
+    fn build_backends(&self) -> ListenerBackends {
         let setup = &self.setup;
-        let Parts { intake, neighbours: peers, delivery, guards: auth, clock, .. } = &self.parts;
-        let is_draining = self.draining_since_ms.is_some();
+        let NodeContext { intake, peers, delivery, auth, clock, .. } = &self.context;
+        let is_draining = self.draining_since.is_some();
 
-        let settings = stomp::Settings {
+        let settings = stomp::StompServerSettings {
             is_draining,
-            neighbours: peers.clone(),
+            peer_tracker: peers.clone(),
             delivery: delivery.clone(),
             ..setup.stomp.clone()
         };
-        let surveyor = self.surveys.surveyor(&setup.mesh, &setup.node.name, &setup.client_tls, clock);
+        let surveyor =
+            self.survey_history.create_surveyor(&setup.mesh, &setup.node.name, &setup.client_tls, clock);
 
-        Backends {
-            posts: post::Backend {
+        ListenerBackends {
+            http_inputs: post::HttpInputBackend {
                 users: auth.users.clone(),
                 queues: settings.destinations.iter().cloned().collect(),
                 intake: intake.clone(),
                 is_draining,
                 otlp: setup.otlp.clone(),
             },
-            stomp: Arc::new(stomp::Backend {
+            stomp: Arc::new(stomp::StompBackend {
                 settings: Arc::new(settings),
                 users: auth.users.clone(),
                 intake: intake.clone(),
                 subscribers: self.jobs.subscribers(setup),
             }),
-            guards: auth.clone(),
+            auth: auth.clone(),
             surveyor: Arc::new(surveyor),
         }
     }
 
     /// Starts or cancels a drain. Once the status shows a drain, every accepted metric is in the spool.
-    async fn drain(&mut self, draining_since: Option<Wall>, servers: &mut Listening) -> Result<()> {
-        if self.draining_since_ms == draining_since {
+    async fn apply_drain_state(
+        &mut self,
+        draining_since: Option<WallTime>,
+        servers: &mut NodeServers,
+    ) -> Result<()> {
+        if self.draining_since == draining_since {
             return Ok(());
         }
 
-        let was_draining = self.draining_since_ms.is_some();
+        let was_draining = self.draining_since.is_some();
         let is_draining = draining_since.is_some();
-        self.draining_since_ms = draining_since;
+        self.draining_since = draining_since;
 
         if is_draining && !was_draining {
-            servers.drain(self.backends()).await?;
-            self.jobs.stop_others(&self.setup, &self.setup, is_draining, &self.parts.spool).await?;
+            servers.drain(self.build_backends()).await?;
+            self.jobs.stop_obsolete_jobs(&self.setup, &self.setup, is_draining, &self.context.spool).await?;
             // Pausing the intake flushes the lines that it still holds.
-            drop(self.parts.intake.pause().await);
+            drop(self.context.intake.pause().await);
         } else if was_draining && !is_draining {
-            servers.reopen(self.backends()).await?;
+            servers.cancel_drain(self.build_backends()).await?;
         }
 
         self.start_jobs().await
@@ -435,45 +448,45 @@ impl Node {
     async fn reload(
         &mut self,
         mesh: Result<Mesh, String>,
-        servers: &mut Listening,
+        servers: &mut NodeServers,
         stop: &CancellationToken,
-    ) -> Result<Outcome> {
-        let setup = mesh.and_then(|mesh| self.setup.find_in(&mesh).map_err(|error| error.to_string()));
-        let mut new_setup = match heap::compact(setup) {
+    ) -> Result<ReloadOutcome> {
+        let setup = mesh.and_then(|mesh| self.setup.rebuild_from(&mesh).map_err(|error| error.to_string()));
+        let mut new_setup = match heap::reallocate_and_trim(setup) {
             Ok(new_setup) => new_setup,
             Err(errors) => return Ok(Err(errors)),
         };
-        let restart_keys = new_setup.keep_until_restart(&self.setup);
+        let restart_keys = new_setup.keep_restart_only_settings(&self.setup);
 
-        self.parts.guards =
-            match self.parts.guards.reload(Some(&self.setup), &new_setup, &self.parts.clock).await {
+        self.context.auth =
+            match self.context.auth.reload(Some(&self.setup), &new_setup, &self.context.clock).await {
                 Ok(auth) => auth,
                 Err(error) => return Ok(Err(format!("{error:#}"))),
             };
 
         // The topology is accepted.
-        let is_draining = self.draining_since_ms.is_some();
+        let is_draining = self.draining_since.is_some();
         let running_backlogs =
-            self.jobs.stop_others(&self.setup, &new_setup, is_draining, &self.parts.spool).await?;
+            self.jobs.stop_obsolete_jobs(&self.setup, &new_setup, is_draining, &self.context.spool).await?;
 
         if new_setup.rules != self.setup.rules {
-            self.rules = Arc::new(Rules::new(&new_setup.rules));
+            self.rules = Arc::new(NodeRules::new(&new_setup.rules));
         }
 
         let mut log_throttle = LogThrottle::default();
-        while !self.reroute(&new_setup, &running_backlogs).await? {
-            if log_throttle.failed(Instant::now(), NO_ROOM).is_some() {
-                tracing::warn!(dir = %new_setup.spool.dir.display(), "{NO_ROOM}");
+        while !self.try_switch_links(&new_setup, &running_backlogs).await? {
+            if log_throttle.record_failure(Instant::now(), DISK_FULL_MESSAGE).is_some() {
+                tracing::warn!(dir = %new_setup.spool.dir.display(), "{DISK_FULL_MESSAGE}");
             }
-            if stop.run_until_cancelled(sleep(ROOM_RETRY)).await.is_none() {
+            if stop.run_until_cancelled(sleep(DISK_FULL_RETRY_INTERVAL)).await.is_none() {
                 return Ok(Err("not enough free space on the spool disk for the reload".to_owned()));
             }
         }
 
-        let changes = new_setup.differences(&self.setup).join(", ");
+        let changes = new_setup.describe_changes(&self.setup).join(", ");
         self.setup = new_setup;
         self.start_jobs().await?;
-        servers.publish(self.backends());
+        servers.switch_backends(self.build_backends());
 
         let summary = if changes.is_empty() { "nothing for this node" } else { &changes };
         tracing::info!(changed = summary, "topology reloaded");
@@ -482,8 +495,12 @@ impl Node {
 
     /// Switches the spool and the intake to the links of `new_setup`, between two batches. The `running_backlogs` keep
     /// their leases. Returns false if the spool cannot write right now.
-    async fn reroute(&mut self, new_setup: &Setup, running_backlogs: &[String]) -> Result<bool, SpoolClosed> {
-        let Parts { intake, spool, .. } = &mut self.parts;
+    async fn try_switch_links(
+        &mut self,
+        new_setup: &NodeSetup,
+        running_backlogs: &[String],
+    ) -> Result<bool, SpoolClosedError> {
+        let NodeContext { intake, spool, .. } = &mut self.context;
         let paused_intake = intake.pause().await;
 
         let has_stopped_backlogs = running_backlogs.len() < new_setup.spool.links.len();

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use spool::fsync;
 
 /// Replaces the content of `path`. After a power failure, the file has either the old or the new content.
-pub(crate) async fn replace(path: &Path, content: Vec<u8>) -> io::Result<()> {
-    replace_in_parts(path, std::iter::once(content)).await
+pub(crate) async fn replace_atomically(path: &Path, content: Vec<u8>) -> io::Result<()> {
+    replace_atomically_in_parts(path, std::iter::once(content)).await
 }
 
-/// Like [`replace`], for content that is generated part by part.
-pub(crate) async fn replace_in_parts(
+/// Like [`replace_atomically`], for content that is generated part by part.
+pub(crate) async fn replace_atomically_in_parts(
     path: &Path,
     parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
 ) -> io::Result<()> {
-    on_blocking_thread(path, move |path| {
+    run_on_blocking_thread(path, move |path| {
         let temp_path = path.with_extension("new");
         let mut file = File::create(&temp_path)?;
 
@@ -39,8 +39,8 @@ pub(crate) async fn replace_in_parts(
 }
 
 /// Makes the latest replacement or removal of `path` survive a power failure.
-pub(crate) async fn sync_directory_of(path: &Path) -> io::Result<()> {
-    on_blocking_thread(path, |path| {
+pub(crate) async fn sync_parent_directory(path: &Path) -> io::Result<()> {
+    run_on_blocking_thread(path, |path| {
         let directory = File::open(path.with_file_name("."))?;
         fsync(&directory)
     })
@@ -49,7 +49,7 @@ pub(crate) async fn sync_directory_of(path: &Path) -> io::Result<()> {
 
 /// Runs `work` on the file at `path`.
 #[expect(clippy::disallowed_methods, reason = "commits on the spool thread must not wait for these files")]
-pub(crate) async fn on_blocking_thread<T: Send + 'static>(
+pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

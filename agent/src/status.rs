@@ -21,29 +21,29 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forwarder::fault::LinkFault;
-use forwarder::{LinkState, LinkWatch, Reading, Wall};
+use forwarder::link_error::LinkErrorCause;
+use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::{Loss, Outage, Report};
+use spool::{LossEntry, Outage, SpoolReport};
 
-use crate::clients::habits::OddProducer;
-use crate::clients::producers::ProducerShown;
-use crate::clients::troubled_clients::TroubledClient;
-use crate::delivery::acks::AcksShown;
-use crate::delivery::replay::state::{DatabaseRestart, Replay};
-use crate::delivery::watermark::{CompleteShown, Gap, Unverified};
-use crate::ingest::cardinality::CardinalityShown;
-use crate::ingest::rules::RuleShown;
-use crate::metrics::CertificateShown;
-use crate::peers::NeighbourShown;
-use crate::peers::clocks::ClockShown;
+use crate::clients::client_errors::ClientErrorView;
+use crate::clients::producers::ProducerView;
+use crate::clients::send_pattern::AnomalousProducer;
+use crate::delivery::acks::AcksView;
+use crate::delivery::replay::state::{DatabaseRestart, RequestedReplay};
+use crate::delivery::watermark::{DeliveryGap, UnverifiedRange, WatermarkView};
+use crate::ingest::cardinality::CardinalityView;
+use crate::ingest::rules::RuleView;
+use crate::metrics::CertificateView;
+use crate::peers::PeerView;
+use crate::peers::clocks::PeerClockView;
 use crate::status::carbon::CarbonCounters;
-use crate::status::forecast::Forecast;
-use crate::status::health::Health;
-use crate::status::inputs::InputShown;
+use crate::status::forecast::SpoolForecast;
+use crate::status::health::HealthReport;
+use crate::status::inputs::InputView;
 use crate::status::next_hop::{NextHop, NextHopCertificate};
 use crate::status::problems::Problem;
-use crate::status::topology_file::TopologyShown;
+use crate::status::topology_file::TopologyView;
 use crate::users::LockedOutUser;
 
 /// The commit that this program was built from.
@@ -52,85 +52,90 @@ pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("PACKETBOAT_REVISION"), ")");
 
 /// A spool counts as filling once its oldest metric is this old.
-const FILLS_AFTER: Duration = Duration::from_secs(5 * 60);
+const MIN_AGE_FOR_FILL_FORECAST: Duration = Duration::from_secs(5 * 60);
 /// Younger metrics are usually just in flight, so their count shows no trend.
-const DRAINS_AFTER: Duration = Duration::from_secs(10);
+const MIN_AGE_FOR_DRAIN_FORECAST: Duration = Duration::from_secs(10);
 /// A spool that would take longer than this to fill up does not count as filling.
-const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
+const MAX_FILL_FORECAST_SECONDS: u64 = 365 * 24 * 3600;
 
 /// A snapshot of a node's state. It may come from another release, so missing fields get default values.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Status {
+pub(crate) struct NodeStatus {
     pub(crate) mesh: String,
     pub(crate) name: String,
     pub(crate) kind: NodeKind,
     /// The systemd unit, for remedies.
     #[serde(skip)]
-    pub(crate) unit: String,
+    pub(crate) systemd_unit: String,
     pub(crate) version: String,
     /// The commit that the program was built from. Releases before 0.2.0 do not report it.
     pub(crate) revision: Option<String>,
-    pub(crate) now_ms: Wall,
+    pub(crate) now_ms: WallTime,
     /// All current problems, worst first.
     pub(crate) problems: Vec<Problem>,
-    pub(crate) forecast: ForecastShown,
+    pub(crate) forecast: ForecastView,
     /// All losses recorded in the spool, newest first.
-    pub(crate) losses: Vec<Loss>,
+    pub(crate) losses: Vec<LossEntry>,
     /// All link outages recorded in the spool, newest first.
-    pub(crate) outages: Vec<OutageShown>,
+    pub(crate) outages: Vec<OutageView>,
     /// The watermark of each origin in each database that the node writes to.
-    pub(crate) complete: Vec<CompleteShown>,
+    #[serde(rename = "complete")]
+    pub(crate) watermarks: Vec<WatermarkView>,
     /// The time ranges whose metrics arrived late, newest first.
     #[serde(rename = "holes")]
-    pub(crate) gaps: Vec<Gap>,
+    pub(crate) gaps: Vec<DeliveryGap>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
-    pub(crate) unverified: Vec<Unverified>,
+    pub(crate) unverified: Vec<UnverifiedRange>,
     /// The names under which several agents are sending to this node.
     pub(crate) duplicate_agents: Vec<String>,
     /// The restarts of the Graphite servers that the node writes to, newest first.
     pub(crate) database_restarts: Vec<DatabaseRestart>,
     /// The replays that the node has requested, newest first.
-    pub(crate) replays: Vec<Replay>,
+    pub(crate) replays: Vec<RequestedReplay>,
     /// carbon's own drops, per `graphite_web`.
     pub(crate) carbon: Vec<CarbonCounters>,
     /// The node's outbound connections.
-    pub(crate) links: Vec<LinkShown>,
+    pub(crate) links: Vec<LinkView>,
     /// The state of the end-to-end acknowledgements.
-    pub(crate) acks: AcksShown,
+    pub(crate) acks: AcksView,
     /// The nodes that send metrics to this one.
-    pub(crate) neighbours: Vec<NeighbourShown>,
+    #[serde(rename = "neighbours")]
+    pub(crate) peers: Vec<PeerView>,
     /// The health reports received from peers in the last few minutes.
-    pub(crate) neighbours_health: Vec<Health>,
+    #[serde(rename = "neighbours_health")]
+    pub(crate) peer_health: Vec<HealthReport>,
     /// The clock skew of each node whose batches arrive here.
-    pub(crate) clocks: Vec<ClockShown>,
-    pub(crate) inputs: Vec<InputShown>,
+    pub(crate) clocks: Vec<PeerClockView>,
+    pub(crate) inputs: Vec<InputView>,
     /// The top producers of the last few minutes, largest first.
-    pub(crate) producers: Vec<ProducerShown>,
+    pub(crate) producers: Vec<ProducerView>,
     /// The producers that have stopped sending or have skewed timestamps, most recent first.
-    pub(crate) odd_producers: Vec<OddProducer>,
-    pub(crate) series: CardinalityShown,
+    #[serde(rename = "odd_producers")]
+    pub(crate) anomalous_producers: Vec<AnomalousProducer>,
+    pub(crate) series: CardinalityView,
     /// The ten rules that have dropped or renamed the most metrics, in configuration order.
-    pub(crate) rules: Vec<RuleShown>,
+    pub(crate) rules: Vec<RuleView>,
     /// When the agent stopped accepting metrics because of `packetboat drain`.
-    pub(crate) draining_since_ms: Option<Wall>,
+    pub(crate) draining_since_ms: Option<WallTime>,
     /// `None` for a node without a topology file, and for releases before 0.2.0.
-    pub(crate) topology: Option<TopologyShown>,
+    pub(crate) topology: Option<TopologyView>,
     /// Set if the last reload did not fully apply the topology file.
     pub(crate) stale_topology: Option<StaleTopology>,
     pub(crate) locked_out_users: Vec<LockedOutUser>,
-    pub(crate) certificates: Vec<CertificateShown>,
+    pub(crate) certificates: Vec<CertificateView>,
     pub(crate) next_hop_certificates: Vec<NextHopCertificate>,
     /// The clients whose lines or sessions were rejected recently.
-    pub(crate) troubled_clients: Vec<TroubledClient>,
+    #[serde(rename = "troubled_clients")]
+    pub(crate) client_errors: Vec<ClientErrorView>,
     /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in `troubled_clients`.
     #[serde(default)]
-    pub(crate) otlp_collisions: Vec<TroubledClient>,
+    pub(crate) otlp_collisions: Vec<ClientErrorView>,
     /// The spool directory.
     pub(crate) spool_dir: PathBuf,
     /// When an agent's spool was created. `None` if a release before 0.3.0 created it.
-    pub(crate) spool_created_ms: Option<Wall>,
-    pub(crate) spool: Report,
+    pub(crate) spool_created_ms: Option<WallTime>,
+    pub(crate) spool: SpoolReport,
 }
 
 /// The role of a node in its mesh.
@@ -174,20 +179,22 @@ pub(crate) mod as_word {
 pub(crate) struct StaleTopology {
     pub(crate) file: PathBuf,
     /// The time of the reload.
-    pub(crate) since_ms: Wall,
+    pub(crate) since_ms: WallTime,
     /// The first error in a rejected file. `None` if the file was accepted.
-    pub(crate) fault: Option<String>,
+    #[serde(rename = "fault")]
+    pub(crate) error: Option<String>,
     /// The changed keys that need a restart.
-    pub(crate) after_restart: Vec<String>,
+    #[serde(rename = "after_restart")]
+    pub(crate) keys_needing_restart: Vec<String>,
 }
 
 /// A link in `/status.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct LinkShown {
+pub(crate) struct LinkView {
     pub(crate) name: String,
     pub(crate) state: LinkState,
-    pub(crate) since_ms: Wall,
+    pub(crate) since_ms: WallTime,
     /// Whether a stalled link still delivers a few batches.
     pub(crate) trickles: bool,
     /// The remote nodes. A consumer has two: its database, and the node that it consumes from.
@@ -196,18 +203,20 @@ pub(crate) struct LinkShown {
     pub(crate) failed_endpoints: Vec<FailedEndpoint>,
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
-    pub(crate) oldest_in_flight_ms: Option<Wall>,
+    pub(crate) oldest_in_flight_ms: Option<WallTime>,
     /// The age of the link's batches, if all of them have been late for a while.
     pub(crate) late_seconds: Option<u64>,
     /// The number of samples skipped because they cannot be written as lines, and when one was last skipped.
-    pub(crate) left_out_metrics: u64,
-    pub(crate) left_out_ms: Option<Wall>,
+    #[serde(rename = "left_out_metrics")]
+    pub(crate) skipped_metrics: u64,
+    #[serde(rename = "left_out_ms")]
+    pub(crate) last_skipped_ms: Option<WallTime>,
     /// The next hop's throughput, if it is slow and more metrics are waiting.
     pub(crate) slow_metrics_per_second: Option<u64>,
     pub(crate) last_error: Option<String>,
     /// The cause of `last_error`. Only used locally, to choose a remedy.
     #[serde(skip)]
-    pub(crate) fault: LinkFault,
+    pub(crate) error_cause: LinkErrorCause,
     pub(crate) reconnects: u64,
     pub(crate) confirmed_batches: u64,
     pub(crate) confirmed_lines: u64,
@@ -222,13 +231,13 @@ pub(crate) struct LinkShown {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FailedEndpoint {
     pub(crate) address: String,
-    pub(crate) since_ms: Wall,
+    pub(crate) since_ms: WallTime,
 }
 
 /// An outage in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct OutageShown {
+pub(crate) struct OutageView {
     #[serde(flatten)]
     pub(crate) outage: Outage,
     /// The metrics that the link lost during the outage.
@@ -238,23 +247,24 @@ pub(crate) struct OutageShown {
 /// The spool forecasts, in seconds. They follow the ingest and delivery rates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ForecastShown {
+pub(crate) struct ForecastView {
     /// When the spool became full. `None` if it is not full.
-    pub(crate) full_since_ms: Option<Wall>,
+    pub(crate) full_since_ms: Option<WallTime>,
     /// The time until the spool is full at the current rate. `None` if it is not filling, or has only just started.
     pub(crate) full_seconds: Option<u64>,
     /// How long an empty spool could buffer all incoming metrics, at the average rate of the last day.
-    pub(crate) holds_seconds: Option<u64>,
+    #[serde(rename = "holds_seconds")]
+    pub(crate) capacity_seconds: Option<u64>,
     /// The time to drain each link's backlog at the current rate. Omits backlogs that are recent or not shrinking.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
 }
 
-impl LinkShown {
+impl LinkView {
     /// Adds the drain estimate and the start of the ongoing outage, which may predate the last restart.
-    pub(crate) fn with_history(
+    pub(crate) fn with_outage_history(
         mut self,
-        spool: &Report,
-        forecast: &ForecastShown,
+        spool: &SpoolReport,
+        forecast: &ForecastView,
         outages: &[Outage],
     ) -> Self {
         let ongoing_failure = outages
@@ -273,8 +283,8 @@ impl LinkShown {
     /// `None` if the link has no backlog in the spool, or if it is up and has no forecast.
     fn estimate_drain_seconds(
         &self,
-        spool: &Report,
-        forecast: &ForecastShown,
+        spool: &SpoolReport,
+        forecast: &ForecastView,
         outages: &[Outage],
     ) -> Option<u64> {
         let report = spool.links.iter().find(|report| report.name == self.name)?;
@@ -284,11 +294,16 @@ impl LinkShown {
 
         // There is no current rate, so use the rate after earlier outages.
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
-        Some(outages::drain_seconds(&self.name, report.backlog.lines, max_rate, outages))
+        Some(outages::estimate_drain_seconds(&self.name, report.backlog.lines, max_rate, outages))
     }
 
     /// The state at `now` of the link to `next_hops`.
-    pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now: Wall) -> Self {
+    pub(crate) fn new(
+        watch: &LinkWatch,
+        next_hops: &[NextHop],
+        forecast: &SpoolForecast,
+        now: WallTime,
+    ) -> Self {
         let status = watch.status();
         let failed_endpoints = status
             .failed_endpoints
@@ -296,7 +311,7 @@ impl LinkShown {
             .map(|(address, age)| FailedEndpoint { address, since_ms: now - age })
             .collect();
 
-        let is_delivering = status.state == LinkState::Up || status.trickles;
+        let is_delivering = status.state == LinkState::Up || status.is_trickling;
         let confirmed_per_second =
             if is_delivering { forecast.confirmed_per_second(watch.name()) } else { 0.0 };
 
@@ -304,17 +319,17 @@ impl LinkShown {
             name: watch.name().to_owned(),
             state: status.state,
             since_ms: status.since,
-            trickles: status.trickles,
+            trickles: status.is_trickling,
             next_hops: next_hops.to_vec(),
             failed_endpoints,
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(|age| now - age),
             slow_metrics_per_second: status.slow_rate,
-            left_out_metrics: status.left_out.map_or(0, |(metrics, _)| metrics),
-            left_out_ms: status.left_out.map(|(_, skipped_at)| skipped_at),
+            skipped_metrics: status.omitted_samples.map_or(0, |(metrics, _)| metrics),
+            last_skipped_ms: status.omitted_samples.map(|(_, skipped_at)| skipped_at),
             late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
-            fault: status.fault,
+            error_cause: status.fault,
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,
@@ -325,10 +340,10 @@ impl LinkShown {
     }
 }
 
-impl OutageShown {
+impl OutageView {
     /// Attributes the losses to the outages. Both lists are sorted newest first.
-    pub(crate) fn all(outages: Vec<Outage>, losses: &[Loss]) -> Vec<Self> {
-        let lost_per_outage = outages::lost_lines(&outages, losses);
+    pub(crate) fn attribute_losses(outages: Vec<Outage>, losses: &[LossEntry]) -> Vec<Self> {
+        let lost_per_outage = outages::lost_lines_per_outage(&outages, losses);
         outages
             .into_iter()
             .zip(lost_per_outage)
@@ -337,23 +352,26 @@ impl OutageShown {
     }
 }
 
-impl ForecastShown {
+impl ForecastView {
     /// The forecasts for `spool` at `now`.
-    pub(crate) fn of(forecast: &Forecast, spool: &Report, now: Reading) -> Self {
+    pub(crate) fn new(forecast: &SpoolForecast, spool: &SpoolReport, now: ClockReading) -> Self {
         // The rates are too volatile for a forecast when a spool has only just started to fill.
-        let has_backlog =
-            spool.undelivered_since().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
-        let is_a_tenth_full = spool.needed_bytes() >= spool.limit_bytes / 10;
+        let has_backlog = spool
+            .undelivered_since()
+            .is_some_and(|oldest| now.wall.since(oldest) >= MIN_AGE_FOR_FILL_FORECAST);
+        let is_a_tenth_full = spool.unevictable_bytes() >= spool.limit_bytes / 10;
         let full_seconds = if has_backlog || is_a_tenth_full {
-            whole(forecast.full_seconds()).filter(|&seconds| seconds < FILLS_WITHIN_SECONDS)
+            whole_seconds(forecast.seconds_until_full())
+                .filter(|&seconds| seconds < MAX_FILL_FORECAST_SECONDS)
         } else {
             None
         };
 
         let mut drain_seconds = BTreeMap::new();
         for link in &spool.links {
-            let is_recent = link.oldest_ms.is_some_and(|oldest| now.wall.since(oldest) < DRAINS_AFTER);
-            if !is_recent && let Some(seconds) = whole(forecast.drain_seconds(&link.name)) {
+            let is_recent =
+                link.oldest_ms.is_some_and(|oldest| now.wall.since(oldest) < MIN_AGE_FOR_DRAIN_FORECAST);
+            if !is_recent && let Some(seconds) = whole_seconds(forecast.drain_seconds(&link.name)) {
                 drain_seconds.insert(link.name.clone(), seconds);
             }
         }
@@ -361,14 +379,14 @@ impl ForecastShown {
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds,
-            holds_seconds: whole(forecast.lasts_seconds()),
+            capacity_seconds: whole_seconds(forecast.capacity_seconds()),
             drain_seconds,
         }
     }
 }
 
 /// Truncates `text` to `max_chars` characters.
-pub(crate) fn cut(text: &str, max_chars: usize) -> String {
+pub(crate) fn truncate_text(text: &str, max_chars: usize) -> String {
     match text.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
@@ -376,7 +394,7 @@ pub(crate) fn cut(text: &str, max_chars: usize) -> String {
 }
 
 /// Rounds down to whole seconds. `None` for infinity.
-fn whole(seconds: f64) -> Option<u64> {
+fn whole_seconds(seconds: f64) -> Option<u64> {
     let duration = Duration::try_from_secs_f64(seconds).ok()?;
     Some(duration.as_secs())
 }

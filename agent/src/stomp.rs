@@ -10,6 +10,7 @@
 mod decode;
 mod dispatcher;
 mod encode;
+mod error;
 mod frame;
 mod message;
 mod negotiate;
@@ -19,7 +20,6 @@ pub mod probe;
 mod read_buffer;
 mod read_timeouts;
 mod reader;
-mod refusal;
 mod server;
 mod session;
 mod session_reader;
@@ -31,19 +31,19 @@ mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::OtherMeshes;
+use forwarder::wire::ForeignMeshLogger;
 
 #[cfg(test)]
-pub(crate) use server::tests::serve_one;
-pub(crate) use server::{Backend, serve};
+pub(crate) use server::tests::serve_one_session;
+pub(crate) use server::{StompBackend, serve};
 
 use crate::delivery::DeliveryState;
-use crate::peers::Neighbours;
-use crate::users::Peers;
+use crate::peers::PeerTracker;
+use crate::users::DeclaredPeers;
 
 /// The settings of a STOMP server.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct StompServerSettings {
     /// The name of the mesh.
     pub mesh: String,
     /// The name of this node.
@@ -51,25 +51,25 @@ pub struct Settings {
     /// The destinations that accept metrics, such as `/queue/graphite`, in the order of the topology's queues.
     pub destinations: Vec<String>,
     /// Whether clients may subscribe to the destinations.
-    pub serves: bool,
+    pub accepts_subscribers: bool,
     /// Whether the agent is being drained, in which case it only serves subscribers.
     pub is_draining: bool,
     /// Whether any queue depends on subscribers from outside the mesh.
     pub needs_subscribers: bool,
     /// The nodes with a declared link to this one.
-    pub peers: Peers,
+    pub trusted_peers: DeclaredPeers,
     /// The names of the nodes to which this one sends metrics.
     pub next_hops: Vec<String>,
     /// The nodes that send metrics to this one.
-    pub neighbours: Neighbours,
+    pub peer_tracker: PeerTracker,
     /// Tracks the watermarks that sessions receive and send.
     pub delivery: DeliveryState,
     /// Other meshes from which this node has received metrics.
-    pub other_meshes: Arc<OtherMeshes>,
+    pub other_meshes: Arc<ForeignMeshLogger>,
     /// The interval at which the server can send heartbeats. `ZERO` disables them.
-    pub beats_offered: Duration,
+    pub offered_heartbeat_interval: Duration,
     /// The heartbeat interval that the server requests from clients. `ZERO` requests no heartbeats.
-    pub beats_wished: Duration,
+    pub requested_heartbeat_interval: Duration,
     /// Limits on the memory and time that clients may use.
     pub limits: SessionLimits,
 }
@@ -78,51 +78,51 @@ pub struct Settings {
 #[derive(Debug, Clone, Copy)]
 pub struct SessionLimits {
     /// Maximum size of a frame's command and headers.
-    pub header_bytes: usize,
+    pub max_header_bytes: usize,
     /// Maximum number of headers per frame.
-    pub header_count: usize,
+    pub max_header_count: usize,
     /// Maximum size of a frame body.
-    pub body_bytes: usize,
+    pub max_body_bytes: usize,
     /// Timeout from accepting the connection to the end of the CONNECT frame.
-    pub connect_time: Duration,
+    pub connect_timeout: Duration,
     /// Timeout for receiving a frame, measured from its first byte and restarted every 8 KiB. It is paused while the
     /// server is not reading from the session.
-    pub frame_time: Duration,
+    pub frame_timeout: Duration,
     /// Write timeout for a client that has stopped reading.
-    pub write_time: Duration,
+    pub write_timeout: Duration,
     /// Maximum number of open transactions per session.
-    pub transactions: usize,
+    pub max_transactions: usize,
     /// Maximum total size of a session's open transactions.
-    pub transaction_bytes: usize,
+    pub max_transaction_bytes: usize,
     /// Timeout from BEGIN to COMMIT.
-    pub transaction_time: Duration,
+    pub transaction_timeout: Duration,
     /// Maximum size of the frames queued for one client. At this limit the server stops reading from the session.
-    pub outstanding_bytes: usize,
+    pub max_outstanding_bytes: usize,
     /// Maximum number of concurrent sessions with a subscription. Each may hold a few unread batches in memory.
-    pub subscribers: usize,
+    pub max_subscribers: usize,
     /// Memory budget for large frames and open transactions, shared by all sessions.
-    pub shared_bytes: usize,
+    pub memory_budget_bytes: usize,
     /// Grace period at shutdown for sessions to process the frames they have already received.
-    pub stop_time: Duration,
+    pub shutdown_grace_period: Duration,
 }
 
-impl Settings {
+impl StompServerSettings {
     /// Returns settings with default limits for `node` in `mesh`, accepting metrics at `destinations`.
     pub fn new(mesh: &str, node: &str, destinations: Vec<String>) -> Self {
         Self {
             mesh: mesh.to_owned(),
             node: node.to_owned(),
             destinations,
-            serves: false,
+            accepts_subscribers: false,
             is_draining: false,
             needs_subscribers: false,
-            peers: Peers::new(&[]),
+            trusted_peers: DeclaredPeers::new(&[]),
             next_hops: Vec::new(),
-            neighbours: Neighbours::none(),
+            peer_tracker: PeerTracker::empty(),
             delivery: DeliveryState::default(),
             other_meshes: Arc::default(),
-            beats_offered: Duration::from_secs(1),
-            beats_wished: Duration::from_secs(10),
+            offered_heartbeat_interval: Duration::from_secs(1),
+            requested_heartbeat_interval: Duration::from_secs(10),
             limits: SessionLimits::default(),
         }
     }
@@ -131,19 +131,19 @@ impl Settings {
 impl Default for SessionLimits {
     fn default() -> Self {
         Self {
-            header_bytes: 16 * 1024,
-            header_count: 128,
-            body_bytes: 1024 * 1024,
-            connect_time: Duration::from_secs(10),
-            frame_time: Duration::from_secs(60),
-            write_time: Duration::from_secs(60),
-            transactions: 16,
-            transaction_bytes: 4 * 1024 * 1024,
-            transaction_time: Duration::from_secs(60),
-            outstanding_bytes: 256 * 1024,
-            subscribers: 2048,
-            shared_bytes: 64 * 1024 * 1024,
-            stop_time: Duration::from_secs(10),
+            max_header_bytes: 16 * 1024,
+            max_header_count: 128,
+            max_body_bytes: 1024 * 1024,
+            connect_timeout: Duration::from_secs(10),
+            frame_timeout: Duration::from_secs(60),
+            write_timeout: Duration::from_secs(60),
+            max_transactions: 16,
+            max_transaction_bytes: 4 * 1024 * 1024,
+            transaction_timeout: Duration::from_secs(60),
+            max_outstanding_bytes: 256 * 1024,
+            max_subscribers: 2048,
+            memory_budget_bytes: 64 * 1024 * 1024,
+            shutdown_grace_period: Duration::from_secs(10),
         }
     }
 }

@@ -15,21 +15,21 @@ pub(crate) mod testing;
 pub(crate) mod tests;
 mod watch;
 
-use forwarder::tls::Certificate;
+use forwarder::tls::CertificateInfo;
 
-pub(crate) use acceptor::{Acceptor, HandshakeError, linger};
-pub(crate) use certificates::Certificates;
-pub(crate) use listeners::{ListenerKind, Listeners};
-pub(crate) use socket::{Socket, closed};
-pub(crate) use watch::watch;
+pub(crate) use acceptor::{TlsAcceptError, TlsSessionAcceptor, discard_until_closed};
+pub(crate) use certificates::ListenerCertificates;
+pub(crate) use listeners::{ListenerKind, TcpListeners};
+pub(crate) use socket::{SharedTcpStream, wait_for_peer_close};
+pub(crate) use watch::watch_certificates;
 
 /// A TLS session with a client. Boxed, because it is large and would inflate every future that holds it.
-pub(crate) type TlsStream = Box<tokio_rustls::server::TlsStream<Socket>>;
+pub(crate) type ServerTlsStream = Box<tokio_rustls::server::TlsStream<SharedTcpStream>>;
 
 /// How a listener treats a client without a certificate when `client_ca` is set. An invalid certificate is always
 /// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClientCertificate {
+pub(crate) enum ClientCertPolicy {
     /// The listener rejects the client.
     Required,
     /// The listener accepts the client, which authenticates by other means.
@@ -38,12 +38,12 @@ pub(crate) enum ClientCertificate {
 
 /// Returns the names in the client certificate, or nothing if none was presented. The handshake has verified that
 /// `client_ca` signed the certificate and that the client has its private key.
-pub(crate) fn client_names(stream: &TlsStream) -> Vec<String> {
+pub(crate) fn client_certificate_names(stream: &ServerTlsStream) -> Vec<String> {
     let (_, session) = stream.get_ref();
     let Some([leaf_der, ..]) = session.peer_certificates() else { return Vec::new() };
 
-    match Certificate::parse(leaf_der) {
-        Some(certificate) => certificate.names(),
+    match CertificateInfo::parse(leaf_der) {
+        Some(certificate) => certificate.subject_names(),
         None => Vec::new(),
     }
 }

@@ -1,7 +1,7 @@
 //! Authentication and authorization of an agent's users, independent of STOMP.
 //!
-//! At CONNECT a session presents a [`Claim`]: a login and passcode, or a client certificate. [`Users::admit`] returns
-//! its [`Permissions`], which the session checks on each SEND and SUBSCRIBE. [`Peers`] decides whether its
+//! At CONNECT a session presents a [`LoginAttempt`]: a login and passcode, or a client certificate. [`Users::authenticate`] returns
+//! its [`Permissions`], which the session checks on each SEND and SUBSCRIBE. [`DeclaredPeers`] decides whether its
 //! `packetboat-*` headers are trusted.
 //!
 //! Passcodes are stored as argon2 hashes (`stored_hash`, `hash_file`), which are deliberately slow to verify. `checker`
@@ -11,13 +11,13 @@
 //! the same response. No log line, error or `Debug` output contains a secret.
 
 mod checker;
-mod denied;
+mod error;
 mod hash_file;
-mod keyed;
+mod keyed_hash;
+mod login_backoff;
+mod passcode_cache;
 mod peers;
-mod penalties;
 mod permissions;
-mod remembered;
 mod stored_hash;
 
 use std::fmt;
@@ -29,64 +29,64 @@ use forwarder::Clock;
 use tokio::time::sleep;
 use topology::model::{PasscodeHash, User};
 
-use crate::clients::network::network;
+use crate::clients::network::client_network;
 
-pub use denied::Denied;
+pub use error::AuthenticationError;
 pub(crate) use hash_file::{LockedOutUser, check_hash_file};
-pub(crate) use peers::own_metrics;
-pub use peers::{OtherNode, Peers, TrustedPeer};
+pub(crate) use peers::self_metric_prefix;
+pub use peers::{DeclaredPeers, NodeMismatchError, TrustedPeer};
 pub use permissions::Permissions;
 pub(crate) use stored_hash::hash_passcode;
 #[cfg(test)]
 pub(crate) use stored_hash::tests::quick_hash;
-pub use stored_hash::{HashFault, MakeError};
+pub use stored_hash::{HashPasscodeError, ParseHashError};
 
-use checker::{CheckPasscode, PasscodeChecker};
-use hash_file::HashFile;
-use keyed::{Key, Tag};
-use penalties::{LoginSource, Penalties, REFUSED_AFTER};
-use remembered::{Remembered, WrongPasscodes};
+use checker::{PasscodeChecker, VerifyPasscodeFn};
+use hash_file::PasscodeHashFile;
+use keyed_hash::{HmacKey, HmacTag};
+use login_backoff::{LoginBackoff, LoginSource, REJECTION_DELAY};
+use passcode_cache::{PasscodeCache, WrongPasscodeCache};
 use stored_hash::StoredHash;
 
 /// How often hash files are checked in the absence of logins.
-const POLL_EVERY: Duration = Duration::from_secs(10);
+const HASH_FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The users of one agent. Cheap to clone. All listeners share one instance, and therefore the login limits.
 #[derive(Clone)]
 pub struct Users(
     /// `None` if there are no users.
-    Option<Arc<LoginRules>>,
+    Option<Arc<Authenticator>>,
 );
 
-struct LoginRules {
-    users: Vec<KnownUser>,
-    key: Key,
+struct Authenticator {
+    users: Vec<UserAccount>,
+    key: HmacKey,
     checker: PasscodeChecker,
-    penalties: Arc<Penalties>,
-    wrong: Arc<WrongPasscodes>,
+    backoff: Arc<LoginBackoff>,
+    wrong_passcodes: Arc<WrongPasscodeCache>,
 }
 
 #[derive(Debug)]
-struct KnownUser {
+struct UserAccount {
     login: String,
-    certificate: Option<String>,
-    passcode: UserPasscode,
+    certificate_name: Option<String>,
+    passcode: PasscodeHashSource,
     permissions: Permissions,
-    remembered: Arc<Remembered>,
+    passcode_cache: Arc<PasscodeCache>,
 }
 
 /// The source of a user's passcode hash.
 #[derive(Debug)]
-enum UserPasscode {
+enum PasscodeHashSource {
     None,
     /// The hash is inline in the topology.
-    Fixed(Arc<StoredHash>),
-    File(Box<HashFile>),
+    Inline(Arc<StoredHash>),
+    File(Box<PasscodeHashFile>),
 }
 
 /// The identity that a session claims. Does not implement `Debug`, which would leak the passcode.
 #[derive(Clone, Copy)]
-pub struct Claim<'a> {
+pub struct LoginAttempt<'a> {
     /// The `login` header from CONNECT. An empty value is treated as missing.
     pub login: Option<&'a [u8]>,
     /// The `passcode` header from CONNECT.
@@ -109,23 +109,23 @@ pub struct Credentials {
 
 /// The result of a successful authentication. Its `Debug` output contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admission {
+pub struct AuthenticatedUser {
     /// The session's permissions.
     pub permissions: Permissions,
     /// The stored hash that the passcode matched. `None` if no passcode was needed.
-    passcode: Option<Arc<StoredHash>>,
+    passcode_hash: Option<Arc<StoredHash>>,
 }
 
 /// An error while loading the users of a topology.
 #[derive(Debug, thiserror::Error)]
-pub enum UsersError {
+pub enum LoadUsersError {
     /// A user's passcode hash is invalid.
     #[error("the passcode_hash of user {login:?} {error}")]
-    Hash {
+    InvalidHash {
         /// The login of the user.
         login: String,
         /// The problem with the hash.
-        error: HashFault,
+        error: ParseHashError,
     },
     /// The system's random number generator failed.
     #[error("cannot generate a random key")]
@@ -136,27 +136,27 @@ pub enum UsersError {
 struct PasscodeCandidate<'a> {
     /// `None` if there is no user with this login and a usable hash. The check still runs, so that timing does not
     /// reveal this.
-    user: Option<&'a KnownUser>,
+    user: Option<&'a UserAccount>,
     hash: Arc<StoredHash>,
     /// The keyed hash of login, stored hash and passcode.
-    tag: Tag,
+    tag: HmacTag,
 }
 
 impl Users {
     /// Creates the users of an agent. Without any user, everybody is admitted.
-    pub fn new(users: &[User], clock: Clock) -> Result<Self, UsersError> {
-        Self::with_check(users, &clock, Arc::new(StoredHash::fits))
+    pub fn new(users: &[User], clock: Clock) -> Result<Self, LoadUsersError> {
+        Self::with_verifier(users, &clock, Arc::new(StoredHash::verify_passcode))
     }
 
     /// Admits everybody.
-    pub fn everybody() -> Self {
+    pub fn without_authentication() -> Self {
         Self(None)
     }
 
     /// Returns the users of a reloaded topology, preserving cached passcodes and failed-login state.
-    pub(crate) fn reload(&self, users: &[User], clock: &Clock) -> Result<Self, UsersError> {
+    pub(crate) fn reload(&self, users: &[User], clock: &Clock) -> Result<Self, LoadUsersError> {
         if users.is_empty() {
-            return Ok(Self::everybody());
+            return Ok(Self::without_authentication());
         }
         let Some(previous) = &self.0 else {
             return Self::new(users, clock.clone());
@@ -164,34 +164,38 @@ impl Users {
 
         let mut accounts = Vec::new();
         for user in users {
-            let mut account = KnownUser::new(user, clock)?;
+            let mut account = UserAccount::new(user, clock)?;
             if let Some(old_account) = previous.find_by_login(user.login.as_bytes()) {
-                account.remembered = Arc::clone(&old_account.remembered);
+                account.passcode_cache = Arc::clone(&old_account.passcode_cache);
             }
             accounts.push(account);
         }
 
-        let authenticator = LoginRules {
+        let authenticator = Authenticator {
             users: accounts,
             key: previous.key.clone(),
             checker: previous.checker.clone(),
-            penalties: Arc::clone(&previous.penalties),
-            wrong: Arc::clone(&previous.wrong),
+            backoff: Arc::clone(&previous.backoff),
+            wrong_passcodes: Arc::clone(&previous.wrong_passcodes),
         };
         Ok(Self(Some(Arc::new(authenticator))))
     }
 
-    fn with_check(users: &[User], clock: &Clock, verify: CheckPasscode) -> Result<Self, UsersError> {
+    fn with_verifier(
+        users: &[User],
+        clock: &Clock,
+        verify: VerifyPasscodeFn,
+    ) -> Result<Self, LoadUsersError> {
         if users.is_empty() {
-            return Ok(Self::everybody());
+            return Ok(Self::without_authentication());
         }
 
-        let authenticator = LoginRules {
-            users: users.iter().map(|user| KnownUser::new(user, clock)).collect::<Result<_, _>>()?,
-            key: Key::draw()?,
+        let authenticator = Authenticator {
+            users: users.iter().map(|user| UserAccount::new(user, clock)).collect::<Result<_, _>>()?,
+            key: HmacKey::generate()?,
             checker: PasscodeChecker::new(verify),
-            penalties: Arc::default(),
-            wrong: Arc::default(),
+            backoff: Arc::default(),
+            wrong_passcodes: Arc::default(),
         };
         Ok(Self(Some(Arc::new(authenticator))))
     }
@@ -200,156 +204,166 @@ impl Users {
     pub(crate) async fn poll_hash_files(self) {
         loop {
             for file in self.hash_files() {
-                file.hash().await;
+                file.load_or_log_error().await;
             }
-            sleep(POLL_EVERY).await;
+            sleep(HASH_FILE_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the users whose hash files were unusable when last read.
-    pub(crate) fn locked_out(&self) -> Vec<LockedOutUser> {
-        self.hash_files().filter_map(HashFile::locked_out).collect()
+    pub(crate) fn locked_out_users(&self) -> Vec<LockedOutUser> {
+        self.hash_files().filter_map(PasscodeHashFile::locked_out_user).collect()
     }
 
-    fn hash_files(&self) -> impl Iterator<Item = &HashFile> {
+    fn hash_files(&self) -> impl Iterator<Item = &PasscodeHashFile> {
         let users = match &self.0 {
             Some(authenticator) => authenticator.users.as_slice(),
             None => &[],
         };
         users.iter().filter_map(|user| match &user.passcode {
-            UserPasscode::File(file) => Some(&**file),
+            PasscodeHashSource::File(file) => Some(&**file),
             _ => None,
         })
     }
 
     /// Authenticates a session. This can take several seconds, because checks may be queued and attempts after a
     /// failure are delayed. Cancel-safe.
-    pub async fn admit(&self, attempt: Claim<'_>) -> Result<Admission, Denied> {
+    pub async fn authenticate(
+        &self,
+        attempt: LoginAttempt<'_>,
+    ) -> Result<AuthenticatedUser, AuthenticationError> {
         let Some(authenticator) = &self.0 else {
-            return Ok(Admission { permissions: Permissions::of_everybody(), passcode: None });
+            return Ok(AuthenticatedUser { permissions: Permissions::unrestricted(), passcode_hash: None });
         };
 
         let login = attempt.login.filter(|login| !login.is_empty());
-        if let Some(user) = authenticator.by_certificate(login, attempt.certificate_names) {
-            return Ok(user.admitted(None));
+        if let Some(user) = authenticator.find_by_certificate(login, attempt.certificate_names) {
+            return Ok(user.to_authenticated(None));
         }
 
         let (Some(login), Some(passcode)) = (login, attempt.passcode) else {
-            return Err(Denied::Anonymous);
+            return Err(AuthenticationError::MissingCredentials);
         };
-        authenticator.by_passcode(login, passcode, network(attempt.peer)).await
+        authenticator.authenticate_with_passcode(login, passcode, client_network(attempt.peer)).await
     }
 
     /// Re-authenticates an open session after a reload. Succeeds if its user still has the same passcode, or a
     /// certificate in `certificate_names`. The permissions may have changed.
-    pub async fn admit_again(
+    pub async fn reauthenticate(
         &self,
-        previous: &Admission,
+        previous: &AuthenticatedUser,
         certificate_names: &[String],
-    ) -> Result<Admission, Denied> {
+    ) -> Result<AuthenticatedUser, AuthenticationError> {
         let login = previous.permissions.login();
         let Some(authenticator) = &self.0 else {
             return match login {
                 // The session's user has been removed.
-                Some(_) => Err(Denied::Changed),
+                Some(_) => Err(AuthenticationError::UserChanged),
                 None => Ok(previous.clone()),
             };
         };
 
-        let login = login.ok_or(Denied::Anonymous)?;
-        let user = authenticator.find_by_login(login.as_bytes()).ok_or(Denied::Changed)?;
-        let has_same_credentials = match &previous.passcode {
-            Some(previous_hash) => user.hash().await.as_ref() == Some(previous_hash),
+        let login = login.ok_or(AuthenticationError::MissingCredentials)?;
+        let user = authenticator.find_by_login(login.as_bytes()).ok_or(AuthenticationError::UserChanged)?;
+        let has_same_credentials = match &previous.passcode_hash {
+            Some(previous_hash) => user.load_passcode_hash().await.as_ref() == Some(previous_hash),
             None => user.has_certificate(certificate_names),
         };
         if !has_same_credentials {
-            return Err(Denied::Changed);
+            return Err(AuthenticationError::UserChanged);
         }
 
-        Ok(user.admitted(previous.passcode.clone()))
+        Ok(user.to_authenticated(previous.passcode_hash.clone()))
     }
 }
 
-impl LoginRules {
-    fn find_by_login(&self, login: &[u8]) -> Option<&KnownUser> {
+impl Authenticator {
+    fn find_by_login(&self, login: &[u8]) -> Option<&UserAccount> {
         self.users.iter().find(|user| user.login.as_bytes() == login)
     }
 
     /// Returns the first user whose certificate is among `names`. If the session sent a login, it must be
     /// that user's.
-    fn by_certificate(&self, login: Option<&[u8]>, names: &[String]) -> Option<&KnownUser> {
+    fn find_by_certificate(&self, login: Option<&[u8]>, names: &[String]) -> Option<&UserAccount> {
         self.users.iter().find(|user| {
             let login_matches = login.is_none_or(|login| login == user.login.as_bytes());
             login_matches && user.has_certificate(names)
         })
     }
 
-    async fn by_passcode(&self, login: &[u8], passcode: &[u8], network: IpAddr) -> Result<Admission, Denied> {
-        let login_source = LoginSource::of_login(network, self.key.tag(&[b"login", login]));
-        let network_source = LoginSource::of_network(network);
+    async fn authenticate_with_passcode(
+        &self,
+        login: &[u8],
+        passcode: &[u8],
+        network: IpAddr,
+    ) -> Result<AuthenticatedUser, AuthenticationError> {
+        let login_source = LoginSource::from_login(network, self.key.compute_tag(&[b"login", login]));
+        let network_source = LoginSource::from_network(network);
         let sources = [login_source, network_source];
 
         // A cached result needs no check, and bypasses the backoff.
-        let may_be_guess = self.penalties.suspects(&login_source);
-        if let Some(candidate) = self.suspect(login, passcode).await {
+        let may_be_guess = self.backoff.has_recent_failures(&login_source);
+        if let Some(candidate) = self.load_candidate(login, passcode).await {
             if let Some(user) = candidate.user {
                 let is_cached = if may_be_guess {
-                    user.remembered.knows_among_guesses(&candidate.tag)
+                    user.passcode_cache.look_up_rate_limited(&candidate.tag)
                 } else {
-                    user.remembered.knows(&candidate.tag)
+                    user.passcode_cache.contains(&candidate.tag)
                 };
                 if is_cached {
-                    return Ok(user.admitted(Some(candidate.hash)));
+                    return Ok(user.to_authenticated(Some(candidate.hash)));
                 }
             }
 
-            if self.wrong.knows(&candidate.tag) {
-                sleep(REFUSED_AFTER).await;
-                return Err(Denied::Wrong);
+            if self.wrong_passcodes.contains(&candidate.tag) {
+                sleep(REJECTION_DELAY).await;
+                return Err(AuthenticationError::InvalidCredentials);
             }
         }
 
-        self.penalties.wait(&sources).await?;
+        self.backoff.wait_for_next_attempt(&sources).await?;
 
         // The hash may have changed during the wait.
-        let Some(candidate) = self.suspect(login, passcode).await else {
-            self.penalties.failed(&sources);
-            return Err(Denied::Wrong);
+        let Some(candidate) = self.load_candidate(login, passcode).await else {
+            self.backoff.record_failure(&sources);
+            return Err(AuthenticationError::InvalidCredentials);
         };
 
-        let has_recent_failures = self.penalties.suspects(&network_source);
+        let has_recent_failures = self.backoff.has_recent_failures(&network_source);
         let is_match = self
             .checker
             .check(candidate.tag, network, has_recent_failures, &candidate.hash, passcode)
             .await?;
         match candidate.user {
             Some(user) if is_match => {
-                user.remembered.note(candidate.tag);
-                self.penalties.succeeded(&sources);
-                Ok(user.admitted(Some(candidate.hash)))
+                user.passcode_cache.insert(candidate.tag);
+                self.backoff.record_success(&sources);
+                Ok(user.to_authenticated(Some(candidate.hash)))
             }
             _ => {
-                self.wrong.note(candidate.tag);
-                self.penalties.failed(&sources);
-                Err(Denied::Wrong)
+                self.wrong_passcodes.insert(candidate.tag);
+                self.backoff.record_failure(&sources);
+                Err(AuthenticationError::InvalidCredentials)
             }
         }
     }
 
     /// Returns the user with this login and its hash. If either is missing, returns a dummy hash that matches no
     /// passcode and costs as much to check as the first usable hash. Returns `None` if no user has a usable hash.
-    async fn suspect(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
-        let tag = |hash: &StoredHash| self.key.tag(&[b"passcode", login, hash.text().as_bytes(), passcode]);
+    async fn load_candidate(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
+        let tag = |hash: &StoredHash| {
+            self.key.compute_tag(&[b"passcode", login, hash.to_phc_string().as_bytes(), passcode])
+        };
 
         if let Some(user) = self.find_by_login(login)
-            && let Some(hash) = user.hash().await
+            && let Some(hash) = user.load_passcode_hash().await
         {
             return Some(PasscodeCandidate { user: Some(user), tag: tag(&hash), hash });
         }
 
         for user in &self.users {
-            if let Some(hash) = user.hash().await {
-                let hash = Arc::new(hash.stand_in());
+            if let Some(hash) = user.load_passcode_hash().await {
+                let hash = Arc::new(hash.to_dummy_hash());
                 return Some(PasscodeCandidate { user: None, tag: tag(&hash), hash });
             }
         }
@@ -357,51 +371,58 @@ impl LoginRules {
     }
 }
 
-impl KnownUser {
-    fn new(user: &User, clock: &Clock) -> Result<Self, UsersError> {
+impl UserAccount {
+    fn new(user: &User, clock: &Clock) -> Result<Self, LoadUsersError> {
         let login = user.login.clone();
         let passcode = match &user.passcode {
-            None => UserPasscode::None,
+            None => PasscodeHashSource::None,
             Some(PasscodeHash::Text(text)) => match StoredHash::parse(text) {
-                Ok(hash) => UserPasscode::Fixed(Arc::new(hash)),
-                Err(error) => return Err(UsersError::Hash { login, error }),
+                Ok(hash) => PasscodeHashSource::Inline(Arc::new(hash)),
+                Err(error) => return Err(LoadUsersError::InvalidHash { login, error }),
             },
-            Some(PasscodeHash::File(path)) => {
-                UserPasscode::File(Box::new(HashFile::new(login.clone(), path.clone(), clock.clone())))
-            }
+            Some(PasscodeHash::File(path)) => PasscodeHashSource::File(Box::new(PasscodeHashFile::new(
+                login.clone(),
+                path.clone(),
+                clock.clone(),
+            ))),
         };
 
         Ok(Self {
             login,
-            certificate: user.certificate.clone(),
+            certificate_name: user.certificate.clone(),
             passcode,
-            permissions: Permissions::of(user),
-            remembered: Arc::default(),
+            permissions: Permissions::from_user(user),
+            passcode_cache: Arc::default(),
         })
     }
 
-    fn admitted(&self, passcode_hash: Option<Arc<StoredHash>>) -> Admission {
-        Admission { permissions: self.permissions.clone(), passcode: passcode_hash }
+    fn to_authenticated(&self, passcode_hash: Option<Arc<StoredHash>>) -> AuthenticatedUser {
+        AuthenticatedUser { permissions: self.permissions.clone(), passcode_hash }
     }
 
     fn has_certificate(&self, names: &[String]) -> bool {
-        self.certificate.as_ref().is_some_and(|certificate| names.contains(certificate))
+        self.certificate_name.as_ref().is_some_and(|certificate| names.contains(certificate))
     }
 
     /// The hash of the passcode. `None` if there is none, or if its file cannot be used now.
-    async fn hash(&self) -> Option<Arc<StoredHash>> {
+    async fn load_passcode_hash(&self) -> Option<Arc<StoredHash>> {
         match &self.passcode {
-            UserPasscode::None => None,
-            UserPasscode::Fixed(hash) => Some(Arc::clone(hash)),
-            UserPasscode::File(file) => file.hash().await,
+            PasscodeHashSource::None => None,
+            PasscodeHashSource::Inline(hash) => Some(Arc::clone(hash)),
+            PasscodeHashSource::File(file) => file.load_or_log_error().await,
         }
     }
 }
 
 impl Credentials {
     /// Combines the credentials with the certificate names and the peer address into a login attempt.
-    pub fn claim<'a>(&'a self, certificate_names: &'a [String], peer: IpAddr) -> Claim<'a> {
-        Claim { login: self.login.as_deref(), passcode: self.passcode.as_deref(), certificate_names, peer }
+    pub fn as_login_attempt<'a>(&'a self, certificate_names: &'a [String], peer: IpAddr) -> LoginAttempt<'a> {
+        LoginAttempt {
+            login: self.login.as_deref(),
+            passcode: self.passcode.as_deref(),
+            certificate_names,
+            peer,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The data that moves over a link: a [`Batch`] and its [`Part`]s. A batch contains metric lines, or a chunk of a
+//! The data that moves over a link: a [`Batch`] and its [`BatchPart`]s. A batch contains metric lines, or a chunk of a
 //! remote write request.
 
 pub mod crc;
@@ -14,16 +14,16 @@ use bytes::Bytes;
 use zstd::bulk::Decompressor;
 use zstd::zstd_safe::DParameter;
 
-use crate::clock::Period;
-use crate::remote_write::{self, LeftOut, Malformed, Piece};
+use crate::clock::TimeRange;
+use crate::remote_write::{self, MalformedProtobufError, OmittedDataCounts, RemoteWriteChunk};
 
-pub use crate::sizes::{BATCH_LINES_MAX, BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX, LINE_BYTES_MAX};
+pub use crate::sizes::{MAX_BATCH_LINES, MAX_BATCH_PARTS, MAX_BATCH_RAW_BYTES, MAX_LINE_BYTES};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 
 /// The fixed overhead in a batch's weight. It approximates the batch's bookkeeping memory or frame headers.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;
 /// While fresh batches are waiting, one backlog batch is sent per this many fresh batches.
-pub(crate) const FRESH_PER_BACKLOG: u32 = 9;
+pub(crate) const FRESH_BATCHES_PER_BACKLOG_BATCH: u32 = 9;
 /// The first bytes of every zstd frame.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
@@ -52,7 +52,7 @@ impl Epoch {
 
     /// Derives the epoch of `sequence`. `self` is the epoch of sequence 0.
     #[must_use]
-    pub fn of_sequence(mut self, sequence: u8) -> Self {
+    pub fn for_sequence(mut self, sequence: u8) -> Self {
         self.0[15] ^= sequence;
         self
     }
@@ -60,7 +60,7 @@ impl Epoch {
 
 /// How the bytes of a part are stored and sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encoding {
+pub enum BatchEncoding {
     /// LF-terminated lines.
     Plain,
     /// LF-terminated lines in one zstd frame with a content checksum.
@@ -70,12 +70,12 @@ pub enum Encoding {
     Request,
 }
 
-impl Encoding {
+impl BatchEncoding {
     /// Detects the encoding of `body`. No valid line starts with the magic bytes of the other encodings.
-    pub fn of(body: &[u8]) -> Self {
+    pub fn detect(body: &[u8]) -> Self {
         if body.starts_with(&ZSTD_MAGIC) {
             Self::Zstd
-        } else if body.first() == Some(&remote_write::MAGIC) {
+        } else if body.first() == Some(&remote_write::CHUNK_MAGIC) {
             Self::Request
         } else {
             Self::Plain
@@ -83,16 +83,16 @@ impl Encoding {
     }
 
     /// The encoding and the body of `content`, which zstd has compressed to `frame`.
-    pub fn pack(content: &[u8], frame: &[u8]) -> (Self, Bytes) {
-        if remote_write::is_request(content) {
-            (Self::Request, [&[remote_write::MAGIC], frame].concat().into())
+    pub fn wrap_zstd_frame(content: &[u8], frame: &[u8]) -> (Self, Bytes) {
+        if remote_write::is_remote_write_chunk(content) {
+            (Self::Request, [&[remote_write::CHUNK_MAGIC], frame].concat().into())
         } else {
             (Self::Zstd, Bytes::copy_from_slice(frame))
         }
     }
 
     /// The zstd frame in `body`. `None` if it is plain.
-    pub fn frame(self, body: &[u8]) -> Option<&[u8]> {
+    pub fn zstd_frame(self, body: &[u8]) -> Option<&[u8]> {
         match self {
             Self::Plain => None,
             Self::Zstd => Some(body),
@@ -103,8 +103,8 @@ impl Encoding {
 
 /// Counts the metrics in the decoded `content` of a batch.
 pub fn count_metrics(content: &[u8]) -> u32 {
-    if let Ok(chunk) = Piece::read(content) {
-        return chunk.metrics();
+    if let Ok(chunk) = RemoteWriteChunk::parse_summary(content) {
+        return chunk.metric_count();
     }
 
     let lines = memchr::memchr_iter(b'\n', content).count();
@@ -128,9 +128,9 @@ impl Lane {
 
 /// Identifies the origin of a batch. The sequence numbers are in the parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Label {
+pub struct BatchOrigin {
     /// The node that accepted the lines and numbered the batch.
-    pub origin: Arc<str>,
+    pub node: Arc<str>,
     /// The epoch in which that node numbered the batch.
     pub epoch: Epoch,
     /// Names of the nodes that the batch has passed, in order.
@@ -142,21 +142,21 @@ pub struct Label {
     pub is_unawaited: bool,
 }
 
-impl Label {
+impl BatchOrigin {
     /// The origin of a fresh batch that has passed no node.
     pub fn new(origin: impl Into<Arc<str>>, epoch: Epoch) -> Self {
-        Self { origin: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
+        Self { node: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
     }
 
     /// The first agent that the batch passed through. Unlike the origin, it is unchanged if a later agent renumbers the
     /// batch.
     pub fn site(&self) -> &str {
-        self.hops.first().unwrap_or(&self.origin)
+        self.hops.first().unwrap_or(&self.node)
     }
 
     /// Whether the batch is in a routing loop, meaning that it has already passed through `node` twice. One earlier
     /// pass can be legitimate, because the route may be reversed while the batch is queued.
-    pub fn goes_round(&self, node: &str) -> bool {
+    pub fn is_in_routing_loop(&self, node: &str) -> bool {
         let passes = self.hops.iter().filter(|hop| hop.as_ref() == node).count();
         passes > 1
     }
@@ -164,7 +164,7 @@ impl Label {
 
 /// One batch as its origin created it. Every hop preserves its sequence number and lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct BatchPart {
     /// Its sequence number within `(origin, epoch)`.
     pub seq: u64,
     /// Number of lines.
@@ -181,19 +181,19 @@ pub struct Part {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     /// `None` if the lines come from a producer that is not a node. Such a batch has no identity.
-    pub label: Option<Label>,
+    pub origin: Option<BatchOrigin>,
     /// How every part is encoded.
-    pub encoding: Encoding,
+    pub encoding: BatchEncoding,
     /// Never empty. All parts have the same origin and consecutive `seq`. There are at most
-    /// [`BATCH_PARTS_MAX`] parts, with at most [`BATCH_RAW_BYTES_MAX`] raw bytes together.
-    pub parts: Vec<Part>,
+    /// [`MAX_BATCH_PARTS`] parts, with at most [`MAX_BATCH_RAW_BYTES`] raw bytes together.
+    pub parts: Vec<BatchPart>,
     /// When the first and the last line were accepted, in ms since the Unix epoch.
     pub accepted_ms: RangeInclusive<i64>,
 }
 
 /// Why the body of a part could not be decoded.
 #[derive(Debug, thiserror::Error)]
-pub enum DecodeError {
+pub enum BatchDecodeError {
     /// zstd could not decode the body: it is truncated, corrupt, or larger than announced.
     #[error("the zstd body of part {seq} does not decode to {raw_bytes} bytes: {cause}")]
     Zstd {
@@ -206,7 +206,7 @@ pub enum DecodeError {
     },
     /// The decoded size differs from the announced size.
     #[error("part {seq} contains {found} bytes, but {raw_bytes} were announced")]
-    Size {
+    SizeMismatch {
         /// The sequence number of the part.
         seq: u64,
         /// The decoded size that the sender announced.
@@ -216,18 +216,18 @@ pub enum DecodeError {
     },
     /// A request chunk is malformed.
     #[error(transparent)]
-    Request(#[from] Malformed),
+    Request(#[from] MalformedProtobufError),
 }
 
 impl Batch {
     /// The lane in which the batch travels. A batch without an origin is fresh.
     pub fn lane(&self) -> Lane {
-        self.label.as_ref().map_or(Lane::Fresh, |label| label.lane)
+        self.origin.as_ref().map_or(Lane::Fresh, |label| label.lane)
     }
 
     /// When the first and the last line were accepted.
-    pub fn accepted(&self) -> Period {
-        Period::from_ms(*self.accepted_ms.start(), *self.accepted_ms.end())
+    pub fn accepted_period(&self) -> TimeRange {
+        TimeRange::from_ms(*self.accepted_ms.start(), *self.accepted_ms.end())
     }
 
     /// Lines in all parts.
@@ -247,24 +247,24 @@ impl Batch {
 
     /// Appends the parts of `next` if the sequence numbers are consecutive and both batches fit in one SEND. Returns
     /// whether it did.
-    pub fn join(&mut self, next: &Self) -> bool {
+    pub fn try_merge(&mut self, next: &Self) -> bool {
         let is_consecutive = match (self.parts.last(), next.parts.first()) {
             (Some(last), Some(first)) => last.seq.checked_add(1) == Some(first.seq),
             _ => false,
         };
-        let has_same_origin = self.label.is_some() && self.label == next.label;
+        let has_same_origin = self.origin.is_some() && self.origin == next.origin;
         if !is_consecutive || !has_same_origin {
             return false;
         }
 
         // A request chunk is always the only part of its batch.
-        if self.encoding != next.encoding || self.encoding == Encoding::Request {
+        if self.encoding != next.encoding || self.encoding == BatchEncoding::Request {
             return false;
         }
 
         let total_parts = self.parts.len() + next.parts.len();
         let total_bytes = self.raw_bytes() + next.raw_bytes();
-        if total_parts > BATCH_PARTS_MAX || total_bytes > BATCH_RAW_BYTES_MAX {
+        if total_parts > MAX_BATCH_PARTS || total_bytes > MAX_BATCH_RAW_BYTES {
             return false;
         }
 
@@ -277,12 +277,16 @@ impl Batch {
 
     /// Appends the decoded content of all parts to `out`: LF-terminated lines, or a request chunk. Fails if a part does
     /// not decode to its announced size. Never decodes beyond the capacity of `out`.
-    pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
-        self.append_content_with(Trust::Checked, out)
+    pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), BatchDecodeError> {
+        self.append_content_with(FrameTrust::Verified, out)
     }
 
     /// Like [`Self::append_content`], but `trust` decides whether zstd checksums are verified.
-    pub(crate) fn append_content_with(&self, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+    pub(crate) fn append_content_with(
+        &self,
+        trust: FrameTrust,
+        out: &mut Vec<u8>,
+    ) -> Result<(), BatchDecodeError> {
         out.reserve(self.raw_bytes());
         for part in &self.parts {
             match part.plain_content(self.encoding) {
@@ -295,67 +299,67 @@ impl Batch {
 
     /// Like [`Self::append_content`], but converts a request chunk to lines. Returns counts of the data that lines
     /// cannot represent.
-    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<LeftOut, DecodeError> {
-        if self.encoding != Encoding::Request {
+    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<OmittedDataCounts, BatchDecodeError> {
+        if self.encoding != BatchEncoding::Request {
             self.append_content(out)?;
-            return Ok(LeftOut::default());
+            return Ok(OmittedDataCounts::default());
         }
 
         let mut chunk = Vec::new();
         self.append_content(&mut chunk)?;
-        let (lines, omissions) = remote_write::to_lines(&chunk)?;
+        let (lines, omissions) = remote_write::chunk_to_lines(&chunk)?;
         out.extend(lines);
         Ok(omissions)
     }
 
     /// Replaces all parts with a single part containing `content`, under the first sequence number. Lines are
     /// compressed only if `compress_lines` is set.
-    pub(crate) fn replace(&mut self, content: Vec<u8>, compress_lines: bool) {
+    pub(crate) fn replace_content(&mut self, content: Vec<u8>, compress_lines: bool) {
         let content = Bytes::from(content);
-        let should_compress = compress_lines || remote_write::is_request(&content);
+        let should_compress = compress_lines || remote_write::is_remote_write_chunk(&content);
 
         // zstd fails only if memory runs out.
         let frame = if should_compress { compress_with_checksum(&content).ok() } else { None };
         let (encoding, body) = match frame {
-            Some(frame) => Encoding::pack(&content, &frame),
-            None => (Encoding::Plain, content.clone()),
+            Some(frame) => BatchEncoding::wrap_zstd_frame(&content, &frame),
+            None => (BatchEncoding::Plain, content.clone()),
         };
 
         let seq = self.parts.first().map_or(0, |part| part.seq);
         let lines = count_metrics(&content);
         let raw_bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
         self.encoding = encoding;
-        self.parts = vec![Part { seq, lines, raw_bytes, body, plain: Some(content) }];
+        self.parts = vec![BatchPart { seq, lines, raw_bytes, body, plain: Some(content) }];
     }
 
     /// Decodes and caches the parts, so the sink does not have to. Decoding errors are left for the sink to report.
-    pub fn keep_plain(&mut self) {
+    pub fn cache_plain_content(&mut self) {
         for part in &mut self.parts {
             if part.plain_content(self.encoding).is_some() {
                 continue;
             }
 
             let mut content = Vec::with_capacity(part.raw_bytes as usize);
-            if decode_zstd(part, self.encoding, Trust::Checked, &mut content).is_ok() {
+            if decode_zstd(part, self.encoding, FrameTrust::Verified, &mut content).is_ok() {
                 part.plain = Some(content.into());
             }
         }
     }
 
     /// Frees the cached decoded lines.
-    pub(crate) fn forget_plain(&mut self) {
+    pub(crate) fn drop_plain_content(&mut self) {
         for part in &mut self.parts {
             part.plain = None;
         }
     }
 }
 
-impl Part {
+impl BatchPart {
     /// Its content; `None` if that must be decoded first.
-    pub(crate) fn plain_content(&self, encoding: Encoding) -> Option<&Bytes> {
+    pub(crate) fn plain_content(&self, encoding: BatchEncoding) -> Option<&Bytes> {
         match encoding {
-            Encoding::Plain => Some(&self.body),
-            Encoding::Zstd | Encoding::Request => self.plain.as_ref(),
+            BatchEncoding::Plain => Some(&self.body),
+            BatchEncoding::Zstd | BatchEncoding::Request => self.plain.as_ref(),
         }
     }
 }
@@ -367,33 +371,38 @@ fn compress_with_checksum(content: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes `part` and appends its lines to `out`, which must have enough capacity. Leaves `out` unchanged on failure.
-fn decode_zstd(part: &Part, encoding: Encoding, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+fn decode_zstd(
+    part: &BatchPart,
+    encoding: BatchEncoding,
+    trust: FrameTrust,
+    out: &mut Vec<u8>,
+) -> Result<(), BatchDecodeError> {
     let seq = part.seq;
     let raw_bytes = part.raw_bytes;
     let original_len = out.len();
-    let frame = encoding.frame(&part.body).unwrap_or_default();
+    let frame = encoding.zstd_frame(&part.body).unwrap_or_default();
 
     match decompress(frame, trust, out) {
         Ok(decoded_bytes) if decoded_bytes == raw_bytes as usize => Ok(()),
         Ok(decoded_bytes) => {
             out.truncate(original_len);
-            Err(DecodeError::Size { seq, raw_bytes, found: decoded_bytes })
+            Err(BatchDecodeError::SizeMismatch { seq, raw_bytes, found: decoded_bytes })
         }
-        Err(cause) => Err(DecodeError::Zstd { seq, raw_bytes, cause }),
+        Err(cause) => Err(BatchDecodeError::Zstd { seq, raw_bytes, cause }),
     }
 }
 
 /// Whether the checksum in a zstd frame must be verified. Verification costs a tenth of the decoding time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trust {
+pub enum FrameTrust {
     /// The frame comes from another node or from a corrupt file.
-    Unchecked,
+    Unverified,
     /// This node created or verified the frame, and a CRC32C protected it on disk.
-    Checked,
+    Verified,
 }
 
 /// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little capacity.
-pub fn decompress(body: &[u8], trust: Trust, out: &mut Vec<u8>) -> io::Result<usize> {
+pub fn decompress(body: &[u8], trust: FrameTrust, out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
         /// Reused, because allocating a decompressor costs a fifth of the decoding time.
         static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
@@ -404,7 +413,7 @@ pub fn decompress(body: &[u8], trust: Trust, out: &mut Vec<u8>) -> io::Result<us
             Some(decompressor) => decompressor,
             None => cache.insert(Decompressor::new()?),
         };
-        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == Trust::Checked))?;
+        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == FrameTrust::Verified))?;
 
         let mut cursor = Cursor::new(&mut *out);
         cursor.set_position(cursor.get_ref().len() as u64);

@@ -2,11 +2,11 @@
 //!
 //! | type | use |
 //! |---|---|
-//! | [`Wall`] | a time that is stored, sent or shown |
-//! | [`Steady`] | a time that stays in this process, and is shown later |
+//! | [`WallTime`] | a time that is stored, sent or shown |
+//! | [`SteadyTime`] | a time that stays in this process, and is shown later |
 //! | `tokio::time::Instant` | a timer, or a time that is never shown |
 //! | `Duration` | an age or a limit |
-//! | [`Offset`] | the difference between two clocks |
+//! | [`ClockOffset`] | the difference between two clocks |
 //!
 //! The wall clock may be stepped while the process is running. The steady clock is the wall clock without these steps,
 //! so it follows the monotonic clock. Only [`Clock::read`] detects a step.
@@ -22,28 +22,28 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 /// The minimum divergence between the wall clock and the monotonic clock that counts as a step.
-const STEP_MIN_MS: i64 = 1000;
+const MIN_CLOCK_STEP_MS: i64 = 1000;
 
 /// A wall clock timestamp, in ms since the Unix epoch. JSON, the spool and the wire format use this representation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Wall(pub i64);
+pub struct WallTime(pub i64);
 
-/// A steady clock timestamp, in ms. Wall clock steps do not affect its age. [`Reading::to_wall`] converts it for
+/// A steady clock timestamp, in ms. Wall clock steps do not affect its age. [`ClockReading::to_wall`] converts it for
 /// display.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Steady(pub i64);
+pub struct SteadyTime(pub i64);
 
 /// Clock skew: how far one clock is ahead of another, in ms. Negative if it is behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Offset(pub i64);
+pub struct ClockOffset(pub i64);
 
 /// The time range from a first event to a last event.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Period {
+pub struct TimeRange {
     /// The time of the first event.
-    pub first: Wall,
+    pub first: WallTime,
     /// The time of the last event.
-    pub last: Wall,
+    pub last: WallTime,
 }
 
 /// Implements duration arithmetic for a timestamp type.
@@ -72,10 +72,10 @@ macro_rules! arithmetic {
         }
     };
 }
-arithmetic!(Wall);
-arithmetic!(Steady);
+arithmetic!(WallTime);
+arithmetic!(SteadyTime);
 
-impl Wall {
+impl WallTime {
     /// Earlier than any other time.
     pub const MIN: Self = Self(i64::MIN);
     /// Later than any other time.
@@ -89,19 +89,19 @@ impl Wall {
     }
 
     /// How far a clock that reads `self` is ahead of a clock that reads `other`.
-    pub fn ahead_of(self, other: Self) -> Offset {
-        Offset(self.0.saturating_sub(other.0))
+    pub fn offset_from(self, other: Self) -> ClockOffset {
+        ClockOffset(self.0.saturating_sub(other.0))
     }
 }
 
-impl Steady {
+impl SteadyTime {
     /// The timestamp in whole minutes.
     pub fn minute(self) -> i64 {
         self.0.div_euclid(60_000)
     }
 }
 
-impl Offset {
+impl ClockOffset {
     /// The size of the difference.
     pub fn abs(self) -> Duration {
         Duration::from_millis(self.0.unsigned_abs())
@@ -113,67 +113,67 @@ impl Offset {
     }
 }
 
-impl Sub for Offset {
+impl Sub for ClockOffset {
     type Output = Self;
     fn sub(self, other: Self) -> Self {
         Self(self.0.saturating_sub(other.0))
     }
 }
 
-impl Period {
+impl TimeRange {
     /// The period of one event.
-    pub fn at(time: Wall) -> Self {
+    pub fn from_instant(time: WallTime) -> Self {
         Self { first: time, last: time }
     }
 
     /// The period between two timestamps in ms since the Unix epoch.
     pub fn from_ms(first: i64, last: i64) -> Self {
-        Self { first: Wall(first), last: Wall(last) }
+        Self { first: WallTime(first), last: WallTime(last) }
     }
 
     /// The period that covers both.
-    pub fn join(self, other: Self) -> Self {
+    pub fn union(self, other: Self) -> Self {
         Self { first: self.first.min(other.first), last: self.last.max(other.last) }
     }
 }
 
 /// The time source. Cheap to clone. Steady timestamps are comparable only between clones of one clock.
 #[derive(Clone)]
-pub struct Clock(Arc<Inner>);
+pub struct Clock(Arc<ClockSources>);
 
-struct Inner {
+struct ClockSources {
     wall_ms: Box<dyn Fn() -> i64 + Send + Sync>,
     /// Starts at the wall clock time.
     monotonic_ms: Box<dyn Fn() -> i64 + Send + Sync>,
     /// The sum of all wall clock steps detected so far.
-    stepped_ms: AtomicI64,
+    wall_offset_ms: AtomicI64,
 }
 
 /// A simultaneous reading of the wall time and steady time of a [`Clock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reading {
+pub struct ClockReading {
     /// The time on the wall clock.
-    pub wall: Wall,
+    pub wall: WallTime,
     /// How far the wall clock is ahead of the steady clock: the sum of all steps so far.
-    pub stepped: Offset,
+    pub wall_offset: ClockOffset,
 }
 
-impl Reading {
+impl ClockReading {
     /// The time on the steady clock.
-    pub fn steady(self) -> Steady {
+    pub fn steady(self) -> SteadyTime {
         self.to_steady(self.wall)
     }
 
     /// Converts `time` to the wall clock as it is currently set.
-    pub fn to_wall(self, time: Steady) -> Wall {
-        Wall(time.0.saturating_add(self.stepped.0))
+    pub fn to_wall(self, time: SteadyTime) -> WallTime {
+        WallTime(time.0.saturating_add(self.wall_offset.0))
     }
 
     /// Converts a past `time` to the steady clock. A future `time` is clamped to now, because it may come from a clock
     /// that was ahead.
-    pub fn to_steady(self, time: Wall) -> Steady {
+    pub fn to_steady(self, time: WallTime) -> SteadyTime {
         let past_time = time.min(self.wall);
-        Steady(past_time.0.saturating_sub(self.stepped.0))
+        SteadyTime(past_time.0.saturating_sub(self.wall_offset.0))
     }
 }
 
@@ -200,16 +200,16 @@ impl Clock {
         wall_ms: impl Fn() -> i64 + Send + Sync + 'static,
         monotonic_ms: impl Fn() -> i64 + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(ClockSources {
             wall_ms: Box::new(wall_ms),
             monotonic_ms: Box::new(monotonic_ms),
-            stepped_ms: 0.into(),
+            wall_offset_ms: 0.into(),
         }))
     }
 
     /// The time on the wall clock.
-    pub fn now(&self) -> Wall {
-        Wall(self.now_ms())
+    pub fn now(&self) -> WallTime {
+        WallTime(self.now_ms())
     }
 
     /// The wall clock time in ms since the Unix epoch, as used in samples.
@@ -223,34 +223,34 @@ impl Clock {
     }
 
     /// The time on the steady clock.
-    pub fn steady(&self) -> Steady {
+    pub fn steady(&self) -> SteadyTime {
         self.read().steady()
     }
 
     /// The wall time, and how far it was stepped.
-    pub fn read(&self) -> Reading {
+    pub fn read(&self) -> ClockReading {
         // The thread may be suspended between these readings, which must not count as a step.
         let before_ms = (self.0.monotonic_ms)();
         let wall = self.now();
         let after_ms = (self.0.monotonic_ms)();
 
-        let min_offset_ms = wall.0 - after_ms - STEP_MIN_MS;
-        let max_offset_ms = wall.0 - before_ms + STEP_MIN_MS;
-        let known_offset_ms = self.0.stepped_ms.load(Ordering::Relaxed);
+        let min_offset_ms = wall.0 - after_ms - MIN_CLOCK_STEP_MS;
+        let max_offset_ms = wall.0 - before_ms + MIN_CLOCK_STEP_MS;
+        let known_offset_ms = self.0.wall_offset_ms.load(Ordering::Relaxed);
         if (min_offset_ms..=max_offset_ms).contains(&known_offset_ms) {
-            return Reading { wall, stepped: Offset(known_offset_ms) };
+            return ClockReading { wall, wall_offset: ClockOffset(known_offset_ms) };
         }
 
         let new_offset_ms = wall.0 - after_ms;
-        let previous_offset_ms = self.0.stepped_ms.swap(new_offset_ms, Ordering::Relaxed);
+        let previous_offset_ms = self.0.wall_offset_ms.swap(new_offset_ms, Ordering::Relaxed);
 
         // Another thread may have found the same step.
         let step_ms = new_offset_ms - previous_offset_ms;
-        if step_ms.abs() >= STEP_MIN_MS {
+        if step_ms.abs() >= MIN_CLOCK_STEP_MS {
             tracing::info!(seconds = step_ms / 1000, "the system clock was stepped");
         }
 
-        Reading { wall, stepped: Offset(new_offset_ms) }
+        ClockReading { wall, wall_offset: ClockOffset(new_offset_ms) }
     }
 }
 
@@ -270,21 +270,21 @@ mod tests {
 
     #[test]
     fn no_time_overflows() {
-        assert_eq!(Wall::MAX.since(Wall::MIN), Duration::from_millis(i64::MAX.unsigned_abs()));
-        assert_eq!(Wall::MIN.since(Wall::MAX), Duration::ZERO);
-        assert_eq!(Wall(1) + Duration::MAX, Wall::MAX);
-        assert_eq!(Wall(-1) - Duration::MAX, Wall::MIN);
-        assert_eq!(Wall::MIN.ahead_of(Wall::MAX) - Offset(1), Offset(i64::MIN));
+        assert_eq!(WallTime::MAX.since(WallTime::MIN), Duration::from_millis(i64::MAX.unsigned_abs()));
+        assert_eq!(WallTime::MIN.since(WallTime::MAX), Duration::ZERO);
+        assert_eq!(WallTime(1) + Duration::MAX, WallTime::MAX);
+        assert_eq!(WallTime(-1) - Duration::MAX, WallTime::MIN);
+        assert_eq!(WallTime::MIN.offset_from(WallTime::MAX) - ClockOffset(1), ClockOffset(i64::MIN));
     }
 
     #[test]
     fn a_steady_time_keeps_its_age_when_the_clock_is_stepped() {
-        let then = Reading { wall: Wall(9000), stepped: Offset(0) }.steady();
-        let now = Reading { wall: Wall(1200), stepped: Offset(-8000) };
+        let then = ClockReading { wall: WallTime(9000), wall_offset: ClockOffset(0) }.steady();
+        let now = ClockReading { wall: WallTime(1200), wall_offset: ClockOffset(-8000) };
 
         assert_eq!(now.steady().since(then), Duration::from_millis(200));
-        assert_eq!(now.to_wall(then), Wall(1000));
-        assert_eq!(now.to_steady(Wall(1000)), then);
-        assert_eq!(now.to_steady(Wall(9000)), now.steady(), "a time in the future");
+        assert_eq!(now.to_wall(then), WallTime(1000));
+        assert_eq!(now.to_steady(WallTime(1000)), then);
+        assert_eq!(now.to_steady(WallTime(9000)), now.steady(), "a time in the future");
     }
 }

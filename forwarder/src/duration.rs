@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// Formats a duration with one unit, or with two if it is an hour or longer.
 #[derive(Debug, Clone, Copy)]
-pub struct Rounded(pub Duration);
+pub struct RoundedDuration(pub Duration);
 
-impl fmt::Display for Rounded {
+impl fmt::Display for RoundedDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = nearest(self.0.as_micros(), 1000);
-        let seconds = nearest(ms, 1000);
-        let minutes = nearest(ms, 60_000);
-        let hours = nearest(ms, 3_600_000);
+        let ms = div_round_nearest(self.0.as_micros(), 1000);
+        let seconds = div_round_nearest(ms, 1000);
+        let minutes = div_round_nearest(ms, 60_000);
+        let hours = div_round_nearest(ms, 3_600_000);
 
         if ms == 0 {
             f.write_str("0s")
@@ -32,7 +32,7 @@ impl fmt::Display for Rounded {
     }
 }
 
-fn nearest(dividend: u128, divisor: u128) -> u128 {
+fn div_round_nearest(dividend: u128, divisor: u128) -> u128 {
     (dividend + divisor / 2) / divisor
 }
 
@@ -70,7 +70,7 @@ mod tests {
         ];
 
         for (seconds, expected) in cases {
-            assert_eq!(Rounded(Duration::from_secs_f64(seconds)).to_string(), expected, "{seconds}");
+            assert_eq!(RoundedDuration(Duration::from_secs_f64(seconds)).to_string(), expected, "{seconds}");
         }
     }
 }

@@ -17,52 +17,52 @@ pub use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
 use topology::model::{Endpoint, Proxy};
 
-use crate::dial::path::PathWatch;
-use crate::dial::{ProxyError, Transport, Unreachable, dial_watched, tunnel};
-use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::tls::{FileError, TlsError, TlsOnce};
+use crate::connect::path::TcpPathWatch;
+use crate::connect::{ProxyError, TcpOrTlsStream, UnreachableError, connect_with_path_watch, open_tunnel};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::tls::{LazyTlsCredentials, PemFileError, TlsConnectError};
 pub(crate) use get::format_reason;
-pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
+pub use get::{HttpGetError, MAX_RESPONSE_BYTES, StreamingResponse, endpoint_from_url, get_text};
 
 /// The inactivity timeout for a TLS handshake.
-const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_secs(30);
+const HANDSHAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum read buffer size per connection. The response headers must fit.
-const BUFFER_BYTES_MAX: usize = 64 * 1024;
+const MAX_READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Why an HTTP request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The server could not be reached.
     #[error(transparent)]
-    Unreachable(#[from] Unreachable),
+    Unreachable(#[from] UnreachableError),
     /// The proxy tunnel could not be opened.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
     /// A TLS file cannot be used.
     #[error(transparent)]
-    File(#[from] FileError),
+    TlsFile(#[from] PemFileError),
     /// The TLS handshake failed.
     #[error(transparent)]
-    Tls(#[from] TlsError),
+    Tls(#[from] TlsConnectError),
     /// The host name is not a valid header value.
     #[error("the host name is invalid")]
-    Host(#[from] InvalidHeaderValue),
+    InvalidHost(#[from] InvalidHeaderValue),
     /// The connection was lost before the response was complete.
     #[error("connection lost: {0}")]
-    Broken(String),
+    ConnectionLost(String),
     /// The response body is truncated or too long.
     #[error("cannot read the response: {0}")]
     Body(String),
 }
 
-impl Fault for HttpError {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for HttpError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Unreachable(unreachable) => unreachable.fault(),
-            Self::Proxy(_) => FaultKind::Proxy.into(),
-            Self::File(_) | Self::Tls(_) => FaultKind::Credentials.into(),
-            Self::Broken(_) => FaultKind::HungUp.into(),
-            Self::Host(_) | Self::Body(_) => LinkFault::default(),
+            Self::Unreachable(unreachable) => unreachable.classify(),
+            Self::Proxy(_) => LinkErrorKind::Proxy.into(),
+            Self::TlsFile(_) | Self::Tls(_) => LinkErrorKind::Credentials.into(),
+            Self::ConnectionLost(_) => LinkErrorKind::ClosedWithoutResponse.into(),
+            Self::InvalidHost(_) | Self::Body(_) => LinkErrorCause::default(),
         }
     }
 }
@@ -74,16 +74,16 @@ impl From<hyper::Error> for HttpError {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        Self::Broken(cause.to_string())
+        Self::ConnectionLost(cause.to_string())
     }
 }
 
-type Driver = http1::Connection<TokioIo<Transport>, Full<Bytes>>;
+type HttpConnectionDriver = http1::Connection<TokioIo<TcpOrTlsStream>, Full<Bytes>>;
 
 /// An open connection. It carries one request at a time.
 pub struct HttpConnection {
-    requests: http1::SendRequest<Full<Bytes>>,
-    driver: Fuse<Pin<Box<Driver>>>,
+    request_sender: http1::SendRequest<Full<Bytes>>,
+    driver: Fuse<Pin<Box<HttpConnectionDriver>>>,
     host: HeaderValue,
 }
 
@@ -93,33 +93,35 @@ impl HttpConnection {
     pub(crate) async fn open(
         endpoint: &Endpoint,
         proxy: Option<&Proxy>,
-        tls: Option<&TlsOnce>,
+        tls: Option<&LazyTlsCredentials>,
         limit: Duration,
-    ) -> Result<(Self, PathWatch), HttpError> {
+    ) -> Result<(Self, TcpPathWatch), HttpError> {
         let (stream, mut path) = match proxy {
-            Some(proxy) => tunnel(proxy, endpoint, limit).await?,
-            None => dial_watched(endpoint, limit).await?,
+            Some(proxy) => open_tunnel(proxy, endpoint, limit).await?,
+            None => connect_with_path_watch(endpoint, limit).await?,
         };
 
         let transport = match tls {
-            None => Transport::Left(stream),
+            None => TcpOrTlsStream::Left(stream),
             Some(tls) => {
-                let files = tls.files().await?;
-                let handshake = files.begin_at(stream, endpoint);
-                match path.wait_for(HANDSHAKE_SILENCE_MAX, handshake).await {
-                    Some(tls_stream) => Transport::Right(Box::new(tls_stream?)),
-                    None => return Err(TlsError::Silent(HANDSHAKE_SILENCE_MAX).into()),
+                let files = tls.get_or_load().await?;
+                let handshake = files.connect_and_record_expiry(stream, endpoint);
+                match path.run_with_idle_timeout(HANDSHAKE_IDLE_TIMEOUT, handshake).await {
+                    Some(tls_stream) => TcpOrTlsStream::Right(Box::new(tls_stream?)),
+                    None => return Err(TlsConnectError::Timeout(HANDSHAKE_IDLE_TIMEOUT).into()),
                 }
             }
         };
-        let (requests, driver) =
-            http1::Builder::new().max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(transport)).await?;
+        let (requests, driver) = http1::Builder::new()
+            .max_buf_size(MAX_READ_BUFFER_BYTES)
+            .handshake(TokioIo::new(transport))
+            .await?;
 
         let default_port = if tls.is_some() { ":443" } else { ":80" };
         let address = endpoint.to_string();
         let host = HeaderValue::from_str(address.strip_suffix(default_port).unwrap_or(&address))?;
 
-        Ok((Self { requests, driver: Box::pin(driver).fuse(), host }, path))
+        Ok((Self { request_sender: requests, driver: Box::pin(driver).fuse(), host }, path))
     }
 
     /// Whether the server has not closed the connection.
@@ -134,12 +136,12 @@ impl HttpConnection {
 
     /// Sends a request and reads the whole response. Keeps only about the first `max_bytes` bytes, because Prometheus
     /// may return one line per rejected sample.
-    pub async fn exchange(
+    pub async fn send_and_read_response(
         &mut self,
         request: Request<Bytes>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let (head, mut body) = self.send(request).await?.into_parts();
+        let (head, mut body) = self.send_request(request).await?.into_parts();
 
         let read_body = async {
             let mut content = Vec::new();
@@ -153,20 +155,20 @@ impl HttpConnection {
             }
             Ok(content)
         };
-        let content = self.drive(read_body).await?;
+        let content = self.drive_until(read_body).await?;
 
         Ok(Response::from_parts(head, content.into()))
     }
 
     /// Sends a request and reads the response headers.
-    async fn send(&mut self, mut request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
+    async fn send_request(&mut self, mut request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
         request.headers_mut().insert(HOST, self.host.clone());
-        let response = self.requests.send_request(request.map(Full::new));
-        self.drive(async { Ok(response.await?) }).await
+        let response = self.request_sender.send_request(request.map(Full::new));
+        self.drive_until(async { Ok(response.await?) }).await
     }
 
     /// Drives the connection's I/O until `response` completes.
-    async fn drive<T>(
+    async fn drive_until<T>(
         &mut self,
         response: impl Future<Output = Result<T, HttpError>>,
     ) -> Result<T, HttpError> {

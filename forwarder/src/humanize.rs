@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 /// Formats a number with thousands separators.
-pub fn grouped(number: u64) -> String {
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
 
@@ -20,7 +20,7 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Formats a number of bytes.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let mib = bytes as f64 / f64::from(1 << 20);
     if mib >= 1024.0 { format!("{:.1} GiB", mib / 1024.0) } else { format!("{mib:.1} MiB") }
 }
@@ -31,12 +31,12 @@ pub struct ShellWord<'a>(Cow<'a, str>);
 
 impl<'a> ShellWord<'a> {
     /// Wraps any text.
-    pub fn of(word: &'a str) -> Self {
+    pub fn new(word: &'a str) -> Self {
         Self(word.into())
     }
 
     /// Wraps a path.
-    pub fn path(path: &'a Path) -> Self {
+    pub fn from_path(path: &'a Path) -> Self {
         Self(path.to_string_lossy())
     }
 }
@@ -54,7 +54,7 @@ impl fmt::Display for ShellWord<'_> {
 }
 
 /// Converts a name to one metric path segment: `subscribers:/queue/graphite` becomes `subscribers_queue_graphite`.
-pub fn path_of(name: &str) -> String {
+pub fn to_metric_path_segment(name: &str) -> String {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
     let words = name.split(|char| !is_plain(char)).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join("_")
@@ -66,16 +66,16 @@ mod tests {
 
     #[test]
     fn thousands_are_separated_by_commas() {
-        let texts = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(grouped);
+        let texts = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(format_thousands);
         assert_eq!(texts, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
     }
 
     #[test]
     fn a_shell_reads_each_word_as_it_is() {
-        assert_eq!(ShellWord::of("/var/lib/us-east_1").to_string(), "/var/lib/us-east_1");
+        assert_eq!(ShellWord::new("/var/lib/us-east_1").to_string(), "/var/lib/us-east_1");
 
         for word in ["/srv/my spool", "it's", "$HOME;*", "~", "a\\b\"", ""] {
-            let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::of(word));
+            let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::new(word));
             let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
             assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("1:{word}"));
         }

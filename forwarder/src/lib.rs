@@ -9,15 +9,15 @@ pub mod batch;
 #[path = "../../tests/tools/cases.rs"]
 mod cases;
 mod clock;
-pub mod dial;
+pub mod connect;
 mod duration;
-pub mod fault;
 pub mod http;
 pub mod humanize;
+pub mod link_error;
 pub mod log_throttle;
 mod pump;
 pub mod remote_write;
-pub mod series_code;
+pub mod series_codec;
 pub mod sink;
 mod sizes;
 pub mod source;
@@ -26,12 +26,17 @@ pub mod tls;
 pub mod window;
 pub mod wire;
 
-pub use batch::{Batch, Encoding, Epoch, Label, Lane, Lease, LeaseKey, LeaseOwner, Part, Receipt, crc};
-pub use clock::{Clock, Offset, Period, Reading, Steady, Wall};
-pub use dial::Transport;
-pub use duration::Rounded;
+pub use batch::{
+    Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, Lane, Lease, LeaseKey, LeaseOwner, Receipt, crc,
+};
+pub use clock::{Clock, ClockOffset, ClockReading, SteadyTime, TimeRange, WallTime};
+pub use connect::TcpOrTlsStream;
+pub use duration::RoundedDuration;
 pub use log_throttle::LogThrottle;
-pub use pump::{Blame, Pace, Paced, Retry, keep_fetching, keep_pumping, pump};
-pub use pump::{Connect, End, LinkObserver, LinkState, LinkStatus, LinkWatch};
-pub use sink::{Event, Sink, SinkEnd};
-pub use source::{BackoffPolicy, RetryQueue, Source, SourceEnd};
+pub use pump::{Connect, LinkObserver, LinkState, LinkStatus, LinkWatch, PumpExit};
+pub use pump::{
+    LinkPacer, PacedSource, PoisonDetector, ReconnectBackoff, consume_with_reconnect, pump,
+    pump_with_reconnect,
+};
+pub use sink::{Sink, SinkError, SinkEvent};
+pub use source::{BackoffPolicy, RetryQueue, Source, SourceError};

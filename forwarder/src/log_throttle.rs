@@ -10,78 +10,79 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The minimum interval between repeated log messages. A failure this soon after a recovery continues the same outage.
-const QUIET: Duration = Duration::from_secs(60);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of failure kinds that are logged immediately per outage. Without a limit, an error message
 /// containing a counter or a port would always count as new.
-const KINDS_MAX: usize = 8;
+const MAX_FAILURE_KINDS: usize = 8;
 
 /// Rate-limits the failure and recovery messages of one component.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
-    began: Option<Instant>,
-    recovered: Option<Instant>,
+    outage_started_at: Option<Instant>,
+    recovered_at: Option<Instant>,
     attempts: u64,
-    kinds: Vec<String>,
-    failure_logged: Option<Instant>,
-    recovery_logged: Option<Instant>,
+    failure_kinds: Vec<String>,
+    failure_logged_at: Option<Instant>,
+    recovery_logged_at: Option<Instant>,
 }
 
 /// Outage statistics for a log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Summary {
+pub struct OutageSummary {
     /// Time since the first failure.
-    pub lasted: Duration,
+    pub duration: Duration,
     /// Number of failures.
     pub attempts: u64,
 }
 
 impl LogThrottle {
     /// Records a failure. Returns `Some` if it should be logged.
-    pub fn failed(&mut self, now: Instant, kind: &str) -> Option<Summary> {
-        let is_new_outage = self.recovered.is_some_and(|recovered_at| now >= recovered_at + QUIET);
+    pub fn record_failure(&mut self, now: Instant, kind: &str) -> Option<OutageSummary> {
+        let is_new_outage =
+            self.recovered_at.is_some_and(|recovered_at| now >= recovered_at + MIN_LOG_INTERVAL);
         if is_new_outage {
             *self = Self::default();
         }
 
-        self.recovered = None;
+        self.recovered_at = None;
         self.attempts += 1;
-        let started_at = *self.began.get_or_insert(now);
+        let started_at = *self.outage_started_at.get_or_insert(now);
 
-        let is_new_kind =
-            self.kinds.len() < KINDS_MAX && !self.kinds.iter().any(|known_kind| known_kind == kind);
+        let is_new_kind = self.failure_kinds.len() < MAX_FAILURE_KINDS
+            && !self.failure_kinds.iter().any(|known_kind| known_kind == kind);
         if is_new_kind {
-            self.kinds.push(kind.to_owned());
+            self.failure_kinds.push(kind.to_owned());
         }
 
-        if !is_new_kind && !is_due(self.failure_logged, now) {
+        if !is_new_kind && !is_log_due(self.failure_logged_at, now) {
             return None;
         }
-        self.failure_logged = Some(now);
+        self.failure_logged_at = Some(now);
         Some(self.summary(started_at, now))
     }
 
     /// Records a success. Returns `Some` if the recovery should be logged.
-    pub fn recovered(&mut self, now: Instant) -> Option<Summary> {
-        let started_at = self.began?;
-        if self.recovered.is_some() {
+    pub fn record_recovery(&mut self, now: Instant) -> Option<OutageSummary> {
+        let started_at = self.outage_started_at?;
+        if self.recovered_at.is_some() {
             return None;
         }
-        self.recovered = Some(now);
+        self.recovered_at = Some(now);
 
-        if !is_due(self.recovery_logged, now) {
+        if !is_log_due(self.recovery_logged_at, now) {
             return None;
         }
-        self.recovery_logged = Some(now);
+        self.recovery_logged_at = Some(now);
         Some(self.summary(started_at, now))
     }
 
-    fn summary(&self, started_at: Instant, now: Instant) -> Summary {
-        Summary { lasted: now.duration_since(started_at), attempts: self.attempts }
+    fn summary(&self, started_at: Instant, now: Instant) -> OutageSummary {
+        OutageSummary { duration: now.duration_since(started_at), attempts: self.attempts }
     }
 }
 
-fn is_due(logged_at: Option<Instant>, now: Instant) -> bool {
-    logged_at.is_none_or(|logged_at| now >= logged_at + QUIET)
+fn is_log_due(logged_at: Option<Instant>, now: Instant) -> bool {
+    logged_at.is_none_or(|logged_at| now >= logged_at + MIN_LOG_INTERVAL)
 }
 
 #[cfg(test)]
@@ -92,9 +93,9 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    fn summary(lasted: u64, attempts: u64) -> Option<Summary> {
+    fn summary(lasted: u64, attempts: u64) -> Option<OutageSummary> {
         let lasted = seconds(lasted);
-        Some(Summary { lasted, attempts })
+        Some(OutageSummary { duration: lasted, attempts })
     }
 
     #[test]
@@ -103,13 +104,13 @@ mod tests {
         let start = Instant::now();
 
         let lines: Vec<_> = (0..=180)
-            .filter_map(|second| throttle.failed(start + seconds(second), "connection refused"))
+            .filter_map(|second| throttle.record_failure(start + seconds(second), "connection refused"))
             .collect();
 
         let expected = [(0, 1), (60, 61), (120, 121), (180, 181)];
         assert_eq!(lines, expected.map(|(second, count)| summary(second, count).expect("some")));
-        assert_eq!(throttle.recovered(start + seconds(181)), summary(181, 181));
-        assert_eq!(throttle.recovered(start + seconds(182)), None);
+        assert_eq!(throttle.record_recovery(start + seconds(181)), summary(181, 181));
+        assert_eq!(throttle.record_recovery(start + seconds(182)), None);
     }
 
     #[test]
@@ -117,10 +118,10 @@ mod tests {
         let mut throttle = LogThrottle::default();
         let now = Instant::now();
 
-        assert!(throttle.failed(now, "connection refused").is_some());
-        assert!(throttle.failed(now, "login refused").is_some());
-        assert!(throttle.failed(now, "connection refused").is_none());
-        assert!(throttle.failed(now, "login refused").is_none());
+        assert!(throttle.record_failure(now, "connection refused").is_some());
+        assert!(throttle.record_failure(now, "login refused").is_some());
+        assert!(throttle.record_failure(now, "connection refused").is_none());
+        assert!(throttle.record_failure(now, "login refused").is_none());
     }
 
     #[test]
@@ -131,11 +132,11 @@ mod tests {
         let lines = (0..10_000_u32)
             .filter_map(|attempt| {
                 let kind = format!("lost after {attempt} bytes");
-                throttle.failed(start + Duration::from_millis(30) * attempt, &kind)
+                throttle.record_failure(start + Duration::from_millis(30) * attempt, &kind)
             })
             .count();
 
-        assert_eq!(lines, KINDS_MAX + 4);
+        assert_eq!(lines, MAX_FAILURE_KINDS + 4);
     }
 
     #[test]
@@ -147,10 +148,10 @@ mod tests {
 
         for step in 0..(4 * 300) {
             let now = start + Duration::from_millis(250) * step;
-            if throttle.failed(now, "closed").is_some() {
+            if throttle.record_failure(now, "closed").is_some() {
                 logged_failures += 1;
             }
-            if throttle.recovered(now).is_some() {
+            if throttle.record_recovery(now).is_some() {
                 logged_recoveries += 1;
             }
         }
@@ -164,15 +165,15 @@ mod tests {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
 
-        assert_eq!(throttle.failed(start, "closed"), summary(0, 1));
-        assert_eq!(throttle.recovered(start + seconds(10)), summary(10, 1));
-        assert_eq!(throttle.failed(start + seconds(69), "closed"), summary(69, 2));
-        assert_eq!(throttle.recovered(start + seconds(70)), summary(70, 2));
-        assert_eq!(throttle.failed(start + seconds(130), "closed"), summary(0, 1));
+        assert_eq!(throttle.record_failure(start, "closed"), summary(0, 1));
+        assert_eq!(throttle.record_recovery(start + seconds(10)), summary(10, 1));
+        assert_eq!(throttle.record_failure(start + seconds(69), "closed"), summary(69, 2));
+        assert_eq!(throttle.record_recovery(start + seconds(70)), summary(70, 2));
+        assert_eq!(throttle.record_failure(start + seconds(130), "closed"), summary(0, 1));
     }
 
     #[test]
     fn without_a_failure_there_is_no_recovery() {
-        assert_eq!(LogThrottle::default().recovered(Instant::now()), None);
+        assert_eq!(LogThrottle::default().record_recovery(Instant::now()), None);
     }
 }

@@ -5,13 +5,13 @@
 //! the failure.
 //!
 //! The pump is generic over its source and sink, and does not open connections. It keeps as many batches in flight as
-//! the sink has capacity for. After a loss, [`Blame`] may lower that limit.
+//! the sink has capacity for. After a loss, [`PoisonDetector`] may lower that limit.
 
-mod blame;
-mod flight;
+mod in_flight;
 #[cfg(test)]
-pub(crate) mod model;
-mod pace;
+pub(crate) mod mocks;
+mod pacer;
+mod poison_detector;
 mod reconnect;
 mod retry;
 #[cfg(test)]
@@ -26,43 +26,43 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::batch::{Lease, LeaseKey, Receipt};
-use crate::dial::Progress;
-use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::sink::{Event, Sink, SinkEnd};
-use crate::source::{Source, SourceEnd};
-pub use blame::Blame;
-use flight::Flight;
-pub use pace::{Pace, Paced};
-pub use reconnect::{Connect, keep_fetching, keep_pumping};
-pub use retry::Retry;
+use crate::connect::SendProgressCallback;
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::sink::{Sink, SinkError, SinkEvent};
+use crate::source::{Source, SourceError};
+use in_flight::InFlightTracker;
+pub use pacer::{LinkPacer, PacedSource};
+pub use poison_detector::PoisonDetector;
+pub use reconnect::{Connect, consume_with_reconnect, pump_with_reconnect};
+pub use retry::ReconnectBackoff;
 use watch::SentBatch;
 pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
 
 /// How long a stopping pump waits for outstanding receipts.
-const GRACE: Duration = Duration::from_secs(10);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The grace period ends early if no receipt arrives for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const STOP_RECEIPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a session ended. Unconfirmed batches are released when the source and the sink are dropped.
 #[derive(Debug, thiserror::Error)]
-pub enum End {
+pub enum PumpExit {
     /// A stop was requested. The pump waited for the batches in flight.
     #[error("stop requested")]
     Stopped,
     /// The source failed or was closed. If it was closed, the pump waited for the batches in flight.
     #[error(transparent)]
-    Source(#[from] SourceEnd),
+    Source(#[from] SourceError),
     /// The sink failed, or the pump abandoned it because it rejects every batch.
     #[error(transparent)]
-    Sink(#[from] SinkEnd),
+    Sink(#[from] SinkError),
 }
 
-impl Fault for End {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for PumpExit {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Stopped => LinkFault::default(),
-            Self::Source(end) => end.fault(),
-            Self::Sink(end) => end.fault(),
+            Self::Stopped => LinkErrorCause::default(),
+            Self::Source(end) => end.classify(),
+            Self::Sink(end) => end.classify(),
         }
     }
 }
@@ -71,53 +71,53 @@ impl Fault for End {
 pub async fn pump<S: Source, K: Sink>(
     source: &mut S,
     sink: &mut K,
-    poison_detector: &mut Blame,
+    poison_detector: &mut PoisonDetector,
     watch: &LinkWatch,
     stop: &CancellationToken,
-) -> End {
-    poison_detector.session_began();
-    let flight = watch.flight();
-    sink.report_to(Progress::new(move || flight.answered()));
-    watch.show_failed(sink.failed_endpoints());
+) -> PumpExit {
+    poison_detector.on_session_started();
+    let flight = watch.in_flight_tracker();
+    sink.report_progress_to(SendProgressCallback::new(move || flight.reset_silence()));
+    watch.set_failed_endpoints(sink.failed_endpoints());
 
     let closing = stop.child_token();
-    let mut session = Session {
+    let mut session = PumpSession {
         source,
         sink,
-        blame: poison_detector,
+        poison_detector,
         watch,
         closing: closing.clone(),
-        flight: watch.flight(),
+        in_flight: watch.in_flight_tracker(),
     };
     let grace_period = async {
         closing.cancelled().await;
-        drop(timeout(GRACE, silence(watch)).await);
+        drop(timeout(STOP_GRACE_PERIOD, wait_for_receipt_timeout(watch)).await);
     };
     let end = tokio::select! {
         biased;
-        Err(end) = session.carry() => end,
-        () = grace_period => End::Stopped,
+        Err(end) = session.run() => end,
+        () = grace_period => PumpExit::Stopped,
     };
 
     // Stop throttling the backlog lane on behalf of this session's batches.
-    session.source.next_hop_waits(None);
+    session.source.set_waiting_since(None);
 
     match end {
         // Without a stop request, only a closed source cancels `closing`.
-        End::Stopped if !stop.is_cancelled() => End::Source(SourceEnd::Closed),
-        End::Sink(end) => {
-            session.ended(&end);
-            End::Sink(end)
+        PumpExit::Stopped if !stop.is_cancelled() => PumpExit::Source(SourceError::Closed),
+        PumpExit::Sink(end) => {
+            session.on_sink_failed(&end);
+            PumpExit::Sink(end)
         }
         end => end,
     }
 }
 
-/// Completes once the next hop has confirmed nothing for [`SILENCE_MAX`].
-async fn silence(watch: &LinkWatch) {
+/// Completes once the next hop has confirmed nothing for [`STOP_RECEIPT_TIMEOUT`].
+async fn wait_for_receipt_timeout(watch: &LinkWatch) {
     loop {
         let confirmed_before = watch.status().confirmed_batches;
-        sleep(SILENCE_MAX).await;
+        sleep(STOP_RECEIPT_TIMEOUT).await;
         if watch.status().confirmed_batches == confirmed_before {
             return;
         }
@@ -125,43 +125,43 @@ async fn silence(watch: &LinkWatch) {
 }
 
 /// The state of the pump for the lifetime of one sink.
-struct Session<'a, S, K> {
+struct PumpSession<'a, S, K> {
     source: &'a mut S,
     sink: &'a mut K,
-    blame: &'a mut Blame,
+    poison_detector: &'a mut PoisonDetector,
     watch: &'a LinkWatch,
     /// Cancelled once no more batches may be leased, because a stop was requested or the source is closed.
     closing: CancellationToken,
-    flight: Flight,
+    in_flight: InFlightTracker,
 }
 
-impl<S, K> Drop for Session<'_, S, K> {
+impl<S, K> Drop for PumpSession<'_, S, K> {
     fn drop(&mut self) {
-        self.flight.end_session();
+        self.in_flight.end_session();
     }
 }
 
-impl<S: Source, K: Sink> Session<'_, S, K> {
-    async fn carry(&mut self) -> Result<Infallible, End> {
+impl<S: Source, K: Sink> PumpSession<'_, S, K> {
+    async fn run(&mut self) -> Result<Infallible, PumpExit> {
         loop {
             self.step().await?;
-            self.source.next_hop_waits(self.sink.waits_since());
+            self.source.set_waiting_since(self.sink.waiting_since());
         }
     }
 
     /// Sends one batch or handles one sink event.
-    async fn step(&mut self) -> Result<(), End> {
+    async fn step(&mut self) -> Result<(), PumpExit> {
         let is_closing = self.closing.is_cancelled();
         if is_closing {
-            if self.flight.len_of_lane() == 0 {
-                return Err(End::Stopped);
+            if self.in_flight.len_in_lane() == 0 {
+                return Err(PumpExit::Stopped);
             }
-            self.sink.hurry();
+            self.sink.request_receipts();
         }
 
-        let is_below_limit = self.flight.len_of_lane() < self.blame.together_max();
-        let has_capacity = self.sink.has_room();
-        self.flight.note_sink(!has_capacity, self.sink.usual_pause());
+        let is_below_limit = self.in_flight.len_in_lane() < self.poison_detector.max_in_flight();
+        let has_capacity = self.sink.has_capacity();
+        self.in_flight.record_sink_state(!has_capacity, self.sink.usual_pause());
         let may_send = !is_closing && is_below_limit && has_capacity;
 
         // Ready batches take priority over sink events, so that the sink can coalesce writes.
@@ -170,105 +170,112 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         }
 
         if !is_below_limit || self.source.needs_receipts() {
-            self.sink.hurry();
+            self.sink.request_receipts();
         }
 
         tokio::select! {
             biased;
-            event = self.sink.event() => self.handle(event?).await,
+            event = self.sink.next_event() => self.on_sink_event(event?).await,
             () = self.closing.cancelled(), if !is_closing => Ok(()),
             lease_result = self.source.lease(), if may_send => self.send(lease_result).await,
         }
     }
 
-    async fn handle(&mut self, event: Event) -> Result<(), End> {
+    async fn on_sink_event(&mut self, event: SinkEvent) -> Result<(), PumpExit> {
         match event {
-            Event::Confirmed(lease, receipt) => self.confirm(lease, receipt).await?,
-            Event::Refused(lease, reason) => self.set_aside(lease, &reason).await?,
-            Event::PutOff { lease, reason, taken_lines: accepted_lines } => {
-                self.put_off(lease, &reason, accepted_lines).await?
+            SinkEvent::Confirmed(lease, receipt) => self.on_confirmed(lease, receipt).await?,
+            SinkEvent::Rejected(lease, reason) => self.on_rejected(lease, &reason).await?,
+            SinkEvent::PartiallyAccepted { lease, reason, accepted_lines } => {
+                self.on_partially_accepted(lease, &reason, accepted_lines).await?
             }
-            Event::Lost { leases, may_be_at_fault } => self.lose(leases, may_be_at_fault),
-            Event::Room => {}
+            SinkEvent::Lost { leases, may_be_poison: may_be_at_fault } => {
+                self.on_lost(leases, may_be_at_fault)
+            }
+            SinkEvent::CapacityAvailable => {}
         }
         Ok(())
     }
 
-    async fn send(&mut self, lease_result: Result<Lease, SourceEnd>) -> Result<(), End> {
-        if matches!(lease_result, Err(SourceEnd::Closed)) {
+    async fn send(&mut self, lease_result: Result<Lease, SourceError>) -> Result<(), PumpExit> {
+        if matches!(lease_result, Err(SourceError::Closed)) {
             self.closing.cancel();
             return Ok(());
         }
 
         let lease = lease_result?;
         let key = lease.key();
-        self.flight.insert(key);
-        self.blame.sent(key);
+        self.in_flight.insert(key);
+        self.poison_detector.on_sent(key);
 
         if let Err(end) = self.sink.send(lease).await {
-            self.flight.remove(&key);
+            self.in_flight.remove(&key);
             return Err(end.into());
         }
         Ok(())
     }
 
-    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), End> {
+    async fn on_confirmed(&mut self, lease: Lease, receipt: Receipt) -> Result<(), PumpExit> {
         let key = lease.key();
-        let batch = SentBatch::of(lease.batch());
-        let sent_at = self.flight.remove(&key);
-        self.watch.left_out(lease.left_out);
+        let batch = SentBatch::from_batch(lease.batch());
+        let sent_at = self.in_flight.remove(&key);
+        self.watch.on_omitted(lease.omitted);
 
         self.source.confirm(lease, receipt).await?;
-        self.has_taken(key, &batch, sent_at);
+        self.record_accepted(key, &batch, sent_at);
         Ok(())
     }
 
     /// Records that the next hop accepted lines from a batch sent at `sent_at`.
-    fn has_taken(&mut self, key: LeaseKey, batch: &SentBatch, sent_at: Option<Instant>) {
+    fn record_accepted(&mut self, key: LeaseKey, batch: &SentBatch, sent_at: Option<Instant>) {
         let latency = sent_at.map_or(Duration::ZERO, |sent_at| sent_at.elapsed());
-        self.blame.confirmed(key);
-        self.watch.confirmed(batch, latency);
+        self.poison_detector.on_confirmed(key);
+        self.watch.on_confirmed(batch, latency);
     }
 
-    async fn put_off(&mut self, lease: Lease, reason: &str, accepted_lines: u64) -> Result<(), End> {
-        let mut accepted_batch = SentBatch::of(lease.batch());
+    async fn on_partially_accepted(
+        &mut self,
+        lease: Lease,
+        reason: &str,
+        accepted_lines: u64,
+    ) -> Result<(), PumpExit> {
+        let mut accepted_batch = SentBatch::from_batch(lease.batch());
         accepted_batch.lines = accepted_lines;
         let key = lease.key();
-        let sent_at = self.flight.remove(&key);
+        let sent_at = self.in_flight.remove(&key);
 
-        self.source.put_off(lease, reason).await?;
+        self.source.defer_remainder(lease, reason).await?;
         if accepted_lines > 0 {
-            self.has_taken(key, &accepted_batch, sent_at);
+            self.record_accepted(key, &accepted_batch, sent_at);
         }
-        self.watch.set_aside(reason);
+        self.watch.on_set_aside(reason);
         Ok(())
     }
 
-    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), End> {
-        self.flight.remove(&lease.key());
+    async fn on_rejected(&mut self, lease: Lease, reason: &str) -> Result<(), PumpExit> {
+        self.in_flight.remove(&lease.key());
 
-        let may_set_aside = self.blame.refused_by_name(lease.key());
+        let may_set_aside = self.poison_detector.on_rejected(lease.key());
         if !may_set_aside {
             self.source.back_off(lease);
             let text = format!("the next hop is rejecting every batch; last reason: {reason}");
-            return Err(SinkEnd::Error(text, FaultKind::Other).into());
+            return Err(SinkError::Upstream(text, LinkErrorKind::Other).into());
         }
 
         self.source.set_aside(lease, reason).await?;
-        self.watch.set_aside(reason);
+        self.watch.on_set_aside(reason);
         Ok(())
     }
 
     /// Releases the leases for resending. A batch that was sent alone and may have caused the loss enters retry backoff
     /// instead.
-    fn lose(&mut self, leases: Vec<Lease>, may_be_at_fault: bool) {
+    fn on_lost(&mut self, leases: Vec<Lease>, may_be_at_fault: bool) {
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
         for key in &keys {
-            self.flight.remove(key);
+            self.in_flight.remove(key);
         }
 
         if may_be_at_fault {
-            let needs_backoff = self.blame.lost(&keys);
+            let needs_backoff = self.poison_detector.on_lost(&keys);
             if needs_backoff {
                 self.back_off_suspects(leases);
                 return;
@@ -279,12 +286,12 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         tracing::debug!(link = self.watch.name(), batches = leases.len(), "resending lost batches");
     }
 
-    /// Like [`Self::lose`], for the unconfirmed leases of a failed sink.
-    fn ended(&mut self, end: &SinkEnd) {
+    /// Like [`Self::on_lost`], for the unconfirmed leases of a failed sink.
+    fn on_sink_failed(&mut self, end: &SinkError) {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
 
-        let needs_backoff = self.blame.session_ended(end, &keys, self.flight.len_of_lane());
+        let needs_backoff = self.poison_detector.on_session_failed(end, &keys, self.in_flight.len_in_lane());
         if needs_backoff {
             self.back_off_suspects(leases);
         }

@@ -16,60 +16,60 @@ use tokio::time::Instant;
 
 pub use self::failed_endpoints::FailedEndpoints;
 use crate::batch::{Lease, Receipt};
-use crate::dial::Progress;
-use crate::duration::Rounded;
-use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::connect::SendProgressCallback;
+use crate::duration::RoundedDuration;
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 
 /// An event about a lease or about the sink itself.
 #[derive(Debug)]
-pub enum Event {
+pub enum SinkEvent {
     /// The next hop accepted the batch.
     Confirmed(Lease, Receipt),
     /// The next hop rejected this specific batch for this reason. Set the batch aside.
-    Refused(Lease, String),
+    Rejected(Lease, String),
     /// The next hop accepted some lines of this batch. The lease contains only the remainder, to be retried later.
-    PutOff {
+    PartiallyAccepted {
         /// The rejected lines.
         lease: Lease,
         /// Why they were rejected.
         reason: String,
         /// The number of accepted lines.
-        taken_lines: u64,
+        accepted_lines: u64,
     },
     /// These batches were lost together, but the sink is still usable. Resend them.
     Lost {
         /// In the order in which they were sent.
         leases: Vec<Lease>,
         /// Whether one of them may be the cause, because the next hop closed the connection on receiving them.
-        may_be_at_fault: bool,
+        may_be_poison: bool,
     },
     /// The sink has capacity again, after being blocked by something other than its in-flight batches.
-    Room,
+    CapacityAvailable,
 }
 
 /// Why a sink failed. The sink drops its remaining leases, which releases the batches.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SinkEnd {
+pub enum SinkError {
     /// A receipt or heartbeat timed out.
-    #[error("no response for {}", Rounded(*.0))]
-    Silent(Duration),
+    #[error("no response for {}", RoundedDuration(*.0))]
+    Timeout(Duration),
     /// The upstream responded with an error. Contains the error text and its cause.
     #[error("upstream error: {0}")]
-    Error(String, FaultKind),
+    Upstream(String, LinkErrorKind),
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
     /// Every endpoint has failed. The text describes the last failure.
     #[error("{0}")]
-    Unavailable(String, LinkFault),
+    Unavailable(String, LinkErrorCause),
 }
 
-impl Fault for SinkEnd {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for SinkError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Silent(_) => FaultKind::Silent.into(),
-            Self::Error(_, kind) => (*kind).into(),
-            Self::Closed(_) => LinkFault::default(),
+            Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
+            Self::Upstream(_, kind) => (*kind).into(),
+            Self::Closed(_) => LinkErrorCause::default(),
             Self::Unavailable(_, fault) => fault.clone(),
         }
     }
@@ -78,16 +78,16 @@ impl Fault for SinkEnd {
 /// Sends batches and reports their outcomes.
 pub trait Sink: Send {
     /// Puts the lease on the wire. Returns when more may be sent. The receipt comes later, through
-    /// [`Sink::event`]. Not cancel-safe.
-    fn send(&mut self, lease: Lease) -> impl Future<Output = Result<(), SinkEnd>> + Send;
+    /// [`Sink::next_event`]. Not cancel-safe.
+    fn send(&mut self, lease: Lease) -> impl Future<Output = Result<(), SinkError>> + Send;
 
     /// Waits for the next event. Cancel-safe. This call also sends heartbeats and checks deadlines, so poll it
     /// continuously.
-    fn event(&mut self) -> impl Future<Output = Result<Event, SinkEnd>> + Send;
+    fn next_event(&mut self) -> impl Future<Output = Result<SinkEvent, SinkError>> + Send;
 
     /// When the oldest batch started waiting for its receipt. A sink with deferred receipts, such as Graphite, returns
     /// when it became full instead. `None` if nothing is waiting or the sink does not track this.
-    fn waits_since(&self) -> Option<Instant> {
+    fn waiting_since(&self) -> Option<Instant> {
         None
     }
 
@@ -97,16 +97,16 @@ pub trait Sink: Send {
     }
 
     /// Registers `progress`, which the sink notifies while batches are in transit over a slow path.
-    fn report_to(&mut self, _progress: Progress) {}
+    fn report_progress_to(&mut self, _progress: SendProgressCallback) {}
 
     /// A live view of the endpoints that have failed, for a sink that has several.
     fn failed_endpoints(&self) -> FailedEndpoints {
         FailedEndpoints::default()
     }
 
-    /// Whether one more lease fits into the window. Capacity only returns together with an [`Event`], so a caller that
+    /// Whether one more lease fits into the window. Capacity only returns together with an [`SinkEvent`], so a caller that
     /// waits for events cannot miss it.
-    fn has_room(&self) -> bool;
+    fn has_capacity(&self) -> bool;
 
     /// Returns the leases that the sink still had when it ended, in the order in which they were sent, if one
     /// of them may be the cause.
@@ -116,7 +116,7 @@ pub trait Sink: Send {
 
     /// Signals that no more batches will follow, at least until some are confirmed. The sink then requests outstanding
     /// receipts immediately instead of waiting for more batches. Applies until the next batch is sent.
-    fn hurry(&mut self) {}
+    fn request_receipts(&mut self) {}
 
     /// Closes the connections gracefully, with a timeout. Batches that are still in flight are released.
     fn close(self) -> impl Future<Output = ()> + Send

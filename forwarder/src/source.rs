@@ -9,30 +9,30 @@ use std::future::Future;
 use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
-use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 pub use retry_queue::{BackoffPolicy, RetryQueue};
 
 /// Why a source stopped leasing batches.
 #[derive(Debug, thiserror::Error)]
-pub enum SourceEnd {
+pub enum SourceError {
     /// The source was stopped and has nothing left to lease, or it returned its batches to the upstream and the next
     /// hop has since recovered. The caller may open a new source immediately.
     #[error("the source was closed")]
     Closed,
     /// The source failed. The caller may open a new one later.
     #[error("the source failed: {0}")]
-    Lost(String),
-    /// Like [`Self::Lost`], but caused by an error response from the upstream. Contains the error text and its cause.
+    Failed(String),
+    /// Like [`Self::Failed`], but caused by an error response from the upstream. Contains the error text and its cause.
     #[error("the source failed: {0}")]
-    Error(String, FaultKind),
+    Upstream(String, LinkErrorKind),
 }
 
-impl Fault for SourceEnd {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for SourceError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Closed => LinkFault::default(),
-            Self::Lost(_) => LinkFault { is_of_source: true, ..LinkFault::default() },
-            Self::Error(_, kind) => LinkFault { is_of_source: true, ..(*kind).into() },
+            Self::Closed => LinkErrorCause::default(),
+            Self::Failed(_) => LinkErrorCause { is_at_source: true, ..LinkErrorCause::default() },
+            Self::Upstream(_, kind) => LinkErrorCause { is_at_source: true, ..(*kind).into() },
         }
     }
 }
@@ -44,21 +44,21 @@ impl Fault for SourceEnd {
 pub trait Source: Send {
     /// Waits for the next batch and leases it. Cancel-safe: the batch is leased
     /// only once the future is ready.
-    fn lease(&mut self) -> impl Future<Output = Result<Lease, SourceEnd>> + Send;
+    fn lease(&mut self) -> impl Future<Output = Result<Lease, SourceError>> + Send;
 
     /// Ends the lease because the next hop confirmed the batch. The source may defer and group deletions.
     fn confirm(
         &mut self,
         lease: Lease,
         receipt: Receipt,
-    ) -> impl Future<Output = Result<(), SourceEnd>> + Send;
+    ) -> impl Future<Output = Result<(), SourceError>> + Send;
 
     /// Reports when the oldest batch started waiting for the next hop, or `None` if no batch is waiting.
-    fn next_hop_waits(&mut self, _since: Option<Instant>) {}
+    fn set_waiting_since(&mut self, _since: Option<Instant>) {}
 
     /// Called when the next hop has accepted nothing for a while. A shared source releases its batches to competing
     /// consumers.
-    fn hand_over(&mut self) {}
+    fn hand_over_batches(&mut self) {}
 
     /// Whether the source is blocked until some leased batches are confirmed.
     fn needs_receipts(&self) -> bool {
@@ -70,12 +70,19 @@ pub trait Source: Send {
     fn back_off(&mut self, lease: Lease);
 
     /// Sets the batch aside with the reason, so that it does not block later batches.
-    fn set_aside(&mut self, lease: Lease, reason: &str)
-    -> impl Future<Output = Result<(), SourceEnd>> + Send;
+    fn set_aside(
+        &mut self,
+        lease: Lease,
+        reason: &str,
+    ) -> impl Future<Output = Result<(), SourceError>> + Send;
 
     /// Defers a batch that the next hop only partly accepted. A source that cannot set the batch aside without losing
     /// it uses retry backoff instead.
-    fn put_off(&mut self, lease: Lease, _reason: &str) -> impl Future<Output = Result<(), SourceEnd>> + Send {
+    fn defer_remainder(
+        &mut self,
+        lease: Lease,
+        _reason: &str,
+    ) -> impl Future<Output = Result<(), SourceError>> + Send {
         self.back_off(lease);
         std::future::ready(Ok(()))
     }

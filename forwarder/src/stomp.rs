@@ -2,138 +2,140 @@
 //! writes frame heads (command and headers), and `heartbeat` negotiates intervals. This module does not handle leases.
 //!
 //! `inbox` splits the received stream into frames, and `codec` parses them. `codec` also writes frames. It is the only
-//! module that uses tokio-stomp, which keeps that crate replaceable. [`Connection`] logs in, and exchanges frames and
-//! heartbeats over any stream. Between nodes, [`code`] compresses frames.
+//! module that uses tokio-stomp, which keeps that crate replaceable. [`StompClientConnection`] logs in, and exchanges frames and
+//! heartbeats over any stream. Between nodes, [`compression`] compresses frames.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, Proxy, StompUpstream};
 
-use crate::dial::passcode::PasscodeError;
-use crate::dial::{self, ProxyError, Transport, Unreachable};
-use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::tls::{FileError, TlsError, TlsFiles};
+use crate::connect::passcode::PasscodeFileError;
+use crate::connect::{self, ProxyError, TcpOrTlsStream, UnreachableError};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::tls::{PemFileError, TlsClientCredentials, TlsConnectError};
 
-pub mod code;
 mod codec;
+pub mod compression;
 mod connection;
+pub(crate) mod error_text;
 mod head;
 mod heartbeat;
 mod inbox;
 mod login;
 mod message;
-mod outbox;
 #[cfg(test)]
-pub(crate) mod peer;
-pub(crate) mod refusal;
+pub(crate) mod mock_peer;
+mod outbox;
 mod version;
 
-pub use codec::{Connected, ReceiptFrame};
-pub use connection::{Connection, HandshakeError, Incoming, StompEnd};
-pub use head::{NoNul, body_end, put_head, read_length, without_cr};
-pub use heartbeat::{agreed_interval, read_intervals};
-pub use login::{Login, Spelling};
-pub use message::{AckToken, Headers, Message};
-pub use refusal::{DRAINED, GRAPHITE_PORT};
-pub use version::Version;
+pub use codec::{ConnectedFrame, ReceiptFrame};
+pub use connection::{IncomingFrame, StompClientConnection, StompHandshakeError, StompSessionError};
+pub use error_text::{DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
+pub use head::{MissingNulError, find_body_end, parse_content_length, strip_trailing_cr, write_frame_head};
+pub use heartbeat::{negotiate_heartbeat_interval, parse_heartbeat_header};
+pub use login::{BackslashEscaping, StompLogin};
+pub use message::{AckToken, MessageFrame, StompHeaders};
+pub use version::StompVersion;
 
 /// Timeouts and size limits of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StompSettings {
+pub struct StompClientSettings {
     /// The heartbeat interval that we offer for both directions. Zero disables heartbeats.
-    pub heart_beat: Duration,
+    pub heartbeat_interval: Duration,
     /// The connect timeout, shared by all addresses of a name.
     pub connect_timeout: Duration,
     /// The timeout from TCP connection to CONNECTED, including the TLS handshake.
     pub handshake_timeout: Duration,
     /// The connection is closed if a write makes no progress for this long.
-    pub stall_limit: Duration,
+    pub write_timeout: Duration,
     /// Maximum size of a frame head. Unused headers are stripped from a longer head.
-    pub head_bytes_max: usize,
-    /// Maximum size of a body. A longer body is truncated; see [`Message::cut_bytes`].
-    pub body_bytes_max: usize,
+    pub max_head_bytes: usize,
+    /// Maximum size of a body. A longer body is truncated; see [`MessageFrame::truncated_bytes`].
+    pub max_body_bytes: usize,
 }
 
-impl Default for StompSettings {
+impl Default for StompClientSettings {
     fn default() -> Self {
         Self {
-            heart_beat: Duration::from_secs(10),
-            connect_timeout: dial::CONNECT_TIMEOUT,
+            heartbeat_interval: Duration::from_secs(10),
+            connect_timeout: connect::CONNECT_TIMEOUT,
             handshake_timeout: Duration::from_secs(10),
-            stall_limit: Duration::from_secs(60),
-            head_bytes_max: 256 * 1024,
-            body_bytes_max: 4 * 1024 * 1024,
+            write_timeout: Duration::from_secs(60),
+            max_head_bytes: 256 * 1024,
+            max_body_bytes: 4 * 1024 * 1024,
         }
     }
 }
 
 /// Why connecting to an upstream failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum StompConnectError {
     /// The passcode cannot be read, so no connection was attempted.
     #[error(transparent)]
-    Login(#[from] PasscodeError),
+    Passcode(#[from] PasscodeFileError),
     /// A TLS file cannot be used, so no connection was attempted.
     #[error(transparent)]
-    Files(#[from] FileError),
+    TlsFiles(#[from] PemFileError),
     /// Every endpoint failed.
     #[error("{}", format_endpoint_errors(failures))]
-    Upstream {
+    AllEndpointsFailed {
         /// The endpoints with their errors, in failover order.
-        failures: Vec<(Endpoint, EndpointError)>,
+        failures: Vec<(Endpoint, EndpointConnectError)>,
     },
 }
 
 /// Why connecting to one endpoint failed.
 #[derive(Debug, thiserror::Error)]
-pub enum EndpointError {
+pub enum EndpointConnectError {
     /// The TCP connection failed.
     #[error(transparent)]
-    Dial(#[from] Unreachable),
+    Tcp(#[from] UnreachableError),
     /// The proxy tunnel could not be opened.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
     /// The TLS handshake failed.
     #[error(transparent)]
-    Tls(#[from] TlsError),
+    Tls(#[from] TlsConnectError),
     /// The STOMP handshake failed.
     #[error(transparent)]
-    Handshake(#[from] HandshakeError),
+    Handshake(#[from] StompHandshakeError),
 }
 
-impl EndpointError {
-    fn kind(&self) -> FaultKind {
+impl EndpointConnectError {
+    fn kind(&self) -> LinkErrorKind {
         match self {
-            Self::Dial(unreachable) => unreachable.fault().kind,
-            Self::Proxy(_) => FaultKind::Proxy,
-            Self::Tls(_) => FaultKind::Credentials,
-            Self::Handshake(error) => error.fault().kind,
+            Self::Tcp(unreachable) => unreachable.classify().kind,
+            Self::Proxy(_) => LinkErrorKind::Proxy,
+            Self::Tls(_) => LinkErrorKind::Credentials,
+            Self::Handshake(error) => error.classify().kind,
         }
     }
 }
 
-impl Fault for ConnectError {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for StompConnectError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Login(_) | Self::Files(_) => FaultKind::Credentials.into(),
+            Self::Passcode(_) | Self::TlsFiles(_) => LinkErrorKind::Credentials.into(),
             // The kinds are ordered by precedence.
-            Self::Upstream { failures } => failures
+            Self::AllEndpointsFailed { failures } => failures
                 .iter()
-                .map(|(endpoint, error)| error.kind().at(endpoint))
+                .map(|(endpoint, error)| error.kind().with_endpoint(endpoint))
                 .min_by_key(|cause| cause.kind)
                 .unwrap_or_default(),
         }
     }
 }
 
-fn format_endpoint_errors(failures: &[(Endpoint, EndpointError)]) -> String {
+fn format_endpoint_errors(failures: &[(Endpoint, EndpointConnectError)]) -> String {
     let mut messages = Vec::new();
     for (endpoint, error) in failures {
         let message = match error {
             // These errors already include the endpoint.
-            EndpointError::Dial(_) | EndpointError::Proxy(_) => error.to_string(),
-            EndpointError::Tls(_) | EndpointError::Handshake(_) => format!("{endpoint}: {error}"),
+            EndpointConnectError::Tcp(_) | EndpointConnectError::Proxy(_) => error.to_string(),
+            EndpointConnectError::Tls(_) | EndpointConnectError::Handshake(_) => {
+                format!("{endpoint}: {error}")
+            }
         };
         messages.push(message);
     }
@@ -145,24 +147,24 @@ fn format_endpoint_errors(failures: &[(Endpoint, EndpointError)]) -> String {
 pub async fn connect(
     upstream: &StompUpstream,
     node: Option<&str>,
-    settings: &StompSettings,
-) -> Result<Connection<Transport>, ConnectError> {
-    let login = Login::read(upstream, node).await?;
+    settings: &StompClientSettings,
+) -> Result<StompClientConnection<TcpOrTlsStream>, StompConnectError> {
+    let login = StompLogin::load(upstream, node).await?;
     let tls = match &upstream.tls {
-        Some(client) => Some(TlsFiles::read(client).await?),
+        Some(client) => Some(TlsClientCredentials::load(client).await?),
         None => None,
     };
-    let options = ConnectOptions { login, tls, proxy: upstream.proxy.as_ref(), settings };
+    let options = StompConnectOptions { login, tls, proxy: upstream.proxy.as_ref(), settings };
 
     let mut failures = Vec::new();
     for endpoint in &upstream.endpoints {
-        let error = match options.enter(endpoint).await {
+        let error = match options.connect_to_endpoint(endpoint).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
         tracing::debug!(%endpoint, "could not open a session with this endpoint");
 
-        let has_proxy_failed = matches!(error, EndpointError::Proxy(ProxyError::ToProxy { .. }));
+        let has_proxy_failed = matches!(error, EndpointConnectError::Proxy(ProxyError::ToProxy { .. }));
         failures.push((endpoint.clone(), error));
         if has_proxy_failed {
             // The other endpoints use the same proxy.
@@ -170,58 +172,65 @@ pub async fn connect(
         }
     }
 
-    Err(ConnectError::Upstream { failures })
+    Err(StompConnectError::AllEndpointsFailed { failures })
 }
 
 /// The login and the settings for every endpoint of an upstream.
-struct ConnectOptions<'a> {
-    login: Login,
-    tls: Option<TlsFiles>,
+struct StompConnectOptions<'a> {
+    login: StompLogin,
+    tls: Option<TlsClientCredentials>,
     proxy: Option<&'a Proxy>,
-    settings: &'a StompSettings,
+    settings: &'a StompClientSettings,
 }
 
-impl ConnectOptions<'_> {
+impl StompConnectOptions<'_> {
     /// Logs in at one endpoint. If the login is rejected, tries the other encodings of the credentials.
-    async fn enter(&self, endpoint: &Endpoint) -> Result<Connection<Transport>, EndpointError> {
+    async fn connect_to_endpoint(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<StompClientConnection<TcpOrTlsStream>, EndpointConnectError> {
         let mut last_rejection = String::new();
-        for (login, escaping) in self.login.ways() {
-            match self.enter_as(endpoint, &login, escaping).await {
-                Err(EndpointError::Handshake(HandshakeError::Refused(text))) => last_rejection = text,
+        for (login, escaping) in self.login.encodings_to_try() {
+            match self.connect_with_login(endpoint, &login, escaping).await {
+                Err(EndpointConnectError::Handshake(StompHandshakeError::LoginRejected(text))) => {
+                    last_rejection = text
+                }
                 result => return result,
             }
         }
 
-        Err(HandshakeError::Refused(last_rejection).into())
+        Err(StompHandshakeError::LoginRejected(last_rejection).into())
     }
 
-    async fn enter_as(
+    async fn connect_with_login(
         &self,
         endpoint: &Endpoint,
-        login: &Login,
-        escaping: Spelling,
-    ) -> Result<Connection<Transport>, EndpointError> {
+        login: &StompLogin,
+        escaping: BackslashEscaping,
+    ) -> Result<StompClientConnection<TcpOrTlsStream>, EndpointConnectError> {
         let settings = self.settings;
         let (stream, path) = match self.proxy {
-            Some(proxy) => dial::tunnel(proxy, endpoint, settings.connect_timeout).await?,
-            None => dial::dial_watched(endpoint, settings.connect_timeout).await?,
+            Some(proxy) => connect::open_tunnel(proxy, endpoint, settings.connect_timeout).await?,
+            None => connect::connect_with_path_watch(endpoint, settings.connect_timeout).await?,
         };
 
         // The TLS handshake and the STOMP handshake share one deadline.
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
-            None => Transport::Left(stream),
-            Some(files) => match timeout_at(deadline, files.begin_at(stream, endpoint)).await {
-                Ok(tls_stream) => Transport::Right(Box::new(tls_stream?)),
-                Err(_) => return Err(TlsError::Silent(settings.handshake_timeout).into()),
-            },
+            None => TcpOrTlsStream::Left(stream),
+            Some(files) => {
+                match timeout_at(deadline, files.connect_and_record_expiry(stream, endpoint)).await {
+                    Ok(tls_stream) => TcpOrTlsStream::Right(Box::new(tls_stream?)),
+                    Err(_) => return Err(TlsConnectError::Timeout(settings.handshake_timeout).into()),
+                }
+            }
         };
 
         let peer = endpoint.to_string();
-        let handshake = Connection::open(transport, &peer, login, escaping, settings);
+        let handshake = StompClientConnection::open(transport, &peer, login, escaping, settings);
         match timeout_at(deadline, handshake).await {
-            Ok(connection) => Ok(connection?.over(path)),
-            Err(_) => Err(HandshakeError::Timeout(settings.handshake_timeout).into()),
+            Ok(connection) => Ok(connection?.with_path_watch(path)),
+            Err(_) => Err(StompHandshakeError::Timeout(settings.handshake_timeout).into()),
         }
     }
 }

@@ -4,16 +4,16 @@
 //! Only this module, its children and the agent's `tls` use rustls. All files are reread for each connection, because
 //! operators rotate them while the process is running. The agent's listeners use the same code to read their files.
 
-mod authorities;
 mod certificate;
+mod client_cert;
 mod expiry;
 mod explain;
 mod file;
 mod identity;
-mod presenter;
 mod stream;
 #[cfg(test)]
 pub(crate) mod testing;
+mod trust_store;
 mod verifier;
 
 use std::sync::Arc;
@@ -25,29 +25,29 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use topology::model::{Endpoint, TlsClient};
+use topology::model::{Endpoint, TlsClientSettings};
 
-pub use authorities::Authorities;
-pub use certificate::Certificate;
+pub use certificate::CertificateInfo;
 pub(crate) use expiry::recorded_expiry;
-pub use file::FileError;
-pub use identity::Identity;
+pub use file::PemFileError;
+pub use identity::CertificateWithKey;
 pub use stream::TlsStream;
+pub use trust_store::TrustStore;
 
-use presenter::Presenter;
-use verifier::Verifier;
+use client_cert::ClientCertResolver;
+use verifier::ExplainingCertVerifier;
 
-use crate::duration::Rounded;
+use crate::duration::RoundedDuration;
 
 /// Why a TLS session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TlsError {
+pub enum TlsConnectError {
     /// The host in the topology is neither a DNS name nor an IP address, so it cannot be verified.
     #[error("`{0}` is neither a DNS name nor an IP address, so no certificate can match it")]
-    Host(String),
+    InvalidHost(String),
     /// The handshake timed out.
-    #[error("the TLS handshake timed out after {} (is this the TLS port?)", Rounded(*.0))]
-    Silent(Duration),
+    #[error("the TLS handshake timed out after {} (is this the TLS port?)", RoundedDuration(*.0))]
+    Timeout(Duration),
     /// The handshake failed. The message contains the cause and the remedy.
     #[error("{0}")]
     Handshake(String),
@@ -55,39 +55,39 @@ pub enum TlsError {
 
 /// The loaded CA certificates and client identity of a link.
 #[derive(Debug, Clone)]
-pub struct TlsFiles {
-    authorities: Authorities,
-    identity: Option<Identity>,
+pub struct TlsClientCredentials {
+    authorities: TrustStore,
+    identity: Option<CertificateWithKey>,
 }
 
 /// Loads a client's TLS files on first use. Many connections can share them, which helps because loading the system CAs
 /// takes several milliseconds.
 #[derive(Debug, Clone, Default)]
-pub struct TlsOnce {
-    client: TlsClient,
-    files: tokio::sync::OnceCell<TlsFiles>,
+pub struct LazyTlsCredentials {
+    client: TlsClientSettings,
+    credentials: tokio::sync::OnceCell<TlsClientCredentials>,
 }
 
-impl TlsOnce {
+impl LazyTlsCredentials {
     /// Creates the cache without reading any files.
-    pub fn new(client: TlsClient) -> Self {
-        Self { client, files: Default::default() }
+    pub fn new(client: TlsClientSettings) -> Self {
+        Self { client, credentials: Default::default() }
     }
 
-    pub(crate) async fn files(&self) -> Result<&TlsFiles, FileError> {
-        self.files.get_or_try_init(|| TlsFiles::read(&self.client)).await
+    pub(crate) async fn get_or_load(&self) -> Result<&TlsClientCredentials, PemFileError> {
+        self.credentials.get_or_try_init(|| TlsClientCredentials::load(&self.client)).await
     }
 }
 
-impl TlsFiles {
+impl TlsClientCredentials {
     /// Reads the files that `client` names.
-    pub async fn read(client: &TlsClient) -> Result<Self, FileError> {
+    pub async fn load(client: &TlsClientSettings) -> Result<Self, PemFileError> {
         let authorities = match &client.ca {
-            Some(file) => Authorities::read(file).await?,
-            None => Authorities::of_the_system()?,
+            Some(file) => TrustStore::from_file(file).await?,
+            None => TrustStore::from_system()?,
         };
         let identity = match &client.identity {
-            Some(identity) => Some(Identity::read(identity).await?),
+            Some(identity) => Some(CertificateWithKey::load(identity).await?),
             None => None,
         };
         Ok(Self { authorities, identity })
@@ -95,23 +95,23 @@ impl TlsFiles {
 
     /// Starts a TLS session over `stream`. The peer's certificate must be valid for `host`. The caller applies the
     /// timeout.
-    pub async fn begin(&self, stream: TcpStream, host: &str) -> Result<TlsStream, TlsError> {
-        let verifier = Arc::new(Verifier::new(&self.authorities, host)?);
+    pub async fn connect(&self, stream: TcpStream, host: &str) -> Result<TlsStream, TlsConnectError> {
+        let verifier = Arc::new(ExplainingCertVerifier::new(&self.authorities, host)?);
         self.handshake(stream, host, &verifier).await
     }
 
-    /// Like [`Self::begin`], but also records the certificate expiry of `endpoint`.
-    pub(crate) async fn begin_at(
+    /// Like [`Self::connect`], but also records the certificate expiry of `endpoint`.
+    pub(crate) async fn connect_and_record_expiry(
         &self,
         stream: TcpStream,
         endpoint: &Endpoint,
-    ) -> Result<TlsStream, TlsError> {
-        let verifier = Arc::new(Verifier::new(&self.authorities, &endpoint.host)?);
+    ) -> Result<TlsStream, TlsConnectError> {
+        let verifier = Arc::new(ExplainingCertVerifier::new(&self.authorities, &endpoint.host)?);
         let result = self.handshake(stream, &endpoint.host, &verifier).await;
 
         // The expiry is recorded even if the certificate was rejected.
-        if let Some(expires_at) = verifier.expiry() {
-            expiry::record(endpoint, expires_at);
+        if let Some(expires_at) = verifier.chain_expiry() {
+            expiry::record_expiry(endpoint, expires_at);
         }
         result
     }
@@ -120,14 +120,15 @@ impl TlsFiles {
         &self,
         stream: TcpStream,
         host: &str,
-        verifier: &Arc<Verifier>,
-    ) -> Result<TlsStream, TlsError> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Host(host.to_owned()))?;
-        let client_cert = Arc::new(Presenter::new(self.identity.clone()));
+        verifier: &Arc<ExplainingCertVerifier>,
+    ) -> Result<TlsStream, TlsConnectError> {
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| TlsConnectError::InvalidHost(host.to_owned()))?;
+        let client_cert = Arc::new(ClientCertResolver::new(self.identity.clone()));
 
-        let builder = ClientConfig::builder_with_provider(provider())
+        let builder = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| TlsError::Handshake(error.to_string()))?;
+            .map_err(|error| TlsConnectError::Handshake(error.to_string()))?;
         // The custom verifier leaves the decision to webpki, and only adds an explanation.
         let mut config = builder
             .dangerous()
@@ -139,15 +140,17 @@ impl TlsFiles {
         match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
             Ok(stream) => Ok(TlsStream::new(stream, client_cert)),
             Err(error) => {
-                let text = verifier.refusal().unwrap_or_else(|| explain::handshake(&error, &client_cert));
-                Err(TlsError::Handshake(text))
+                let text = verifier
+                    .rejection_reason()
+                    .unwrap_or_else(|| explain::explain_handshake_error(&error, &client_cert));
+                Err(TlsConnectError::Handshake(text))
             }
         }
     }
 }
 
 /// The cryptography provider for all TLS.
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 

@@ -20,79 +20,79 @@ use bytes::Bytes;
 use topology::model;
 
 use crate::batch::crc::crc32c;
-use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
-use crate::remote_write::{self, LeftOut, Sender};
+use crate::batch::{Batch, BatchDecodeError, BatchEncoding, BatchOrigin, Lane, MAX_BATCH_RAW_BYTES};
+use crate::remote_write::{self, OmittedDataCounts, RemoteWriteSenderInfo};
 
 mod ack;
-mod coding_time;
+mod capabilities;
+mod cpu_budget;
 mod decode;
-mod knows;
-mod news;
 mod other_meshes;
 mod parts;
+mod sender_status;
 mod watermark;
 
-pub(crate) use ack::ACK;
-pub use ack::{AckRequest, Envelope};
-pub use decode::{Decoded, decode};
-pub use knows::{KNOWN_HERE, KNOWS, Knows};
-pub use news::{HEALTH_BYTES_MAX, News, NewsFeed, Waiting};
-pub use other_meshes::OtherMeshes;
-pub(crate) use watermark::SEND_SEQ;
+pub(crate) use ack::ACK_REQUEST_HEADER;
+pub use ack::{AckRequest, MessageEnvelope};
+pub use capabilities::{CAPABILITIES_HEADER, Capabilities, LOCAL_CAPABILITIES};
+pub use decode::{DecodedBatch, decode};
+pub use other_meshes::ForeignMeshLogger;
+pub use sender_status::{MAX_HEALTH_REPORT_BYTES, SenderBacklog, SenderStatus, SenderStatusFeed};
+pub(crate) use watermark::SEND_SEQ_HEADER;
 pub use watermark::{
-    SEND_SEQ_MAX, SendSeq, SendSequence, WATERMARK, WATERMARK_BYTES_MAX, WATERMARKS, WatermarkFeed,
-    Watermarks, read_watermark, watermark_header,
+    MAX_SEND_SEQ, MAX_WATERMARK_BYTES, SendSeq, SendSeqCounter, WATERMARK_CAPABILITY, WATERMARK_HEADER,
+    WatermarkFeed, WatermarkMessages, decode_watermark_header, encode_watermark_header,
 };
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";
 /// The wire version for a body that is a remote write chunk.
-const REQUEST_VERSION: &str = "2";
+const REQUEST_WIRE_VERSION: &str = "2";
 /// The encoding name for a remote write chunk. Nodes advertise support under the same name.
-pub const REMOTE_WRITE: &str = "remote-write";
-const SENDER: &str = "packetboat-sender";
+pub const REMOTE_WRITE_ENCODING: &str = "remote-write";
+const SENDER_HEADER: &str = "packetboat-sender";
 
-const WIRE: &str = "packetboat-wire";
-const MESH: &str = "packetboat-mesh";
-const ORIGIN: &str = "packetboat-origin";
-const EPOCH: &str = "packetboat-epoch";
-const SEQ: &str = "packetboat-seq";
-const COUNT: &str = "packetboat-count";
-const ACCEPTED: &str = "packetboat-accepted";
-const HOPS: &str = "packetboat-hops";
-/// The lane of a batch: [`FRESH`] (the default) or [`BACKLOG`]. A subscriber uses it to select a lane.
-pub const LANE: &str = "packetboat-lane";
-/// The value of [`LANE`] for fresh batches.
-pub const FRESH: &str = "fresh";
-/// The value of [`LANE`] for batches of a backlog.
-pub const BACKLOG: &str = "backlog";
+const WIRE_VERSION_HEADER: &str = "packetboat-wire";
+const MESH_HEADER: &str = "packetboat-mesh";
+const ORIGIN_HEADER: &str = "packetboat-origin";
+const EPOCH_HEADER: &str = "packetboat-epoch";
+const SEQ_HEADER: &str = "packetboat-seq";
+const COUNT_HEADER: &str = "packetboat-count";
+const ACCEPTED_HEADER: &str = "packetboat-accepted";
+const HOPS_HEADER: &str = "packetboat-hops";
+/// The lane of a batch: [`FRESH_LANE`] (the default) or [`BACKLOG_LANE`]. A subscriber uses it to select a lane.
+pub const LANE_HEADER: &str = "packetboat-lane";
+/// The value of [`LANE_HEADER`] for fresh batches.
+pub const FRESH_LANE: &str = "fresh";
+/// The value of [`LANE_HEADER`] for batches of a backlog.
+pub const BACKLOG_LANE: &str = "backlog";
 /// A SUBSCRIBE header that limits a node's unacknowledged messages by [`Batch::weight`] instead of by count.
-pub const PREFETCH_BYTES: &str = "packetboat-prefetch-bytes";
-const UNAWAITED: &str = "packetboat-unawaited";
-const YES: &str = "1";
-const CRC: &str = "packetboat-crc";
-const PARTS: &str = "packetboat-parts";
-const CONTENT_ENCODING: &str = "content-encoding";
+pub const PREFETCH_BYTES_HEADER: &str = "packetboat-prefetch-bytes";
+const UNAWAITED_HEADER: &str = "packetboat-unawaited";
+const HEADER_VALUE_TRUE: &str = "1";
+const CRC_HEADER: &str = "packetboat-crc";
+const PARTS_HEADER: &str = "packetboat-parts";
+const CONTENT_ENCODING_HEADER: &str = "content-encoding";
 /// The name of the zstd encoding in headers.
-pub const ZSTD: &str = "zstd";
+pub const ZSTD_ENCODING: &str = "zstd";
 /// The encoding name for a body in an encoded frame. Nodes advertise support under the same name.
-pub const SERIES: &str = "series";
+pub const SERIES_ENCODING: &str = "series";
 
-/// The eight identity headers, plus [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`], a [`NewsFeed`]
+/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`CRC_HEADER`], [`PARTS_HEADER`], [`CONTENT_ENCODING_HEADER`], a [`SenderStatusFeed`]
 /// header, the send sequence number and the acknowledgement request.
-const HEADERS_MAX: usize = 8 + 7;
+const MAX_BATCH_HEADERS: usize = 8 + 7;
 
 /// A batch in wire format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Encoded {
+pub struct EncodedBatch {
     /// The headers to send with the body.
     pub headers: Vec<(&'static str, String)>,
     /// The lines, plain or as zstd frames.
     pub body: Bytes,
     /// The remote write data that was omitted from the body.
-    pub left_out: LeftOut,
+    pub omitted: OmittedDataCounts,
     /// Whether it must be sent as an encoded frame.
-    pub is_for_code: bool,
+    pub needs_encoded_frame: bool,
 }
 
 /// Why a body with the `packetboat-wire` header is rejected.
@@ -100,10 +100,10 @@ pub struct Encoded {
 pub enum WireError {
     /// The sender uses a newer wire version, which this node can read after an upgrade. All other errors are permanent.
     #[error("wire version `{}` is not supported: upgrade this node", .0.escape_debug())]
-    Version(String),
+    UnsupportedVersion(String),
     /// A header is missing or invalid.
     #[error("header {name} is {}", describe_bad_value(value.as_deref()))]
-    Header {
+    InvalidHeader {
         /// The name of the header.
         name: &'static str,
         /// The value of the header. `None` if it is missing.
@@ -111,7 +111,7 @@ pub enum WireError {
     },
     /// The body checksum does not match.
     #[error("the body's CRC32C is {found:08x}, but {announced:08x} was announced")]
-    Crc {
+    CrcMismatch {
         /// The checksum that the sender announced.
         announced: u32,
         /// The checksum of the received body.
@@ -119,10 +119,10 @@ pub enum WireError {
     },
     /// The headers and the body do not agree.
     #[error("{0}")]
-    Disagree(String),
+    Inconsistent(String),
     /// A part could not be decoded.
     #[error(transparent)]
-    Decode(#[from] DecodeError),
+    Decode(#[from] BatchDecodeError),
 }
 
 fn describe_bad_value(value: Option<&str>) -> String {
@@ -138,59 +138,68 @@ pub fn encode(
     batch: &Batch,
     mesh: &str,
     node: &str,
-    link_encoding: model::Encoding,
-) -> Result<Encoded, DecodeError> {
-    let has_origin = batch.label.is_some();
-    let is_request = batch.encoding == Encoding::Request;
-    let can_send_request = link_encoding == model::Encoding::RemoteWrite && has_origin;
+    link_encoding: model::LinkEncoding,
+) -> Result<EncodedBatch, BatchDecodeError> {
+    let has_origin = batch.origin.is_some();
+    let is_request = batch.encoding == BatchEncoding::Request;
+    let can_send_request = link_encoding == model::LinkEncoding::RemoteWrite && has_origin;
     if is_request && !can_send_request {
         return encode_as_lines(batch, mesh, node, link_encoding);
     }
 
     let is_compressed =
-        link_encoding != model::Encoding::Plain && batch.encoding != Encoding::Plain && has_origin;
+        link_encoding != model::LinkEncoding::Plain && batch.encoding != BatchEncoding::Plain && has_origin;
     let body = if is_compressed { stored_body(batch) } else { plain_body(batch)? };
 
-    let mut headers = Vec::with_capacity(HEADERS_MAX);
-    if let Some(origin) = &batch.label {
+    let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
+    if let Some(origin) = &batch.origin {
         push_identity_headers(batch, origin, mesh, node, &mut headers);
-        headers.push((CRC, format!("{:08x}", crc32c(&body))));
+        headers.push((CRC_HEADER, format!("{:08x}", crc32c(&body))));
 
-        let body_declares_size =
-            !is_compressed || decode::frame_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
+        let body_declares_size = !is_compressed
+            || decode::frame_content_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
         if batch.parts.len() > 1 || !body_declares_size {
-            headers.push((PARTS, parts::write(&batch.parts)));
+            headers.push((PARTS_HEADER, parts::format_parts_header(&batch.parts)));
         }
     }
     if is_compressed {
-        let content_encoding = if is_request { REMOTE_WRITE } else { ZSTD };
-        headers.push((CONTENT_ENCODING, content_encoding.to_owned()));
+        let content_encoding = if is_request { REMOTE_WRITE_ENCODING } else { ZSTD_ENCODING };
+        headers.push((CONTENT_ENCODING_HEADER, content_encoding.to_owned()));
     }
 
-    Ok(Encoded { headers, body, left_out: LeftOut::default(), is_for_code: false })
+    Ok(EncodedBatch { headers, body, omitted: OmittedDataCounts::default(), needs_encoded_frame: false })
 }
 
 /// Encodes `batch` for a node that supports encoded frames. Falls back to the stored form if the CPU budget for
 /// encoding is exhausted.
-pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded, DecodeError> {
-    let Some(origin) = &batch.label else {
-        return encode(batch, mesh, node, model::Encoding::RemoteWrite);
+pub fn encode_for_series_codec(
+    batch: &Batch,
+    mesh: &str,
+    node: &str,
+) -> Result<EncodedBatch, BatchDecodeError> {
+    let Some(origin) = &batch.origin else {
+        return encode(batch, mesh, node, model::LinkEncoding::RemoteWrite);
     };
-    if !coding_time::has_time_for(batch) {
-        return encode(batch, mesh, node, model::Encoding::RemoteWrite);
+    if !cpu_budget::try_charge_encoding(batch) {
+        return encode(batch, mesh, node, model::LinkEncoding::RemoteWrite);
     }
 
     let mut content = Vec::new();
     batch.append_content(&mut content)?;
 
-    let mut headers = Vec::with_capacity(HEADERS_MAX);
+    let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
     push_identity_headers(batch, origin, mesh, node, &mut headers);
     if batch.parts.len() > 1 {
-        headers.push((PARTS, parts::write(&batch.parts)));
+        headers.push((PARTS_HEADER, parts::format_parts_header(&batch.parts)));
     }
-    headers.push((CONTENT_ENCODING, SERIES.to_owned()));
+    headers.push((CONTENT_ENCODING_HEADER, SERIES_ENCODING.to_owned()));
 
-    Ok(Encoded { headers, body: content.into(), left_out: LeftOut::default(), is_for_code: true })
+    Ok(EncodedBatch {
+        headers,
+        body: content.into(),
+        omitted: OmittedDataCounts::default(),
+        needs_encoded_frame: true,
+    })
 }
 
 /// Encodes a remote write chunk as lines.
@@ -198,65 +207,65 @@ fn encode_as_lines(
     batch: &Batch,
     mesh: &str,
     node: &str,
-    link_encoding: model::Encoding,
-) -> Result<Encoded, DecodeError> {
+    link_encoding: model::LinkEncoding,
+) -> Result<EncodedBatch, BatchDecodeError> {
     let mut chunk = Vec::new();
     batch.append_content(&mut chunk)?;
-    let (lines, omissions) = remote_write::to_lines(&chunk)?;
-    let has_sender = batch.label.is_some() && !lines.is_empty();
-    let (sender, _) = Sender::of(&chunk)?;
+    let (lines, omissions) = remote_write::chunk_to_lines(&chunk)?;
+    let has_sender = batch.origin.is_some() && !lines.is_empty();
+    let (sender, _) = RemoteWriteSenderInfo::split_from_chunk(&chunk)?;
 
     // Every receiver skips an empty line. Sending one still delivers the batch's sequence number to the next hop.
     let content = if lines.is_empty() { b"\n".into() } else { lines };
     let mut line_batch = batch.clone();
-    line_batch.replace(content, link_encoding != model::Encoding::Plain);
+    line_batch.replace_content(content, link_encoding != model::LinkEncoding::Plain);
 
-    let Encoded { mut headers, body, .. } = encode(&line_batch, mesh, node, link_encoding)?;
+    let EncodedBatch { mut headers, body, .. } = encode(&line_batch, mesh, node, link_encoding)?;
     if has_sender {
-        headers.push((SENDER, sender.to_header()));
+        headers.push((SENDER_HEADER, sender.to_header()));
     }
-    Ok(Encoded { headers, body, left_out: omissions, is_for_code: false })
+    Ok(EncodedBatch { headers, body, omitted: omissions, needs_encoded_frame: false })
 }
 
 /// Appends the headers that identify `batch`, and the header that states its urgency.
 fn push_identity_headers(
     batch: &Batch,
-    origin: &Label,
+    origin: &BatchOrigin,
     mesh: &str,
     node: &str,
     headers: &mut Vec<(&'static str, String)>,
 ) {
-    let version = if batch.encoding == Encoding::Request { REQUEST_VERSION } else { WIRE_VERSION };
+    let version = if batch.encoding == BatchEncoding::Request { REQUEST_WIRE_VERSION } else { WIRE_VERSION };
     let first_seq = batch.parts.first().map_or(0, |part| part.seq);
     let last_seq = batch.parts.last().map_or(0, |part| part.seq);
 
     headers.extend([
-        (WIRE, version.to_owned()),
-        (MESH, mesh.to_owned()),
-        (ORIGIN, origin.origin.to_string()),
-        (EPOCH, origin.epoch.to_string()),
-        (SEQ, format!("{first_seq}-{last_seq}")),
-        (COUNT, batch.lines().to_string()),
-        (ACCEPTED, accepted(&batch.accepted_ms)),
-        (HOPS, hops(origin, node)),
+        (WIRE_VERSION_HEADER, version.to_owned()),
+        (MESH_HEADER, mesh.to_owned()),
+        (ORIGIN_HEADER, origin.node.to_string()),
+        (EPOCH_HEADER, origin.epoch.to_string()),
+        (SEQ_HEADER, format!("{first_seq}-{last_seq}")),
+        (COUNT_HEADER, batch.lines().to_string()),
+        (ACCEPTED_HEADER, format_time_range(&batch.accepted_ms)),
+        (HOPS_HEADER, format_hops(origin, node)),
     ]);
 
     if origin.lane == Lane::Backlog {
-        headers.push((LANE, BACKLOG.to_owned()));
+        headers.push((LANE_HEADER, BACKLOG_LANE.to_owned()));
     } else if origin.is_unawaited {
-        headers.push((UNAWAITED, YES.to_owned()));
+        headers.push((UNAWAITED_HEADER, HEADER_VALUE_TRUE.to_owned()));
     }
 }
 
 /// Timestamps before 1970 are written as 0, because a minus sign would be confused with the range separator.
-fn accepted(accepted_ms: &RangeInclusive<i64>) -> String {
+fn format_time_range(accepted_ms: &RangeInclusive<i64>) -> String {
     let first_ms = (*accepted_ms.start()).max(0);
     let last_ms = (*accepted_ms.end()).max(0);
     format!("{first_ms}-{last_ms}")
 }
 
 /// The names of the nodes that the batch has passed. `node` is the last of them.
-fn hops(origin: &Label, node: &str) -> String {
+fn format_hops(origin: &BatchOrigin, node: &str) -> String {
     let mut names: Vec<&str> = origin.hops.iter().map(AsRef::as_ref).collect();
     if names.last() != Some(&node) {
         names.push(node);
@@ -271,7 +280,7 @@ fn stored_body(batch: &Batch) -> Bytes {
     }
 }
 
-fn plain_body(batch: &Batch) -> Result<Bytes, DecodeError> {
+fn plain_body(batch: &Batch) -> Result<Bytes, BatchDecodeError> {
     // A single part that is already decoded needs no copy.
     if let [part] = batch.parts.as_slice()
         && let Some(lines) = part.plain_content(batch.encoding)

@@ -5,25 +5,25 @@ use std::process::{Command, Stdio};
 
 /// A certificate authority that keeps all its files in one directory.
 #[derive(Debug)]
-pub struct Authority {
+pub struct CertificateAuthority {
     dir: PathBuf,
     name: String,
 }
 
 /// A certificate and its key, as files.
 #[derive(Debug, Clone)]
-pub struct Certificate {
+pub struct IssuedCertificate {
     /// The certificate chain.
     pub cert: PathBuf,
     /// The private key.
     pub key: PathBuf,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates an authority called `name`, with its files in `dir`.
     pub fn new(dir: &Path, name: &str) -> Self {
         let subject = format!("/CN={name}");
-        openssl(
+        run_openssl(
             dir,
             &["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"],
             &[
@@ -42,15 +42,15 @@ impl Authority {
     }
 
     /// The path of the CA certificate.
-    pub fn pem(&self) -> PathBuf {
+    pub fn cert_path(&self) -> PathBuf {
         self.dir.join(format!("{}.pem", self.name))
     }
 
     /// Issues a certificate for `names`, such as `DNS:us.test` and `IP:127.0.0.1`, valid for `days` days. `file` is the
     /// base name of the generated files.
-    pub fn sign(&self, file: &str, names: &[&str], days: u32) -> Certificate {
+    pub fn issue(&self, file: &str, names: &[&str], days: u32) -> IssuedCertificate {
         let request = format!("{file}.csr");
-        openssl(
+        run_openssl(
             &self.dir,
             &["req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"],
             &["-keyout", &format!("{file}.key.new"), "-out", &request, "-subj", &format!("/CN={file}")],
@@ -59,7 +59,7 @@ impl Authority {
         let extensions = format!("{file}.ext");
         let text = format!("subjectAltName={}\nextendedKeyUsage=serverAuth,clientAuth\n", names.join(","));
         std::fs::write(self.dir.join(&extensions), text).expect("a file of a test can be written");
-        openssl(
+        run_openssl(
             &self.dir,
             &["x509", "-req", "-in", &request, "-CA", &format!("{}.pem", self.name)],
             &[
@@ -82,11 +82,11 @@ impl Authority {
             let new_path = PathBuf::from(format!("{}.new", path.display()));
             std::fs::rename(new_path, path).expect("what openssl wrote is there");
         }
-        Certificate { cert, key }
+        IssuedCertificate { cert, key }
     }
 }
 
-fn openssl(dir: &Path, command: &[&str], options: &[&str]) {
+fn run_openssl(dir: &Path, command: &[&str], options: &[&str]) {
     let output = Command::new("openssl")
         .args(command)
         .args(options)

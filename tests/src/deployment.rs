@@ -5,9 +5,9 @@
 //!
 //! ```no_run
 //! use tests::deployment::{Deployment, forward_to_graphite};
-//! use tests::mocks::graphite::Sink;
+//! use tests::mocks::graphite::MockGraphite;
 //!
-//! let sink = Sink::alone();
+//! let sink = MockGraphite::standalone();
 //! let deployment = Deployment::new("example", &["edge", "hub"]);
 //! let topology = deployment
 //!     .topology()
@@ -36,25 +36,25 @@ use std::path::{Path, PathBuf};
 
 pub use self::agent_entry::AgentEntry;
 use self::node::NodeFixture;
-use crate::packetboat::{Packetboat, binary};
-use crate::scratch::Scratch;
-use crate::servers::broker::{passcode_file, topology_entry};
+use crate::packetboat::{PacketboatProcess, binary_path};
+use crate::scratch::ScratchDir;
+use crate::servers::broker::{topology_entry, write_passcode_file};
 
 /// The ports and the directory of a set of nodes. In a struct, declare it after the processes, so that they exit first.
 #[derive(Debug)]
 pub struct Deployment {
     nodes: BTreeMap<String, NodeFixture>,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
 impl Deployment {
     /// Reserves ports for each node, and creates a directory whose name contains `test_name`.
     pub fn new(test_name: &str, node_names: &[&str]) -> Self {
-        Self::with_scratch(Scratch::new(test_name), node_names)
+        Self::with_scratch(ScratchDir::new(test_name), node_names)
     }
 
     /// Like [`Deployment::new`], in an existing directory.
-    pub fn with_scratch(scratch: Scratch, node_names: &[&str]) -> Self {
+    pub fn with_scratch(scratch: ScratchDir, node_names: &[&str]) -> Self {
         let mut deployment = Self { nodes: BTreeMap::new(), scratch };
         for name in node_names {
             deployment.add_node(name);
@@ -77,7 +77,7 @@ impl Deployment {
     }
 
     /// The directory for topologies, logs and spools.
-    pub fn scratch(&self) -> &Scratch {
+    pub fn scratch(&self) -> &ScratchDir {
         &self.scratch
     }
 
@@ -105,33 +105,34 @@ impl Deployment {
     }
 
     /// Starts an agent, and waits until it is ready.
-    pub fn start_agent(&self, name: &str, topology: &Path) -> Packetboat {
-        self.start_agent_binary(&binary(), name, topology)
+    pub fn start_agent(&self, name: &str, topology: &Path) -> PacketboatProcess {
+        self.start_agent_binary(&binary_path(), name, topology)
     }
 
     /// Like [`Deployment::start_agent`], with the binary of any version.
-    pub fn start_agent_binary(&self, binary: &Path, name: &str, topology: &Path) -> Packetboat {
-        let http = self.node(name).http();
+    pub fn start_agent_binary(&self, binary: &Path, name: &str, topology: &Path) -> PacketboatProcess {
+        let http = self.node(name).http_address();
 
         let mut agent =
-            Packetboat::start_binary(binary, &["agent", name], topology, http, &self.scratch, &[]);
-        agent.ready();
+            PacketboatProcess::spawn_binary(binary, &["agent", name], topology, http, &self.scratch, &[]);
+        agent.wait_until_ready();
         agent
     }
 
     /// Starts a consumer, and waits until it runs. Does not wait for the subscription, because the broker may be down.
-    pub fn start_consumer(&self, name: &str, topology: &Path) -> Packetboat {
-        self.start_consumer_binary(&binary(), name, topology)
+    pub fn start_consumer(&self, name: &str, topology: &Path) -> PacketboatProcess {
+        self.start_consumer_binary(&binary_path(), name, topology)
     }
 
     /// Like [`Deployment::start_consumer`], with the binary of any version.
-    pub fn start_consumer_binary(&self, binary: &Path, name: &str, topology: &Path) -> Packetboat {
-        let http = self.node(name).http();
+    pub fn start_consumer_binary(&self, binary: &Path, name: &str, topology: &Path) -> PacketboatProcess {
+        let http = self.node(name).http_address();
         let dead_letters = self.path(name).display().to_string();
         let arguments = ["consumer", name, "--dead-letters", &dead_letters];
 
-        let mut consumer = Packetboat::start_binary(binary, &arguments, topology, http, &self.scratch, &[]);
-        consumer.answers();
+        let mut consumer =
+            PacketboatProcess::spawn_binary(binary, &arguments, topology, http, &self.scratch, &[]);
+        consumer.wait_until_healthy();
         consumer
     }
 }
@@ -177,7 +178,7 @@ impl TopologyBuilder<'_> {
 
     /// Adds a broker that accepts the harness's login.
     pub fn broker(mut self, name: &str, address: SocketAddr, settings: &[&str]) -> Self {
-        self.brokers += &topology_entry(name, address, &passcode_file(self.deployment.scratch()));
+        self.brokers += &topology_entry(name, address, &write_passcode_file(self.deployment.scratch()));
         for setting in settings {
             self.brokers += &format!("    {setting}\n");
         }
@@ -205,7 +206,7 @@ impl TopologyBuilder<'_> {
     /// Adds a consumer of the broker or agent `source`. `settings` must name its output, see [`graphite_output`].
     pub fn consumer(mut self, name: &str, source: &str, settings: &[&str]) -> Self {
         let settings = settings.join(", ");
-        let http = self.deployment.node(name).http();
+        let http = self.deployment.node(name).http_address();
         self.consumers +=
             &format!("  {name}: {{ from: {source}, {settings}, listen: {{ http: '{http}' }} }}\n");
         self

@@ -5,20 +5,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::packetboat::binary;
+use crate::packetboat::binary_path;
 
 /// The root of the repository.
-pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// A page of the manual.
-pub struct Page {
+pub struct ManualPage {
     /// Its file.
     pub path: PathBuf,
     /// Its content.
     pub text: String,
 }
 
-impl Page {
+impl ManualPage {
     /// Reads a Markdown file.
     pub fn read(path: PathBuf) -> Self {
         let text = fs::read_to_string(&path).unwrap();
@@ -26,38 +26,39 @@ impl Page {
     }
 
     /// Reads a page in `docs/`.
-    pub fn of_manual(file: &str) -> Self {
-        Self::read(Path::new(ROOT).join("docs").join(file))
+    pub fn from_docs(file: &str) -> Self {
+        Self::read(Path::new(REPOSITORY_ROOT).join("docs").join(file))
     }
 
     /// README.md and all pages in `docs/`.
     pub fn all() -> Vec<Self> {
-        let mut pages = vec![Self::read(Path::new(ROOT).join("README.md"))];
-        pages.extend(Self::of_folder("docs"));
+        let mut pages = vec![Self::read(Path::new(REPOSITORY_ROOT).join("README.md"))];
+        pages.extend(Self::read_dir("docs"));
         pages
     }
 
     /// Reads all pages in a repository directory.
-    pub fn of_folder(dir: &str) -> impl Iterator<Item = Self> {
-        let paths = fs::read_dir(Path::new(ROOT).join(dir)).unwrap().map(|entry| entry.unwrap().path());
+    pub fn read_dir(dir: &str) -> impl Iterator<Item = Self> {
+        let paths =
+            fs::read_dir(Path::new(REPOSITORY_ROOT).join(dir)).unwrap().map(|entry| entry.unwrap().path());
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")).map(Self::read)
     }
 
     /// Its fenced blocks.
-    pub fn blocks(&self) -> Vec<Block> {
+    pub fn code_blocks(&self) -> Vec<CodeBlock> {
         let mut blocks = Vec::new();
         // Prose and blocks alternate between the fences.
         for block in self.text.split("\n```").skip(1).step_by(2) {
             if let Some((kind, text)) = block.split_once('\n') {
-                blocks.push(Block { kind: kind.to_owned(), text: format!("{text}\n") });
+                blocks.push(CodeBlock { kind: kind.to_owned(), text: format!("{text}\n") });
             }
         }
         blocks
     }
 
     /// The text of the first block of this kind.
-    pub fn block(&self, kind: &str) -> String {
-        let block = self.blocks().into_iter().find(|block| block.kind == kind);
+    pub fn first_code_block(&self, kind: &str) -> String {
+        let block = self.code_blocks().into_iter().find(|block| block.kind == kind);
         block.unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display())).text
     }
 
@@ -74,7 +75,7 @@ impl Page {
     }
 
     /// The inline code spans.
-    pub fn inline(&self) -> Vec<String> {
+    pub fn inline_code(&self) -> Vec<String> {
         self.prose().split('`').skip(1).step_by(2).map(str::to_owned).collect()
     }
 
@@ -83,7 +84,7 @@ impl Page {
         let prose = self.prose();
         let headings = prose.lines().filter(|line| line.starts_with('#'));
         let explicit_anchors = prose.split("<a name=\"").skip(1).filter_map(|rest| rest.split('"').next());
-        headings.map(anchor).chain(explicit_anchors.map(str::to_owned)).collect()
+        headings.map(heading_anchor).chain(explicit_anchors.map(str::to_owned)).collect()
     }
 
     /// The targets of its links.
@@ -95,14 +96,14 @@ impl Page {
 }
 
 /// A fenced block.
-pub struct Block {
+pub struct CodeBlock {
     /// The info string after the opening fence.
     pub kind: String,
     /// Its content.
     pub text: String,
 }
 
-fn anchor(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
     text.chars()
         .filter(|char| char.is_alphanumeric() || " -_".contains(*char))
@@ -112,12 +113,12 @@ fn anchor(heading: &str) -> String {
 
 /// Splits a shell script into simple commands and their words. Supports quotes, comments, redirections and
 /// here-documents.
-pub fn commands(script: &str) -> Vec<Vec<String>> {
+pub fn parse_shell_script(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
     let mut commands = Vec::new();
     let mut lines = script.lines();
     while let Some(line) = lines.next() {
-        commands.extend(simple_commands(line));
+        commands.extend(parse_shell_line(line));
 
         // Skip the content of a here-document.
         if let Some((_, delimiter)) = line.split_once("<<'") {
@@ -129,7 +130,7 @@ pub fn commands(script: &str) -> Vec<Vec<String>> {
     commands
 }
 
-fn simple_commands(line: &str) -> Vec<Vec<String>> {
+fn parse_shell_line(line: &str) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -170,8 +171,8 @@ fn simple_commands(line: &str) -> Vec<Vec<String>> {
 }
 
 /// Runs a `packetboat` command line in `dir`. Returns whether it succeeded, and its output.
-pub fn packetboat(words: &[String], dir: &Path) -> (bool, String) {
-    let output = Command::new(binary()).args(&words[1..]).current_dir(dir).output().unwrap();
+pub fn run_command_line(words: &[String], dir: &Path) -> (bool, String) {
+    let output = Command::new(binary_path()).args(&words[1..]).current_dir(dir).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.success(), text)
 }

@@ -1,6 +1,6 @@
 //! In-process mock servers that record what they receive, or fail on demand.
 
+pub(crate) mod failing_http_server;
 pub mod graphite;
 pub mod mimir;
-pub(crate) mod server_error;
 pub mod upstream;

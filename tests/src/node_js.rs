@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::process::Process;
+use crate::process::ChildProcess;
 
 /// The `node_modules` directory.
 ///
 /// # Panics
 /// If it is not there.
-pub fn modules() -> PathBuf {
+pub fn modules_dir() -> PathBuf {
     let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/node/node_modules");
     let modules = std::env::var_os("PACKETBOAT_NODE_MODULES").map_or(default_path, PathBuf::from);
     assert!(modules.is_dir(), "{} is not there: tests/run makes it", modules.display());
@@ -20,10 +20,10 @@ pub fn modules() -> PathBuf {
 ///
 /// # Panics
 /// If it fails. The message contains its output.
-pub fn browse(script: &str, arguments: &[&str]) {
+pub fn run_browser_script(script: &str, arguments: &[&str]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/browser").join(script);
-    let mut command: Command = Process::command("/usr/bin/node");
-    command.arg(script).args(arguments).env("NODE_PATH", modules()).stdin(Stdio::null());
+    let mut command: Command = ChildProcess::command("/usr/bin/node");
+    command.arg(script).args(arguments).env("NODE_PATH", modules_dir()).stdin(Stdio::null());
 
     let output = command.output().expect("Node.js is installed");
     assert!(

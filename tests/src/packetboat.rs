@@ -10,34 +10,34 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::until;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::poll_until;
 
-const READY_LIMIT: Duration = Duration::from_secs(30);
-const HTTP_LIMIT: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The binary: `PACKETBOAT_BINARY`, or the one that was built beside this test.
 ///
 /// # Panics
 /// If it was not built.
-pub fn binary() -> PathBuf {
-    let path = std::env::var_os("PACKETBOAT_BINARY").map_or_else(built_beside_this_test, PathBuf::from);
+pub fn binary_path() -> PathBuf {
+    let path = std::env::var_os("PACKETBOAT_BINARY").map_or_else(default_binary_path, PathBuf::from);
     assert!(path.is_file(), "{} is not there: `cargo build` makes it", path.display());
     path
 }
 
-fn built_beside_this_test() -> PathBuf {
-    profile_folder().join("packetboat")
+fn default_binary_path() -> PathBuf {
+    profile_dir().join("packetboat")
 }
 
 /// The path of a test helper, such as `committer`. Cargo builds the helpers as examples along with the tests.
-pub fn helper(name: &str) -> PathBuf {
-    profile_folder().join("examples").join(name)
+pub fn helper_path(name: &str) -> PathBuf {
+    profile_dir().join("examples").join(name)
 }
 
 /// The current profile's directory in `target/`. Tests and examples are in its subdirectories.
-fn profile_folder() -> PathBuf {
+fn profile_dir() -> PathBuf {
     let executable = std::env::current_exe().expect("a process knows its executable");
     executable
         .ancestors()
@@ -48,13 +48,13 @@ fn profile_folder() -> PathBuf {
 }
 
 /// Runs a command, such as `packetboat topology check FILE`, to completion.
-pub fn command<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
-    Command::new(binary()).args(arguments).stdin(Stdio::null()).output().expect("the binary can be run")
+pub fn run_packetboat<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
+    Command::new(binary_path()).args(arguments).stdin(Stdio::null()).output().expect("the binary can be run")
 }
 
 /// Runs `packetboat` with `input` in a pipe.
-pub fn piped(arguments: &[&str], input: &[u8]) -> Output {
-    let mut command = Command::new(binary());
+pub fn run_with_stdin(arguments: &[&str], input: &[u8]) -> Output {
+    let mut command = Command::new(binary_path());
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
     let mut child = command.spawn().unwrap();
@@ -64,73 +64,73 @@ pub fn piped(arguments: &[&str], input: &[u8]) -> Output {
 
 /// Sends one metric with `packetboat emit` and the extra `flags`.
 pub fn emit_one(destination: &str, flags: &[&str]) -> Output {
-    command(&[&["emit", "--to", destination, "--timeout", "1m"], flags, &["a", "1"]].concat())
+    run_packetboat(&[&["emit", "--to", destination, "--timeout", "1m"], flags, &["a", "1"]].concat())
 }
 
 /// The output of a command as text.
-pub fn text(bytes: &[u8]) -> String {
+pub fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// An agent or a consumer.
 #[derive(Debug)]
-pub struct Packetboat {
-    process: Process,
+pub struct PacketboatProcess {
+    process: ChildProcess,
     binary: PathBuf,
     arguments: Vec<String>,
     wrapper: Vec<String>,
     http: SocketAddr,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
-impl Packetboat {
+impl PacketboatProcess {
     /// Starts `packetboat agent NAME -t TOPOLOGY`, whose `listen.http` is `http`, and waits until it is ready.
-    pub fn agent(name: &str, topology: &Path, http: SocketAddr, scratch: &Scratch) -> Self {
-        let mut agent = Self::start(&["agent", name], topology, http, scratch, &[]);
-        agent.ready();
+    pub fn start_agent(name: &str, topology: &Path, http: SocketAddr, scratch: &ScratchDir) -> Self {
+        let mut agent = Self::spawn(&["agent", name], topology, http, scratch, &[]);
+        agent.wait_until_ready();
         agent
     }
 
-    /// Starts `packetboat consumer NAME -t TOPOLOGY`, like [`Packetboat::agent`]. Does not wait for the subscription,
+    /// Starts `packetboat consumer NAME -t TOPOLOGY`, like [`PacketboatProcess::start_agent`]. Does not wait for the subscription,
     /// because the broker may be down.
-    pub fn consumer(name: &str, topology: &Path, http: SocketAddr, scratch: &Scratch) -> Self {
+    pub fn start_consumer(name: &str, topology: &Path, http: SocketAddr, scratch: &ScratchDir) -> Self {
         let dead_letters = scratch.path().join(format!("dead-letters-{name}"));
-        Self::consumer_with(name, &dead_letters, topology, http, scratch)
+        Self::start_consumer_with_dead_letters(name, &dead_letters, topology, http, scratch)
     }
 
-    /// Like [`Packetboat::consumer`], with an explicit dead-letter directory.
-    pub fn consumer_with(
+    /// Like [`PacketboatProcess::start_consumer`], with an explicit dead-letter directory.
+    pub fn start_consumer_with_dead_letters(
         name: &str,
         dead_letters: &Path,
         topology: &Path,
         http: SocketAddr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
     ) -> Self {
         let arguments = ["consumer", name, "--dead-letters", &dead_letters.display().to_string()];
-        let mut consumer = Self::start(&arguments, topology, http, scratch, &[]);
-        consumer.answers();
+        let mut consumer = Self::spawn(&arguments, topology, http, scratch, &[]);
+        consumer.wait_until_healthy();
         consumer
     }
 
     /// Starts `packetboat ARGUMENTS -t TOPOLOGY` without waiting. With a `wrapper`, such as `["strace", "-f"]`, signals
     /// go to the wrapper, and the binary is killed when the wrapper exits.
-    pub fn start(
+    pub fn spawn(
         arguments: &[&str],
         topology: &Path,
         http: SocketAddr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         wrapper: &[&str],
     ) -> Self {
-        Self::start_binary(&binary(), arguments, topology, http, scratch, wrapper)
+        Self::spawn_binary(&binary_path(), arguments, topology, http, scratch, wrapper)
     }
 
-    /// As [`Packetboat::start`], with the binary of any version.
-    pub fn start_binary(
+    /// As [`PacketboatProcess::spawn`], with the binary of any version.
+    pub fn spawn_binary(
         binary: &Path,
         arguments: &[&str],
         topology: &Path,
         http: SocketAddr,
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         wrapper: &[&str],
     ) -> Self {
         let mut arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
@@ -138,31 +138,31 @@ impl Packetboat {
         arguments.extend(["-t".to_owned(), topology.display().to_string()]);
 
         let wrapper: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
-        let process = spawn(binary, &wrapper, &arguments, &log);
-        Self { process, binary: binary.to_owned(), arguments, wrapper, http, log }
+        let process = spawn_process(binary, &wrapper, &arguments, &log);
+        Self { process, binary: binary.to_owned(), arguments, wrapper, http, log_path: log }
     }
 
     /// Restarts an exited process with the same arguments, without waiting.
     pub fn restart(&mut self) {
-        self.process = spawn(&self.binary, &self.wrapper, &self.arguments, &self.log);
+        self.process = spawn_process(&self.binary, &self.wrapper, &self.arguments, &self.log_path);
     }
 
     /// Waits until `/readyz` reports that the node accepts metrics.
-    pub fn ready(&mut self) {
+    pub fn wait_until_ready(&mut self) {
         self.wait_for_ok("/readyz");
     }
 
     /// Waits until `/healthz` reports that the node is running.
-    pub fn answers(&mut self) {
+    pub fn wait_until_healthy(&mut self) {
         self.wait_for_ok("/healthz");
     }
 
     fn wait_for_ok(&mut self, path: &str) {
-        until(READY_LIMIT, &format!("200 from {path}"), || {
-            if let Some(status) = self.process.ended() {
+        poll_until(READY_TIMEOUT, &format!("200 from {path}"), || {
+            if let Some(status) = self.process.exit_status() {
                 panic!("packetboat ended with {status} while it was waited for");
             }
-            match self.get(path) {
+            match self.http_get(path) {
                 Ok((200, _)) => Ok(()),
                 Ok((status, body)) => Err(format!("{status} {body}")),
                 Err(error) => Err(error.to_string()),
@@ -181,8 +181,8 @@ impl Packetboat {
     }
 
     /// Waits up to `timeout` for the process to exit.
-    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
-        self.process.wait(timeout)
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
+        self.process.wait_for_exit(timeout)
     }
 
     /// Sends any other signal.
@@ -191,8 +191,8 @@ impl Packetboat {
     }
 
     /// Its process id, or that of the wrapper if there is one.
-    pub fn id(&self) -> u32 {
-        self.process.id()
+    pub fn pid(&self) -> u32 {
+        self.process.pid()
     }
 
     /// The complete log, across restarts.
@@ -204,9 +204,9 @@ impl Packetboat {
     ///
     /// # Errors
     /// If the node does not respond.
-    pub fn get(&self, path: &str) -> Result<(u16, String), ureq::Error> {
+    pub fn http_get(&self, path: &str) -> Result<(u16, String), ureq::Error> {
         let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(HTTP_LIMIT))
+            .timeout_global(Some(HTTP_TIMEOUT))
             .http_status_as_error(false)
             .build()
             .new_agent();
@@ -217,7 +217,7 @@ impl Packetboat {
 
     /// Fetches `/status.json`.
     pub fn status(&self) -> serde_json::Value {
-        let (status, body) = self.get("/status.json").expect("a live node answers");
+        let (status, body) = self.http_get("/status.json").expect("a live node answers");
         assert_eq!(status, 200, "{body}");
         serde_json::from_str(&body).expect("the status is JSON")
     }
@@ -237,39 +237,39 @@ impl Packetboat {
 
     /// Whether it is running.
     pub fn is_running(&mut self) -> bool {
-        self.process.ended().is_none()
+        self.process.exit_status().is_none()
     }
 
     /// Scrapes `/metrics`.
-    pub fn metrics(&self) -> Metrics {
-        let (status, body) = self.get("/metrics").expect("a live node answers");
+    pub fn metrics(&self) -> ScrapedMetrics {
+        let (status, body) = self.http_get("/metrics").expect("a live node answers");
         assert_eq!(status, 200, "{body}");
-        Metrics::parse(&body)
+        ScrapedMetrics::parse(&body)
     }
 }
 
-fn spawn(binary: &Path, wrapper: &[String], arguments: &[String], log: &Path) -> Process {
+fn spawn_process(binary: &Path, wrapper: &[String], arguments: &[String], log: &Path) -> ChildProcess {
     let name = arguments[..2].join(" ");
 
     // Set a parent-death signal on the binary too, so that it cannot outlive the wrapper.
-    let binary_command = Process::command(binary);
+    let binary_command = ChildProcess::command(binary);
     let mut command = match wrapper.split_first() {
         None => binary_command,
         Some((wrapper, words)) => {
-            let mut command = Process::command(wrapper);
+            let mut command = ChildProcess::command(wrapper);
             command.args(words).arg(binary_command.get_program()).args(binary_command.get_args());
             command
         }
     };
 
-    Process::spawn(&name, command.args(arguments), log)
+    ChildProcess::spawn(&name, command.args(arguments), log)
 }
 
 /// One scrape of `/metrics`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Metrics(BTreeMap<String, f64>);
+pub struct ScrapedMetrics(BTreeMap<String, f64>);
 
-impl Metrics {
+impl ScrapedMetrics {
     /// Reads Prometheus' text format.
     ///
     /// # Panics

@@ -5,23 +5,23 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The age of the newest point, so that no receiver sees a future timestamp.
 const NEWEST_AGE_SECONDS: i64 = 10;
-const BULKY_BYTES: usize = 950;
+const BULKY_SUFFIX_BYTES: usize = 950;
 
 /// `count` distinct (name, timestamp) pairs over at most `names` names, one point per second and name,
 /// all of them recent. Point number `i` has the value `i`.
 #[derive(Debug, Clone)]
-pub struct Points {
+pub struct TestPoints {
     prefix: String,
-    names: usize,
+    name_count: usize,
     count: usize,
     first_timestamp: i64,
     /// A random suffix for each name, which cannot be compressed below 75% of its size.
-    noise: Vec<String>,
+    name_suffixes: Vec<String>,
 }
 
 /// One point as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Point {
+pub struct TestPoint {
     /// Metric name.
     pub name: String,
     /// The value in decimal.
@@ -30,24 +30,30 @@ pub struct Point {
     pub timestamp: i64,
 }
 
-impl Points {
+impl TestPoints {
     /// All names begin with `prefix`, so that the points of different tests differ.
     pub fn new(prefix: &str, names: usize, count: usize) -> Self {
         let seconds = i64::try_from(count.div_ceil(names)).expect("fewer points than that");
         let first_timestamp = now_seconds() - NEWEST_AGE_SECONDS - seconds;
-        Self { prefix: prefix.to_owned(), names, count, first_timestamp, noise: Vec::new() }
+        Self {
+            prefix: prefix.to_owned(),
+            name_count: names,
+            count,
+            first_timestamp,
+            name_suffixes: Vec::new(),
+        }
     }
 
-    /// As [`Points::new`], but each is a line of about 1 kB that compresses badly, so that few of them fill
+    /// As [`TestPoints::new`], but each is a line of about 1 kB that compresses badly, so that few of them fill
     /// a spool.
     pub fn bulky(prefix: &str, names: usize, count: usize) -> Self {
         Self {
-            noise: (0..names).map(|host| noise(host, BULKY_BYTES)).collect(),
+            name_suffixes: (0..names).map(|host| random_suffix(host, BULKY_SUFFIX_BYTES)).collect(),
             ..Self::new(prefix, names, count)
         }
     }
 
-    /// As [`Points::bulky`], but no name repeats, so compaction frees no space.
+    /// As [`TestPoints::bulky`], but no name repeats, so compaction frees no space.
     pub fn incompressible(prefix: &str, count: usize) -> Self {
         Self::bulky(prefix, count, count)
     }
@@ -63,12 +69,12 @@ impl Points {
     }
 
     /// Returns point `number`. Consecutive points have different names and usually the same timestamp.
-    pub fn point(&self, number: usize) -> Point {
-        let second = i64::try_from(number / self.names).expect("fewer points than that");
-        let host = number % self.names;
-        let suffix = self.noise.get(host).map_or("", String::as_str);
+    pub fn point(&self, number: usize) -> TestPoint {
+        let second = i64::try_from(number / self.name_count).expect("fewer points than that");
+        let host = number % self.name_count;
+        let suffix = self.name_suffixes.get(host).map_or("", String::as_str);
 
-        Point {
+        TestPoint {
             name: format!("{}.host{host:04}.load{suffix}", self.prefix),
             value: number.to_string(),
             timestamp: self.first_timestamp + second,
@@ -79,7 +85,7 @@ impl Points {
     pub fn lines(&self, numbers: Range<usize>) -> String {
         numbers
             .map(|number| {
-                let Point { name, value, timestamp } = self.point(number);
+                let TestPoint { name, value, timestamp } = self.point(number);
                 format!("{name} {value} {timestamp}\n")
             })
             .collect()
@@ -88,7 +94,7 @@ impl Points {
 
 /// Generates random text from a 64-character alphabet, seeded by `host`. Dots keep the path components short enough for
 /// whisper.
-fn noise(host: usize, bytes: usize) -> String {
+fn random_suffix(host: usize, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     const DOT_INTERVAL: usize = 199;
 

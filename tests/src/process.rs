@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::wait::until;
+use crate::wait::poll_until;
 
-const LOG_LINES_SHOWN: usize = 60;
+const LOG_TAIL_LINES: usize = 60;
 
 /// A running child process, killed on drop. The kernel also kills it when the spawning thread exits, so it must be
 /// started from the test's own thread.
 #[derive(Debug)]
-pub struct Process {
+pub struct ChildProcess {
     name: String,
     child: Child,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
-impl Process {
-    /// Creates a command for [`Process::spawn`] that is killed when its parent dies. It uses `setpriv`, because safe
+impl ChildProcess {
+    /// Creates a command for [`ChildProcess::spawn`] that is killed when its parent dies. It uses `setpriv`, because safe
     /// Rust cannot set the parent-death signal between fork and exec.
     pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("setpriv");
@@ -41,33 +41,33 @@ impl Process {
             .stderr(stderr)
             .spawn()
             .expect("setpriv of util-linux is there");
-        Self { name: name.to_owned(), child, log: log.to_owned() }
+        Self { name: name.to_owned(), child, log_path: log.to_owned() }
     }
 
-    /// The name passed to [`Process::spawn`].
+    /// The name passed to [`ChildProcess::spawn`].
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Its process id.
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Its output so far.
     pub fn log(&self) -> String {
-        let bytes = std::fs::read(&self.log).unwrap_or_default();
+        let bytes = std::fs::read(&self.log_path).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// The exit status, if the process has exited.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 
     /// Sends `signal`, unless the process has already exited.
     pub fn signal(&mut self, signal: Signal) {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             kill_process(Pid::from_child(&self.child), signal).expect("a child can be signalled");
         }
     }
@@ -81,31 +81,31 @@ impl Process {
     /// Sends SIGTERM and waits up to `timeout` for the process to exit.
     pub fn terminate(&mut self, timeout: Duration) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait(timeout)
+        self.wait_for_exit(timeout)
     }
 
     /// Waits up to `timeout` for the process to exit.
-    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
         let description = format!("the end of {}", self.name);
-        until(timeout, &description, || self.ended().ok_or("still running"))
+        poll_until(timeout, &description, || self.exit_status().ok_or("still running"))
     }
 
-    fn show_log(&self) {
+    fn print_log_tail(&self) {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
-        let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
+        let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
 
-        let report = format!("---- {} ({})\n{}\n", self.name, self.log.display(), tail.join("\n"));
+        let report = format!("---- {} ({})\n{}\n", self.name, self.log_path.display(), tail.join("\n"));
         // A failure to write to stderr cannot be reported.
         std::io::stderr().write_all(report.as_bytes()).ok();
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            self.show_log();
+            self.print_log_tail();
         }
     }
 }

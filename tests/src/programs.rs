@@ -4,28 +4,28 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::Process;
+use crate::process::ChildProcess;
 
-const FOLDER: &str = "/var/cache/packetboat-tests";
+const INSTALL_DIR: &str = "/var/cache/packetboat-tests";
 
 /// A directory of installed programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum ProgramBundle {
     Artemis,
     Debian13,
     JavaAgent,
-    Testing,
+    DebianTesting,
     Upstream,
     Released,
 }
 
-impl Part {
+impl ProgramBundle {
     fn name(self) -> &'static str {
         match self {
             Self::Artemis => "artemis",
             Self::Debian13 => "debian13",
             Self::JavaAgent => "javaagent",
-            Self::Testing => "testing",
+            Self::DebianTesting => "testing",
             Self::Upstream => "upstream",
             Self::Released => "released",
         }
@@ -42,14 +42,14 @@ impl Part {
             "this test lacks the attribute #[cfg_attr(without = \"{name}\", ignore)]"
         );
 
-        let path = Path::new(FOLDER).join(name).join(relative_path);
+        let path = Path::new(INSTALL_DIR).join(name).join(relative_path);
         assert!(path.exists(), "{} is missing; tests/run installs it", path.display());
         path
     }
 
     /// Whether it is installed and not excluded.
     pub(crate) fn is_available(self) -> bool {
-        !self.is_excluded() && Path::new(FOLDER).join(self.name()).exists()
+        !self.is_excluded() && Path::new(INSTALL_DIR).join(self.name()).exists()
     }
 
     /// Whether this test run excludes the bundle, see `build.rs`.
@@ -60,18 +60,18 @@ impl Part {
 }
 
 /// The `packetboat` of a released commit.
-pub fn released(commit: &str) -> PathBuf {
-    Part::Released.path(commit).join("packetboat")
+pub fn released_binary(commit: &str) -> PathBuf {
+    ProgramBundle::Released.path(commit).join("packetboat")
 }
 
 /// The Java agent of OpenTelemetry.
-pub fn java_agent() -> PathBuf {
-    Part::JavaAgent.path("opentelemetry-javaagent.jar")
+pub fn java_agent_path() -> PathBuf {
+    ProgramBundle::JavaAgent.path("opentelemetry-javaagent.jar")
 }
 
 /// The path of a file installed from Debian testing, such as `usr/bin/vmagent`.
-pub fn of_testing(relative_path: &str) -> PathBuf {
-    Part::Testing.path(relative_path)
+pub fn debian_testing_path(relative_path: &str) -> PathBuf {
+    ProgramBundle::DebianTesting.path(relative_path)
 }
 
 /// The version of an installed Debian package.
@@ -85,11 +85,11 @@ pub fn package_version(package: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Creates a command for [`Process::spawn`] that runs a Debian 13 program. Debian 13's `/usr` is bind-mounted over the
+/// Creates a command for [`ChildProcess::spawn`] that runs a Debian 13 program. Debian 13's `/usr` is bind-mounted over the
 /// host's in a private mount namespace, which disappears when the program exits.
 pub(crate) fn debian13_command(program: &str) -> Command {
-    let mut command = Process::command("unshare");
+    let mut command = ChildProcess::command("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /usr && exec \"$@\""]);
-    command.arg(Part::Debian13.path("usr")).arg(program);
+    command.arg(ProgramBundle::Debian13.path("usr")).arg(program);
     command
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 ///
 /// # Panics
 /// If there is none.
-pub fn python() -> PathBuf {
+pub fn python_path() -> PathBuf {
     let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
     let python = std::env::var_os("PACKETBOAT_PYTHON").map_or(default_path, PathBuf::from);
     assert!(python.is_file(), "{} is not there: tests/run makes it", python.display());

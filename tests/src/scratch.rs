@@ -7,9 +7,9 @@ use tempfile::TempDir;
 
 /// A temporary directory, deleted on drop. If the test fails, the directory is kept and its path is printed to stderr.
 #[derive(Debug)]
-pub struct Scratch(Option<TempDir>);
+pub struct ScratchDir(Option<TempDir>);
 
-impl Scratch {
+impl ScratchDir {
     /// Creates a directory whose name contains `name`.
     pub fn new(name: &str) -> Self {
         let dir = tempfile::Builder::new()
@@ -32,7 +32,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         let Some(dir) = self.0.take() else { return };
         if std::thread::panicking() {

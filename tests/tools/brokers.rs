@@ -10,29 +10,29 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use tests::servers::broker::{Broker, Kind};
+use tests::servers::broker::{BrokerKind, BrokerServer};
 
-const KEEP: &str = "keep-for";
-const READY: &str = "ready";
+const SUPERVISE_SUBCOMMAND: &str = "keep-for";
+const READY_LINE: &str = "ready";
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => start_keeper(),
-        [KEEP, pid] => keep_for(pid.parse()?),
+        [] => start_supervisor(),
+        [SUPERVISE_SUBCOMMAND, pid] => run_brokers_until_exit(pid.parse()?),
         _ => bail!("usage: brokers, as a setup script of nextest"),
     }
 }
 
 /// Starts a background process that runs the brokers, and waits until they are ready.
-fn start_keeper() -> anyhow::Result<()> {
+fn start_supervisor() -> anyhow::Result<()> {
     let env_path =
         std::env::var_os("NEXTEST_ENV").context("NEXTEST_ENV is not set: nextest is to call this")?;
     let mut env_file = File::options().append(true).open(env_path)?;
 
     let log_path = std::env::temp_dir().join(format!("packetboat-brokers-{}.log", std::process::id()));
     let mut supervisor = Command::new(std::env::current_exe()?)
-        .args([KEEP, &parent_id().to_string()])
+        .args([SUPERVISE_SUBCOMMAND, &parent_id().to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(File::create(&log_path)?)
@@ -41,7 +41,7 @@ fn start_keeper() -> anyhow::Result<()> {
     let output = supervisor.stdout.take().context("its output is a pipe")?;
     for line in BufReader::new(output).lines() {
         let line = line?;
-        if line == READY {
+        if line == READY_LINE {
             std::fs::remove_file(log_path)?;
             return Ok(());
         }
@@ -54,19 +54,19 @@ fn start_keeper() -> anyhow::Result<()> {
 }
 
 /// Runs the brokers until `pid` exits.
-fn keep_for(pid: i32) -> anyhow::Result<()> {
+fn run_brokers_until_exit(pid: i32) -> anyhow::Result<()> {
     let pid = Pid::from_raw(pid).context("0 is no process")?;
     let test_run = pidfd_open(pid, PidfdFlags::empty())?;
 
-    let installed_kinds = Kind::all().into_iter().filter(|kind| kind.is_installed());
-    let mut brokers: Vec<Broker> = installed_kinds.map(Broker::launch).collect();
+    let installed_kinds = BrokerKind::all().into_iter().filter(|kind| kind.is_installed());
+    let mut brokers: Vec<BrokerServer> = installed_kinds.map(BrokerServer::launch).collect();
 
     let mut output = std::io::stdout();
     for broker in &mut brokers {
-        broker.ready();
-        writeln!(output, "{}={}", broker.kind().variable(), broker.address())?;
+        broker.wait_until_ready();
+        writeln!(output, "{}={}", broker.kind().address_env_var(), broker.address())?;
     }
-    writeln!(output, "{READY}")?;
+    writeln!(output, "{READY_LINE}")?;
 
     // A pidfd becomes readable when its process exits.
     poll(&mut [PollFd::new(&test_run, PollFlags::IN)], None)?;

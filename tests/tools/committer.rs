@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use rusqlite::Connection;
-use tests::clients::stomp::Stomp;
+use tests::clients::stomp::StompConnection;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -22,15 +22,15 @@ fn main() -> anyhow::Result<()> {
     db.execute_batch("CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL)")?;
 
     let (stream, _) = TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse()?))?.accept()?;
-    let (mut session, _connect) = Stomp::accept(stream)?;
-    session.write("CONNECTED", &[("version", "1.2")], b"")?;
+    let (mut session, _connect) = StompConnection::accept(stream)?;
+    session.write_frame("CONNECTED", &[("version", "1.2")], b"")?;
 
     loop {
-        let frame = session.read().context("the session broke")?;
+        let frame = session.read_frame().context("the session broke")?;
         if frame.command == "SEND" {
             db.execute("INSERT INTO body (bytes) VALUES (?1)", [zstd::encode_all(&*frame.body, 1)?])?;
         }
-        session.confirm(&frame)?;
+        session.send_receipt(&frame)?;
         if frame.command == "DISCONNECT" {
             return Ok(());
         }

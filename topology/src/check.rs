@@ -12,59 +12,59 @@ mod normalize;
 mod read;
 mod resolve;
 
-use read::drafts::Drafts;
-use read::section::Section;
-use read::value::{Checked, FaultList, Value};
+use read::drafts::MeshDraft;
+use read::section::ConfigSection;
+use read::value::{CheckResult, ConfigValue, ErrorCollector};
 use read::{agents, brokers, consumers, queues};
 
-pub(crate) use read::section::{Key, Shape};
-pub(crate) use read::{addresses, measures, prometheus};
+pub(crate) use read::section::{KeySpec, ValueShape};
+pub(crate) use read::{addresses, prometheus, quantities};
 
-use crate::fault::Fault;
+use crate::diagnostic::Diagnostic;
 use crate::model::Mesh;
-use crate::yaml::{Document, Node};
+use crate::yaml::{YamlDocument, YamlNode};
 
 /// The top-level keys.
-pub(crate) const KEYS: &[Key] = &[
-    Key::required("mesh", Shape::Text, "The mesh name, included in every batch."),
-    Key::new("queue", Shape::Text, "The default queue. Default: /queue/graphite."),
-    Key::new(
+pub(crate) const TOP_LEVEL_KEYS: &[KeySpec] = &[
+    KeySpec::required("mesh", ValueShape::Text, "The mesh name, included in every batch."),
+    KeySpec::new("queue", ValueShape::Text, "The default queue. Default: /queue/graphite."),
+    KeySpec::new(
         "queues",
         queues::SHAPE,
         "Additional queues, as a list or as a map with limits. Each queue has its own backlog.",
     ),
-    Key::new(
+    KeySpec::new(
         "self_metrics",
-        Shape::Switch,
+        ValueShape::Switch,
         "Whether each agent sends self-metrics to Graphite every minute. Default: on.",
     ),
-    Key::new(
+    KeySpec::new(
         "brokers",
-        Shape::Names(&Shape::Map(brokers::KEYS)),
+        ValueShape::NameMap(&ValueShape::Map(brokers::KEYS)),
         "STOMP brokers by name, such as RabbitMQ or ActiveMQ.",
     ),
-    Key::new(
+    KeySpec::new(
         "agents",
-        Shape::Names(&Shape::Map(agents::KEYS)),
+        ValueShape::NameMap(&ValueShape::Map(agents::KEYS)),
         "Agents by name. An agent accepts metrics, stores them on disk and forwards them.",
     ),
-    Key::new(
+    KeySpec::new(
         "consumers",
-        Shape::Names(&Shape::Map(consumers::KEYS)),
+        ValueShape::NameMap(&ValueShape::Map(consumers::KEYS)),
         "Consumers by name. A consumer reads a queue and writes the metrics to a database.",
     ),
 ];
 
-const QUEUE: &str = "/queue/graphite";
+const DEFAULT_QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn check(document: Document) -> Result<Mesh, Vec<Fault>> {
-    let Document { mut root, misread: yaml_errors } = document;
-    normalize::value(&mut root.node, Shape::Map(KEYS));
+pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<Diagnostic>> {
+    let YamlDocument { mut root, coercion_errors: yaml_errors } = document;
+    normalize::normalize_value(&mut root.node, ValueShape::Map(TOP_LEVEL_KEYS));
 
-    let collector = FaultList::default();
-    let result = mesh(&Value::root(&root, &collector));
-    let errors = collector.into_faults(yaml_errors);
+    let collector = ErrorCollector::default();
+    let result = build_mesh(&ConfigValue::root(&root, &collector));
+    let errors = collector.into_errors(yaml_errors);
 
     match result {
         Ok(mesh) if errors.is_empty() => {
@@ -72,40 +72,45 @@ pub(crate) fn check(document: Document) -> Result<Mesh, Vec<Fault>> {
             tests::check_schema(&root.node);
             Ok(mesh)
         }
-        // Only `FaultList` creates a `Reported`, so `errors` is not empty here.
+        // Only `ErrorCollector` creates a `ReportedError`, so `errors` is not empty here.
         _ => Err(errors),
     }
 }
 
-fn mesh(root: &Value<'_>) -> Checked<Mesh> {
-    if *root.node() == Node::Null {
-        return Err(root.fault("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
+fn build_mesh(root: &ConfigValue<'_>) -> CheckResult<Mesh> {
+    if *root.node() == YamlNode::Null {
+        return Err(root.report_error("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
     }
 
-    let top = Section::open(root, KEYS)?;
-    let name = top.need("mesh", "set a mesh name, which is included in every batch", Value::name);
-    let queue = top.read("queue", queues::destination);
-    let self_metrics = top.read("self_metrics", Value::switch);
+    let top = ConfigSection::parse(root, TOP_LEVEL_KEYS)?;
+    let name = top.read_required(
+        "mesh",
+        "set a mesh name, which is included in every batch",
+        ConfigValue::read_name,
+    );
+    let queue = top.read("queue", queues::read_destination);
+    let self_metrics = top.read("self_metrics", ConfigValue::read_on_off);
 
     let default_queue = match &queue {
         Ok(Some(queue)) => queue.as_str(),
-        Ok(None) | Err(_) => QUEUE,
+        Ok(None) | Err(_) => DEFAULT_QUEUE,
     };
-    let mut queues = queues::read(&top, default_queue);
+    let mut queues = queues::read_mesh_queues(&top, default_queue);
     if let Err(reported) = &queue {
         // The list includes the default queue, so it is unknown too.
         queues = Err(*reported);
     }
 
-    let drafts = Drafts::read(&top, queues.as_deref().unwrap_or_default());
+    let drafts = MeshDraft::read(&top, queues.as_deref().unwrap_or_default());
 
-    let has_nodes = |value: &Value<'_>| matches!(value.node(), Node::Map(nodes) if !nodes.is_empty());
-    if !top.all("agents").chain(top.all("consumers")).any(has_nodes) {
-        top.fault("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
+    let has_nodes =
+        |value: &ConfigValue<'_>| matches!(value.node(), YamlNode::Map(nodes) if !nodes.is_empty());
+    if !top.get_all("agents").chain(top.get_all("consumers")).any(has_nodes) {
+        top.report_error("agents", "no agents or consumers are defined", "add one, such as `edge: {}`");
     }
 
-    compare::check(&top, &drafts);
-    let (agents, consumers) = resolve::nodes(&drafts, default_queue);
+    compare::check_cross_node_constraints(&top, &drafts);
+    let (agents, consumers) = resolve::resolve_nodes(&drafts, default_queue);
 
     let mut mesh = Mesh {
         name: name?,
@@ -117,7 +122,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
         queues: queues?,
     };
 
-    crate::remote_write_paths::keep_order(&mut mesh);
+    crate::remote_write_paths::enable_in_order_delivery(&mut mesh);
     Ok(mesh)
 }
 
@@ -126,55 +131,58 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
     /// Whether a value conforms to the schema. This runs on every topology that this crate's tests accept, so the
     /// schema cannot be stricter than the parser, apart from the spellings that `normalize` replaces.
-    fn fits(node: &Node, shape: Shape) -> bool {
+    fn conforms_to_schema(node: &YamlNode, shape: ValueShape) -> bool {
         match (shape, node) {
-            (Shape::Text | Shape::Scalar, Node::Text(_)) => true,
-            (Shape::Scalar, Node::Number(_) | Node::Flag(_)) => true,
-            (Shape::Flag | Shape::Switch, Node::Flag(_)) => true,
-            (Shape::Switch, Node::Text(text)) => text == "on" || text == "off",
-            (Shape::Count(max), Node::Number(number)) => {
+            (ValueShape::Text | ValueShape::Scalar, YamlNode::Text(_)) => true,
+            (ValueShape::Scalar, YamlNode::Number(_) | YamlNode::Bool(_)) => true,
+            (ValueShape::Flag | ValueShape::Switch, YamlNode::Bool(_)) => true,
+            (ValueShape::Switch, YamlNode::Text(text)) => text == "on" || text == "off",
+            (ValueShape::Count(max), YamlNode::Number(number)) => {
                 number.parse().is_ok_and(|number: usize| (1..=max).contains(&number))
             }
-            (Shape::Choice(words), Node::Text(text)) => words.words().contains(&&**text),
-            (Shape::Map(_) | Shape::Names(_), Node::Null) => true,
-            (Shape::Map(keys), Node::Map(entries)) => {
-                let is_present = |key: &Key| entries.iter().any(|(name, _)| name == key.name);
+            (ValueShape::Choice(words), YamlNode::Text(text)) => words.keywords().contains(&&**text),
+            (ValueShape::Map(_) | ValueShape::NameMap(_), YamlNode::Null) => true,
+            (ValueShape::Map(keys), YamlNode::Map(entries)) => {
+                let is_present = |key: &KeySpec| entries.iter().any(|(name, _)| name == key.name);
                 if keys.iter().any(|key| key.is_required && !is_present(key)) {
                     return false;
                 }
 
                 entries.iter().all(|(name, value)| {
                     let key = keys.iter().find(|key| key.name == name);
-                    key.is_some_and(|key| fits(&value.node, key.shape))
+                    key.is_some_and(|key| conforms_to_schema(&value.node, key.shape))
                 })
             }
-            (Shape::Names(item_shape), Node::Map(entries)) => {
-                entries.iter().all(|(_, value)| fits(&value.node, *item_shape))
+            (ValueShape::NameMap(item_shape), YamlNode::Map(entries)) => {
+                entries.iter().all(|(_, value)| conforms_to_schema(&value.node, *item_shape))
             }
-            (Shape::List(item_shape), Node::List(items)) => {
-                items.iter().all(|item| fits(&item.node, *item_shape))
+            (ValueShape::List(item_shape), YamlNode::List(items)) => {
+                items.iter().all(|item| conforms_to_schema(&item.node, *item_shape))
             }
-            (Shape::AnyOf(shapes), _) => shapes.iter().any(|shape| fits(node, *shape)),
+            (ValueShape::AnyOf(shapes), _) => shapes.iter().any(|shape| conforms_to_schema(node, *shape)),
             _ => false,
         }
     }
 
     /// Checks that the schema accepts a file that the parser accepts.
-    pub(super) fn check_schema(root: &Node) {
-        let Node::Map(entries) = root else { panic!("{root:?}") };
+    pub(super) fn check_schema(root: &YamlNode) {
+        let YamlNode::Map(entries) = root else { panic!("{root:?}") };
         let entries = entries.iter().filter(|(key, _)| !key.starts_with("x-")).cloned().collect();
-        assert!(fits(&Node::Map(entries), Shape::Map(KEYS)), "the schema rejects a valid file: {root:?}");
+        assert!(
+            conforms_to_schema(&YamlNode::Map(entries), ValueShape::Map(TOP_LEVEL_KEYS)),
+            "the schema rejects a valid file: {root:?}"
+        );
     }
 
     #[test]
     fn a_mesh_has_a_name() {
         let fix = "set a mesh name, which is included in every batch";
-        check("agents: { a: {} }", &format!("line 1: mesh: is missing; {fix}"));
-        check(
+        assert_errors("agents: { a: {} }", &format!("line 1: mesh: is missing; {fix}"));
+        assert_errors(
             "mesh: a/b\nagents: { a: {} }",
             "line 1: mesh: `a/b` is not a valid name; use up to 64 letters, digits, `-` and `_`, beginning with a letter \
              or digit",
@@ -184,13 +192,13 @@ mod tests {
     #[test]
     fn a_mesh_without_agents_and_consumers_is_an_error() {
         let expected = "line 1: agents: no agents or consumers are defined; add one, such as `edge: {}`";
-        check("mesh: m", expected);
-        check("mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }", expected);
+        assert_errors("mesh: m", expected);
+        assert_errors("mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }", expected);
     }
 
     #[test]
     fn a_queue_contains_no_whitespace() {
-        check(
+        assert_errors(
             "mesh: m\nqueue: /queue/a b\nagents: { a: {} }",
             "line 2: queue: `/queue/a b` contains whitespace; use a name such as /queue/graphite",
         );
@@ -205,7 +213,10 @@ mod tests {
             assert_eq!(Topology::parse(&text(switch)).unwrap().self_metrics, expected, "{switch}");
         }
 
-        check(&text("never"), "line 2: self_metrics: `never` is not a valid value; use `on` or `off`");
+        assert_errors(
+            &text("never"),
+            "line 2: self_metrics: `never` is not a valid value; use `on` or `off`",
+        );
     }
 
     #[test]
@@ -225,7 +236,7 @@ consumers: { c: { from: eu, graphite: [g] }, d: { from: eu, graphite: [g], queue
     #[test]
     fn sections_may_be_empty_but_are_maps() {
         assert!(Topology::parse("mesh: m\nbrokers:\nconsumers:\nagents: { a: }").is_ok());
-        check(
+        assert_errors(
             "mesh: m\nbrokers: [eu]\nagents: { a: {} }",
             "line 2: brokers: is a list, but must be a map; use a map from names to settings",
         );
@@ -238,6 +249,6 @@ consumers: { c: { from: eu, graphite: [g] }, d: { from: eu, graphite: [g], queue
 brokers: { eu: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu }, { to: us }] } }
 brokers: { us: { urls: [stomp://mq] } }";
-        check(text, "line 4: brokers: is already defined on line 2; remove the duplicate");
+        assert_errors(text, "line 4: brokers: is already defined on line 2; remove the duplicate");
     }
 }

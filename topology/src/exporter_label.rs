@@ -17,24 +17,24 @@ use std::ops::RangeInclusive;
 use percent_encoding::percent_decode_str;
 
 pub use self::edits::TagEdits;
-pub(crate) use self::view::{EncodedName, View};
+pub(crate) use self::view::{EncodedSeriesName, SeriesNameView};
 use crate::text::is_invisible;
 
 /// The first character of a tag value that encodes a label. It sorts after letters and digits, because nodes that do
 /// not support this encoding write the lower of two duplicate values to Prometheus.
-const MARKER: char = '|';
+const ENCODED_LABEL_MARKER: char = '|';
 
 /// Appends the tag for a label. With `keep_original`, also appends the original label if it differs from the tag.
 pub fn write_tag(tag: &str, (label, value): (&str, &str), keep_original: bool, line: &mut String) {
-    let tag_value = tag_value(value);
+    let tag_value = sanitize_tag_value(value);
     if keep_original && (tag != label || tag_value != value) {
-        write(tag, label, value, line);
+        write_encoded_label(tag, label, value, line);
     }
     line.extend([";", tag, "=", &tag_value]);
 }
 
 /// Prefixes a label with `exported_` until its name is unique, as Prometheus does.
-pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
+pub fn add_exported_prefix(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let mut name = format!("exported_{label}");
     while is_taken(&name) {
         name.insert_str(0, "exported_");
@@ -43,37 +43,37 @@ pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
 }
 
 /// Sanitizes a tag value. Graphite splits names at `;` and whitespace, and a value must not start with `~`.
-fn tag_value(value: &str) -> Cow<'_, str> {
+fn sanitize_tag_value(value: &str) -> Cow<'_, str> {
     let is_forbidden = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
     if let Some(rest) = value.strip_prefix('~') {
         return format!("_{rest}").replace(is_forbidden, "_").into();
     }
 
-    if is_plain(value) || !value.contains(is_forbidden) {
+    if is_safe_ascii(value) || !value.contains(is_forbidden) {
         return value.into();
     }
     value.replace(is_forbidden, "_").into()
 }
 
 /// Whether `value` contains only visible ASCII that needs no escaping. Branch-free, so that it vectorizes.
-fn is_plain(value: &str) -> bool {
+fn is_safe_ascii(value: &str) -> bool {
     value.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
 }
 
 /// Appends an encoded label to a tagged name. The caller must append the Graphite `tag` next.
-fn write(tag: &str, label: &str, value: &str, name: &mut String) {
+fn write_encoded_label(tag: &str, label: &str, value: &str, name: &mut String) {
     // Writing into a String cannot fail.
-    _ = write!(name, ";{tag}={MARKER}{label}=");
+    _ = write!(name, ";{tag}={ENCODED_LABEL_MARKER}{label}=");
 
-    if is_plain(value) {
+    if is_safe_ascii(value) {
         name.push_str(value);
     } else {
-        escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
+        write_percent_encoded(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
     }
 }
 
 /// Appends `text`, percent-encoding the characters that `needs_escape` selects.
-fn escape(text: &str, needs_escape: impl Fn(char) -> bool, out: &mut String) {
+fn write_percent_encoded(text: &str, needs_escape: impl Fn(char) -> bool, out: &mut String) {
     for char in text.chars() {
         if needs_escape(char) {
             for byte in char.encode_utf8(&mut [0; 4]).bytes() {
@@ -86,26 +86,26 @@ fn escape(text: &str, needs_escape: impl Fn(char) -> bool, out: &mut String) {
 }
 
 /// Whether `tag` indicates that the metric and label names are percent-encoded and must be delivered unchanged.
-pub fn is_verbatim(tag: &str) -> bool {
-    tag == sample::VERBATIM
+pub fn is_verbatim_tag(tag: &str) -> bool {
+    tag == sample::VERBATIM_TAG
 }
 
 /// One tag of a stored name.
 #[derive(Debug, Clone, Copy)]
-struct Tag<'a> {
+struct StoredTag<'a> {
     /// The preceding tag that encodes the original label, if there is one.
     original: Option<&'a str>,
     /// The `tag=value` for Graphite.
     text: &'a str,
 }
 
-impl<'a> Tag<'a> {
+impl<'a> StoredTag<'a> {
     /// Pairs each encoded label in `tags` with its Graphite tag.
-    fn all(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Self> {
+    fn parse_all(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Self> {
         let mut tags = tags.peekable();
         iter::from_fn(move || {
             let tag = tags.next()?;
-            if label_in(tag, tags.peek()).is_none() {
+            if parse_encoded_label(tag, tags.peek()).is_none() {
                 return Some(Self { original: None, text: tag });
             }
 
@@ -115,18 +115,18 @@ impl<'a> Tag<'a> {
     }
 
     /// The original label and its value. `None` for a tag without `=`.
-    fn label(self) -> Option<(&'a str, Cow<'a, str>)> {
+    fn original_label(self) -> Option<(&'a str, Cow<'a, str>)> {
         if let Some(original) = self.original
-            && let Some((label, value)) = label_in(original, Some(&self.text))
+            && let Some((label, value)) = parse_encoded_label(original, Some(&self.text))
         {
-            return Some((label, decoded(value)));
+            return Some((label, percent_decode(value)));
         }
 
         let (label, value) = self.text.split_once('=')?;
         Some((label, value.into()))
     }
 
-    fn write(self, name: &mut String) {
+    fn append_to(self, name: &mut String) {
         if let Some(original) = self.original {
             name.extend([";", original]);
         }
@@ -135,12 +135,14 @@ impl<'a> Tag<'a> {
 }
 
 /// Restores the original exporter labels from the `tags` of a series.
-pub fn labels<'a>(tags: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
-    Tag::all(tags.filter(|tag| !is_verbatim(tag))).filter_map(Tag::label)
+pub fn decode_labels<'a>(
+    tags: impl Iterator<Item = &'a str>,
+) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
+    StoredTag::parse_all(tags.filter(|tag| !is_verbatim_tag(tag))).filter_map(StoredTag::original_label)
 }
 
 /// The series name to send to Graphite. A non-finite sample gets the same name as the other samples of its series.
-pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
+pub fn to_graphite_name(name: &[u8]) -> Cow<'_, [u8]> {
     let has_tags = memchr::memchr(b';', name).is_some();
     if !has_tags {
         return name.into();
@@ -149,24 +151,24 @@ pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
 
     let (series, _) = sample::split_value_tag(tagged_name);
     let mut graphite_name = Vec::with_capacity(name.len());
-    write_for_graphite(series, &mut graphite_name);
+    write_graphite_name(series, &mut graphite_name);
     graphite_name.into()
 }
 
 /// Writes a tagged name in the form that is sent to Graphite.
-pub fn write_for_graphite(name: &str, out: &mut Vec<u8>) {
+pub fn write_graphite_name(name: &str, out: &mut Vec<u8>) {
     let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
     out.extend_from_slice(path.as_bytes());
 
     while let Some(tag) = parts.next() {
-        let is_internal = label_in(tag, parts.peek()).is_some() || is_verbatim(tag);
+        let is_internal = parse_encoded_label(tag, parts.peek()).is_some() || is_verbatim_tag(tag);
         if is_internal {
             continue;
         }
 
         out.push(b';');
-        if tag.split('=').next().is_some_and(is_like_name) {
+        if tag.split('=').next().is_some_and(resembles_metric_name_label) {
             out.push(b'_');
         }
         out.extend_from_slice(tag.as_bytes());
@@ -175,7 +177,7 @@ pub fn write_for_graphite(name: &str, out: &mut Vec<u8>) {
 
 /// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
 /// configured to replace other special characters with `_`.
-pub fn is_like_name(name: &str) -> bool {
+pub fn resembles_metric_name_label(name: &str) -> bool {
     // The word `name` and four characters of one to four bytes each.
     const POSSIBLE_LENGTHS: RangeInclusive<usize> = 8..=20;
 
@@ -190,16 +192,16 @@ pub fn is_like_name(name: &str) -> bool {
 }
 
 /// The label encoded in `tag`, if `next_tag` is the matching Graphite tag.
-fn label_in<'a>(tag: &'a str, next_tag: Option<&&str>) -> Option<(&'a str, &'a str)> {
+fn parse_encoded_label<'a>(tag: &'a str, next_tag: Option<&&str>) -> Option<(&'a str, &'a str)> {
     let (name, value) = tag.split_once('=')?;
-    let label = value.strip_prefix(MARKER)?.split_once('=')?;
+    let label = value.strip_prefix(ENCODED_LABEL_MARKER)?.split_once('=')?;
 
     let has_same_name = next_tag?.strip_prefix(name)?.starts_with('=');
     if has_same_name { Some(label) } else { None }
 }
 
 /// Percent-decodes `value`. A `%` without two hex digits is preserved, because a `rename` rule may have added it.
-pub fn decoded(value: &str) -> Cow<'_, str> {
+pub fn percent_decode(value: &str) -> Cow<'_, str> {
     if value.contains('%') { percent_decode_str(value).decode_utf8_lossy() } else { value.into() }
 }
 
@@ -209,57 +211,57 @@ mod tests {
 
     use super::*;
 
-    fn graphites(name: &str) -> String {
+    fn name_in_graphite(name: &str) -> String {
         let mut out = Vec::new();
-        write_for_graphite(name, &mut out);
+        write_graphite_name(name, &mut out);
         String::from_utf8(out).expect("text stays text")
     }
 
-    fn shown(name: &str) -> Vec<(&str, Cow<'_, str>)> {
-        labels(name.split(';').skip(1)).collect()
+    fn original_labels(name: &str) -> Vec<(&str, Cow<'_, str>)> {
+        decode_labels(name.split(';').skip(1)).collect()
     }
 
     #[test]
     fn a_percent_sign_that_encodes_nothing_stays() {
-        assert_eq!(decoded("a%2Fb_%used%"), "a/b_%used%");
+        assert_eq!(percent_decode("a%2Fb_%used%"), "a/b_%used%");
     }
 
     #[test]
     fn a_label_travels_beside_the_tag_for_graphite() {
         let mut name = "cpu;instance=a".to_owned();
-        write("exported_name", "name", "my disk", &mut name);
+        write_encoded_label("exported_name", "name", "my disk", &mut name);
         name += ";exported_name=my_disk;z=1";
 
         assert_eq!(name, "cpu;instance=a;exported_name=|name=my%20disk;exported_name=my_disk;z=1");
-        assert_eq!(graphites(&name), "cpu;instance=a;exported_name=my_disk;z=1");
+        assert_eq!(name_in_graphite(&name), "cpu;instance=a;exported_name=my_disk;z=1");
 
         let expected = [("instance", "a"), ("name", "my disk"), ("z", "1")];
-        assert_eq!(shown(&name), expected.map(|(label, value)| (label, value.into())));
+        assert_eq!(original_labels(&name), expected.map(|(label, value)| (label, value.into())));
     }
 
     #[test]
-    fn tags_of_others_stay_as_they_are() {
+    fn ordinary_tags_are_unchanged() {
         for name in ["a;b=|c=d", "a;b=|c=d;bc=1", "a;b=|c;b=1", "a;b=%20", "a;;b", "a"] {
-            assert_eq!(graphites(name), name);
+            assert_eq!(name_in_graphite(name), name);
         }
-        assert_eq!(shown("a;b=|c=%20;none"), [("b", "|c=%20".into())]);
+        assert_eq!(original_labels("a;b=|c=%20;none"), [("b", "|c=%20".into())]);
     }
 
     proptest! {
         #[test]
         fn every_value_round_trips(value in "\\PC{0,12}|[ ;%~=|\"\\n\\t\u{a0}é]{0,12}") {
             let mut name = "a".to_owned();
-            write("b", "l", &value, &mut name);
+            write_encoded_label("b", "l", &value, &mut name);
             prop_assert!(!name.contains(|char: char| char.is_whitespace() || char.is_control()), "{}", name);
 
             name += ";b=1";
-            prop_assert_eq!(shown(&name), [("l", value.into())]);
-            prop_assert_eq!(graphites(&name), "a;b=1");
+            prop_assert_eq!(original_labels(&name), [("l", value.into())]);
+            prop_assert_eq!(name_in_graphite(&name), "a;b=1");
         }
     }
 
     #[test]
     fn a_stale_marker_has_the_name_of_its_series() {
-        assert_eq!(&*for_graphite(b"up;job=a;packetboat%bits=|7ff0000000000002"), b"up;job=a");
+        assert_eq!(&*to_graphite_name(b"up;job=a;packetboat%bits=|7ff0000000000002"), b"up;job=a");
     }
 }

@@ -3,11 +3,11 @@
 
 use std::net::SocketAddr;
 
-use crate::competing;
-use crate::groups::grouped;
+use crate::competing_consumers;
+use crate::groups::group_by_key;
 use crate::model::{
-    Agent, Consumer, Database, Endpoint, Entry, ListenKey, Machine, Mesh, Node, PollTarget, Protocol, Proxy,
-    StompUpstream, Upstream, is_loopback,
+    Agent, Consumer, Database, Endpoint, ListenKey, ListenProtocol, Machine, Mesh, NodeDefinition, NodeRef,
+    PollTarget, Proxy, StompUpstream, Upstream, is_loopback,
 };
 
 /// The source of optional flows. Any node can display the whole mesh, and listing every pair could produce millions of
@@ -18,7 +18,7 @@ const PROXY: &str = "the proxy";
 
 /// One connection that a firewall has to allow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Flow<'m> {
+pub struct NetworkFlow<'m> {
     /// The node or proxy that opens the connection. `None` for clients outside the topology, such as producers.
     pub from: Option<&'m str>,
     /// The source host, if the topology specifies it.
@@ -37,76 +37,76 @@ pub struct Flow<'m> {
 
 /// An outbound connection of a node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Dial<'m> {
+pub struct OutboundConnection<'m> {
     /// The link that needs it, such as `link eu`.
     pub purpose: String,
     /// The remote nodes. Empty for a database or a poll target.
-    pub to: Vec<&'m str>,
+    pub remote_nodes: Vec<&'m str>,
     /// The remote server.
-    pub server: Server<'m>,
+    pub server: RemoteServer<'m>,
 }
 
 /// A server that a node connects to.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Server<'m> {
+pub enum RemoteServer<'m> {
     /// A broker or an agent.
     Stomp(&'m StompUpstream),
     /// A database.
     Database(&'m Database),
     /// A poll target.
-    Polled(&'m PollTarget),
+    PollTarget(&'m PollTarget),
 }
 
-impl<'m> Server<'m> {
+impl<'m> RemoteServer<'m> {
     /// The proxy used to reach the server.
     pub fn proxy(&self) -> Option<&'m Proxy> {
         match self {
-            Server::Stomp(upstream) => upstream.proxy.as_ref(),
-            Server::Database(database) => database.proxy(),
-            Server::Polled(_) => None,
+            RemoteServer::Stomp(upstream) => upstream.proxy.as_ref(),
+            RemoteServer::Database(database) => database.proxy(),
+            RemoteServer::PollTarget(_) => None,
         }
     }
 
     /// The addresses that the node may connect to.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {
-            Server::Stomp(upstream) => &upstream.endpoints,
-            Server::Database(database) => database.endpoints(),
-            Server::Polled(target) => std::slice::from_ref(target.endpoint()),
+            RemoteServer::Stomp(upstream) => &upstream.endpoints,
+            RemoteServer::Database(database) => database.endpoints(),
+            RemoteServer::PollTarget(target) => std::slice::from_ref(target.endpoint()),
         }
     }
 }
 
 impl Agent {
     /// The agent's outbound connections.
-    pub fn dials(&self) -> Vec<Dial<'_>> {
+    pub fn outbound_connections(&self) -> Vec<OutboundConnection<'_>> {
         let mut connections = Vec::new();
 
         for link in &self.forward {
             let server = match &link.upstream {
-                Upstream::Stomp(upstream) => Server::Stomp(upstream),
-                Upstream::Database(database) => Server::Database(database),
+                Upstream::Stomp(upstream) => RemoteServer::Stomp(upstream),
+                Upstream::Database(database) => RemoteServer::Database(database),
             };
-            connections.push(Dial {
+            connections.push(OutboundConnection {
                 purpose: format!("link {}", link.name),
-                to: link.to.iter().map(String::as_str).collect(),
+                remote_nodes: link.to.iter().map(String::as_str).collect(),
                 server,
             });
         }
 
         for collect in &self.collect {
-            connections.push(Dial {
+            connections.push(OutboundConnection {
                 purpose: format!("collect {}", collect.name),
-                to: vec![&collect.from],
-                server: Server::Stomp(&collect.upstream),
+                remote_nodes: vec![&collect.from],
+                server: RemoteServer::Stomp(&collect.upstream),
             });
         }
 
         for poll in &self.poll {
-            connections.push(Dial {
+            connections.push(OutboundConnection {
                 purpose: "poll".to_owned(),
-                to: Vec::new(),
-                server: Server::Polled(&poll.target),
+                remote_nodes: Vec::new(),
+                server: RemoteServer::PollTarget(&poll.target),
             });
         }
         connections
@@ -115,55 +115,58 @@ impl Agent {
 
 impl Consumer {
     /// The consumer's outbound connections.
-    pub fn dials(&self) -> Vec<Dial<'_>> {
-        let source =
-            Dial { purpose: "from".to_owned(), to: vec![&self.from], server: Server::Stomp(&self.broker) };
-        let database = Dial {
-            purpose: self.database.kind().to_lowercase(),
-            to: Vec::new(),
-            server: Server::Database(&self.database),
+    pub fn outbound_connections(&self) -> Vec<OutboundConnection<'_>> {
+        let source = OutboundConnection {
+            purpose: "from".to_owned(),
+            remote_nodes: vec![&self.from],
+            server: RemoteServer::Stomp(&self.broker),
+        };
+        let database = OutboundConnection {
+            purpose: self.database.kind_name().to_lowercase(),
+            remote_nodes: Vec::new(),
+            server: RemoteServer::Database(&self.database),
         };
         vec![source, database]
     }
 }
 
-impl<'m> Node<'m> {
+impl<'m> NodeRef<'m> {
     /// The node's outbound connections.
-    pub fn dials(self) -> Vec<Dial<'m>> {
-        match self.entry {
-            Entry::Agent(agent) => agent.dials(),
-            Entry::Consumer(consumer) => consumer.dials(),
+    pub fn outbound_connections(self) -> Vec<OutboundConnection<'m>> {
+        match self.definition {
+            NodeDefinition::Agent(agent) => agent.outbound_connections(),
+            NodeDefinition::Consumer(consumer) => consumer.outbound_connections(),
         }
     }
 }
 
 impl Mesh {
     /// All flows between hosts, in this order: from nodes, from external clients, optional.
-    pub fn flows(&self) -> Vec<Flow<'_>> {
+    pub fn network_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut outbound_flows = Vec::new();
         let mut client_flows = Vec::new();
         for node in self.nodes() {
-            for connection in node.dials() {
-                outbound_flows.extend(flows_of_dial(node, &connection));
+            for connection in node.outbound_connections() {
+                outbound_flows.extend(connection_flows(node, &connection));
             }
             for &(key, address) in &node.listen.ports {
-                client_flows.extend(from_clients(node, key, address));
+                client_flows.extend(listener_flows(node, key, address));
             }
         }
         outbound_flows.extend(self.watermark_query_flows());
 
-        let mut flows = joined(outbound_flows);
+        let mut flows = merge_duplicate_flows(outbound_flows);
         flows.extend(client_flows);
         flows.extend(self.optional_flows());
         flows
     }
 
     /// The connections over which competing consumers query each other's watermarks.
-    fn watermark_query_flows(&self) -> Vec<Flow<'_>> {
+    fn watermark_query_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
-        for (client, server) in competing::asking_pairs(self) {
-            let Ok(address) = competing::listener(client, server) else { continue };
-            if Machine::of(client.host) == Machine::of(server.host) {
+        for (client, server) in competing_consumers::watermark_query_pairs(self) {
+            let Ok(address) = competing_consumers::find_reachable_listener(client, server) else { continue };
+            if Machine::from_host(client.host) == Machine::from_host(server.host) {
                 continue;
             }
 
@@ -173,14 +176,14 @@ impl Mesh {
             };
             let endpoint = Endpoint { host, port: address.port() };
             let source = FlowSource { name: client.name, host: client.host };
-            flows.extend(flow(source, server.name, &endpoint, "watermarks"));
+            flows.extend(cross_host_flow(source, server.name, &endpoint, "watermarks"));
         }
         flows
     }
 
     /// The connections that a node opens while someone is viewing its `/mesh` page. Metric delivery does not depend on
     /// them.
-    fn optional_flows(&self) -> Vec<Flow<'_>> {
+    fn optional_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
 
         let has_several_nodes = self.agents.len() + self.consumers.len() > 1;
@@ -192,7 +195,12 @@ impl Mesh {
         for broker in &self.brokers {
             let Some(management) = &broker.management else { continue };
             for url in &management.urls {
-                flows.extend(flow(source, &broker.name, &url.endpoint, "optional: management for /mesh"));
+                flows.extend(cross_host_flow(
+                    source,
+                    &broker.name,
+                    &url.endpoint,
+                    "optional: management for /mesh",
+                ));
             }
         }
         flows
@@ -200,13 +208,17 @@ impl Mesh {
 }
 
 /// The connection to the first status listener of `node` that other hosts can reach.
-fn status_query_flow(node: Node<'_>) -> Option<Flow<'_>> {
+fn status_query_flow(node: NodeRef<'_>) -> Option<NetworkFlow<'_>> {
     let client_flow = node
         .listen
-        .addresses(Protocol::Pages)
-        .flat_map(|address| from_clients(node, Protocol::Pages.plain(), address))
+        .addresses(ListenProtocol::Status)
+        .flat_map(|address| listener_flows(node, ListenProtocol::Status.plain_key(), address))
         .next()?;
-    Some(Flow { from: Some(ANY_NODE), purpose: "optional: status for /mesh".to_owned(), ..client_flow })
+    Some(NetworkFlow {
+        from: Some(ANY_NODE),
+        purpose: "optional: status for /mesh".to_owned(),
+        ..client_flow
+    })
 }
 
 /// The side that opens a connection.
@@ -218,12 +230,12 @@ struct FlowSource<'m> {
 }
 
 /// The connections that `node` opens, and those that a proxy opens for it.
-fn flows_of_dial<'m>(node: Node<'m>, connection: &Dial<'m>) -> Vec<Flow<'m>> {
+fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) -> Vec<NetworkFlow<'m>> {
     let mut flows = Vec::new();
     let mut source = FlowSource { name: node.name, host: node.host };
 
     if let Some(Proxy { endpoint, .. }) = connection.server.proxy() {
-        flows.extend(flow(source, PROXY, endpoint, &connection.purpose));
+        flows.extend(cross_host_flow(source, PROXY, endpoint, &connection.purpose));
 
         let proxy_host = if is_loopback(&endpoint.host) { node.host } else { Some(endpoint.host.as_str()) };
         source = FlowSource { name: PROXY, host: proxy_host };
@@ -231,37 +243,39 @@ fn flows_of_dial<'m>(node: Node<'m>, connection: &Dial<'m>) -> Vec<Flow<'m>> {
 
     for (index, endpoint) in connection.server.endpoints().iter().enumerate() {
         let server_name = match connection.server {
-            Server::Polled(target) => target.kind(),
-            Server::Database(database) => database.kind(),
+            RemoteServer::PollTarget(target) => target.kind_name(),
+            RemoteServer::Database(database) => database.kind_name(),
             // In a failover list, each agent has one endpoint. For a broker, all endpoints belong to the same node.
-            Server::Stomp(_) => match connection.to.get(index) {
+            RemoteServer::Stomp(_) => match connection.remote_nodes.get(index) {
                 Some(name) => name,
-                None => connection.to.last().copied().unwrap_or_default(),
+                None => connection.remote_nodes.last().copied().unwrap_or_default(),
             },
         };
-        flows.extend(flow(source, server_name, endpoint, &connection.purpose));
+        flows.extend(cross_host_flow(source, server_name, endpoint, &connection.purpose));
     }
 
-    if let Server::Database(Database::Graphite(graphite)) = connection.server
+    if let RemoteServer::Database(Database::Graphite(graphite)) = connection.server
         && let Some(web) = &graphite.web
     {
-        flows.extend(flow(source, "graphite-web", &web.url.endpoint, "graphite_web"));
+        flows.extend(cross_host_flow(source, "graphite-web", &web.url.endpoint, "graphite_web"));
     }
     flows
 }
 
 /// The connection to `endpoint`. `None` if it stays within one machine.
-fn flow<'m>(
+fn cross_host_flow<'m>(
     source: FlowSource<'m>,
     server_name: &'m str,
     endpoint: &Endpoint,
     purpose: &str,
-) -> Option<Flow<'m>> {
-    if is_loopback(&endpoint.host) || Machine::of(source.host) == Machine::of(Some(&endpoint.host)) {
+) -> Option<NetworkFlow<'m>> {
+    if is_loopback(&endpoint.host)
+        || Machine::from_host(source.host) == Machine::from_host(Some(&endpoint.host))
+    {
         return None;
     }
 
-    Some(Flow {
+    Some(NetworkFlow {
         from: Some(source.name),
         from_host: source.host,
         to: server_name,
@@ -273,16 +287,16 @@ fn flow<'m>(
 }
 
 /// Merges duplicate flows. Several links may share a flow, and several nodes may share the flow from a proxy.
-fn joined(flows: Vec<Flow<'_>>) -> Vec<Flow<'_>> {
+fn merge_duplicate_flows(flows: Vec<NetworkFlow<'_>>) -> Vec<NetworkFlow<'_>> {
     let keyed_flows = flows.into_iter().map(|flow| {
         let key = (flow.from, flow.from_host, flow.to_host.clone(), flow.port);
         (key, flow)
     });
 
     let mut merged_flows = Vec::new();
-    for (_, mut duplicates) in grouped(keyed_flows) {
+    for (_, mut duplicates) in group_by_key(keyed_flows) {
         let mut flow = duplicates.remove(0);
-        for Flow { purpose, .. } in duplicates {
+        for NetworkFlow { purpose, .. } in duplicates {
             // Nodes that share a proxy may have links of the same name.
             let is_repeated =
                 flow.from == Some(PROXY) && flow.purpose.split(", ").any(|other| other == purpose);
@@ -296,7 +310,7 @@ fn joined(flows: Vec<Flow<'_>>) -> Vec<Flow<'_>> {
 }
 
 /// The connections that clients open to a listener of `node`.
-fn from_clients(node: Node<'_>, key: ListenKey, address: SocketAddr) -> Vec<Flow<'_>> {
+fn listener_flows(node: NodeRef<'_>, key: ListenKey, address: SocketAddr) -> Vec<NetworkFlow<'_>> {
     let ip = address.ip().to_canonical();
     if ip.is_loopback() {
         return Vec::new();
@@ -307,7 +321,7 @@ fn from_clients(node: Node<'_>, key: ListenKey, address: SocketAddr) -> Vec<Flow
         None if ip.is_unspecified() => None,
         None => Some(ip.to_string()),
     };
-    let tcp_flow = Flow {
+    let tcp_flow = NetworkFlow {
         from: None,
         from_host: None,
         to: node.name,
@@ -318,7 +332,7 @@ fn from_clients(node: Node<'_>, key: ListenKey, address: SocketAddr) -> Vec<Flow
     };
 
     if node.listen.has_udp(key) {
-        let udp_flow = Flow { protocol: "udp", ..tcp_flow.clone() };
+        let udp_flow = NetworkFlow { protocol: "udp", ..tcp_flow.clone() };
         vec![tcp_flow, udp_flow]
     } else {
         vec![tcp_flow]
@@ -338,7 +352,7 @@ agents:
   b: { host: b, forward: [{ to: mq, proxy: 'http://p:3128' }, { name: db, to: 'prometheus+https://db', proxy: 'http://p:3128' }] }
   c: { host: c, forward: { name: db, to: 'prometheus+https://db', proxy: 'socks5://localhost:1080' } }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
-        let format_flow = |flow: super::Flow<'_>| {
+        let format_flow = |flow: super::NetworkFlow<'_>| {
             let from = flow.from?;
             let from_host = flow.from_host?;
             let to_host = flow.to_host?;
@@ -353,7 +367,7 @@ agents:
             "the proxy@p -> Prometheus@db 443: link db",
             "the proxy@c -> Prometheus@db 443: link db",
         ];
-        assert_eq!(mesh.flows().into_iter().filter_map(format_flow).collect::<Vec<_>>(), expected);
+        assert_eq!(mesh.network_flows().into_iter().filter_map(format_flow).collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -367,7 +381,7 @@ agents:
 consumers:
   near: { from: eu, host: EU, graphite: ['127.0.0.1:2003', g], listen: { http: 127.0.0.1:4 } }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
-        let format_flow = |flow: &super::Flow<'_>| {
+        let format_flow = |flow: &super::NetworkFlow<'_>| {
             let from = flow.from.unwrap_or("clients");
             let from_host = flow.from_host.unwrap_or("?");
             let to = flow.to;
@@ -376,7 +390,7 @@ consumers:
             format!("{from}@{from_host} -> {to}@{to_host} {port}: {}", flow.purpose)
         };
 
-        let flows: Vec<_> = mesh.flows().iter().map(format_flow).collect();
+        let flows: Vec<_> = mesh.network_flows().iter().map(format_flow).collect();
 
         let expected = [
             "us@us -> mq@mq1 61613/tcp: link mq, link copy",

@@ -7,15 +7,15 @@ use std::collections::hash_map::Entry;
 use std::fmt::{self, Write};
 
 use crate::model::{Agent, Mesh};
-use crate::route::{Hop, Stop, Way};
-use layout::{Layout, Point, Size};
+use crate::route::{HopKind, RouteHop, RouteStop};
+use layout::{DiagramLayout, DiagramPoint, PixelSize};
 
 /// The character width for names. The font is monospaced, so the text fits its box in every browser.
-const NAME_CHAR: f64 = 8.0;
+const NAME_CHAR_WIDTH: f64 = 8.0;
 /// The character width for small text.
-const NOTE_CHAR: f64 = 6.7;
+const NOTE_CHAR_WIDTH: f64 = 6.7;
 const BOX_HEIGHT: f64 = 40.0;
-const PADDING: f64 = 12.0;
+const BOX_PADDING: f64 = 12.0;
 const MARGIN: f64 = 20.0;
 /// The distance from the top of a box to the baseline of its name.
 const NAME_BASELINE: f64 = 17.0;
@@ -27,7 +27,7 @@ const LABEL_BASELINE_OFFSET: f64 = 4.0;
 const LABEL_PADDING: f64 = 20.0;
 const MIN_COLUMN_GAP: f64 = 70.0;
 /// Maximum length of an arrow label, in characters. The tooltip shows the full text.
-const LABEL_CHARS_MAX: usize = 24;
+const MAX_LABEL_CHARS: usize = 24;
 
 const STYLE: &str = "
     svg { background: #fff; font-family: ui-monospace, 'DejaVu Sans Mono', monospace; }
@@ -57,7 +57,7 @@ const STYLE: &str = "
 
 /// A box in the diagram.
 #[derive(Debug, PartialEq)]
-struct Node {
+struct DiagramNode {
     class: &'static str,
     name: String,
     note: String,
@@ -65,7 +65,7 @@ struct Node {
 
 /// An arrow in the diagram. Links between the same two nodes share an arrow.
 #[derive(Debug, PartialEq)]
-struct Arrow {
+struct DiagramArrow {
     /// The indices of the source box and the destination box.
     ends: (usize, usize),
     /// The next node opens the connection.
@@ -73,33 +73,33 @@ struct Arrow {
     /// The patterns of the metrics it carries. Empty if it carries all metrics.
     patterns: Vec<String>,
     /// Tooltip descriptions: the links, or the node that fetches.
-    ways: Vec<String>,
+    descriptions: Vec<String>,
 }
 
 /// Renders a mesh as an SVG document.
-pub fn svg(mesh: &Mesh) -> String {
-    let (nodes, arrows) = parts(mesh);
+pub fn render_svg(mesh: &Mesh) -> String {
+    let (nodes, arrows) = build_diagram(mesh);
 
     let mut document = String::new();
     // Writing into a String does not fail.
-    _ = write(&mut document, mesh, &nodes, &arrows);
+    _ = write_svg_document(&mut document, mesh, &nodes, &arrows);
     document
 }
 
 /// The boxes and arrows of a mesh.
-fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
+fn build_diagram(mesh: &Mesh) -> (Vec<DiagramNode>, Vec<DiagramArrow>) {
     let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
-    let mut boxes = Boxes { mesh, agents, nodes: Vec::new(), numbers: HashMap::new() };
+    let mut boxes = DiagramNodeSet { mesh, agents, nodes: Vec::new(), indices: HashMap::new() };
     for agent in &mesh.agents {
-        boxes.number(&Stop::Queue { node: &agent.name, queue: &mesh.queue });
+        boxes.get_or_insert(&RouteStop::Queue { node: &agent.name, queue: &mesh.queue });
     }
 
-    let mut arrows: Vec<Arrow> = Vec::new();
+    let mut arrows: Vec<DiagramArrow> = Vec::new();
     let mut arrow_indices = HashMap::new();
     let mut finished_link = None;
     for hop in mesh.hops() {
         // Unless a link leads to a broker, all its queues share their arrows, so its first hop is enough.
-        if let Way::Link(link) = hop.way {
+        if let HopKind::Link(link) = hop.kind {
             if finished_link.is_some_and(|other| std::ptr::eq(link, other)) {
                 continue;
             }
@@ -108,17 +108,19 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
             }
         }
 
-        let source_box = boxes.number(&hop.from);
-        let is_fetched = hop.way == Way::Fetch;
+        let source_box = boxes.get_or_insert(&hop.from);
+        let is_fetched = hop.kind == HopKind::Fetch;
         for stop in &hop.to {
-            let ends = (source_box, boxes.number(stop));
+            let ends = (source_box, boxes.get_or_insert(stop));
             let description = describe_hop(&hop, stop);
-            let patterns = hop.patterns().iter().map(ToString::to_string).collect();
+            let patterns = hop.match_patterns().iter().map(ToString::to_string).collect();
 
             let index = *arrow_indices.entry((ends, is_fetched)).or_insert(arrows.len());
             match arrows.get_mut(index) {
                 Some(arrow) => arrow.add_hop(description, patterns),
-                None => arrows.push(Arrow { ends, is_fetched, patterns, ways: vec![description] }),
+                None => {
+                    arrows.push(DiagramArrow { ends, is_fetched, patterns, descriptions: vec![description] })
+                }
             }
         }
     }
@@ -127,38 +129,38 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
 }
 
 /// Describes the hop to `stop` for a tooltip.
-fn describe_hop(hop: &Hop<'_>, stop: &Stop<'_>) -> String {
-    match hop.way {
-        Way::Link(link) => format!("link {}", link.name),
-        Way::Fetch => format!("{stop} fetches them"),
-        Way::Write => format!("{} writes them", hop.from),
+fn describe_hop(hop: &RouteHop<'_>, stop: &RouteStop<'_>) -> String {
+    match hop.kind {
+        HopKind::Link(link) => format!("link {}", link.name),
+        HopKind::Fetch => format!("{stop} fetches them"),
+        HopKind::Write => format!("{} writes them", hop.from),
     }
 }
 
 /// The boxes created so far.
-struct Boxes<'m> {
+struct DiagramNodeSet<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
-    nodes: Vec<Node>,
-    numbers: HashMap<Stop<'m>, usize>,
+    nodes: Vec<DiagramNode>,
+    indices: HashMap<RouteStop<'m>, usize>,
 }
 
-impl<'m> Boxes<'m> {
+impl<'m> DiagramNodeSet<'m> {
     /// The box index for a stop. A broker has one box per queue, because metrics never move between its queues.
-    fn number(&mut self, stop: &Stop<'m>) -> usize {
+    fn get_or_insert(&mut self, stop: &RouteStop<'m>) -> usize {
         // Clear the fields that do not distinguish boxes.
         let (agent, key) = match stop {
-            Stop::Queue { node, .. } if self.agents.contains_key(node) => {
-                (self.agents.get(node).copied(), Stop::Queue { node, queue: "" })
+            RouteStop::Queue { node, .. } if self.agents.contains_key(node) => {
+                (self.agents.get(node).copied(), RouteStop::Queue { node, queue: "" })
             }
-            Stop::Database(_, endpoint) => (None, Stop::Database("", endpoint.clone())),
+            RouteStop::Database(_, endpoint) => (None, RouteStop::Database("", endpoint.clone())),
             _ => (None, stop.clone()),
         };
 
-        match self.numbers.entry(key) {
+        match self.indices.entry(key) {
             Entry::Occupied(entry) => *entry.get(),
             Entry::Vacant(entry) => {
-                self.nodes.push(node(self.mesh, stop, agent));
+                self.nodes.push(node_for_stop(self.mesh, stop, agent));
                 *entry.insert(self.nodes.len() - 1)
             }
         }
@@ -166,31 +168,36 @@ impl<'m> Boxes<'m> {
 }
 
 /// Creates the box for a stop, which may be a queue of `agent`.
-fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
+fn node_for_stop(mesh: &Mesh, stop: &RouteStop<'_>, agent: Option<&Agent>) -> DiagramNode {
     let (class, note) = match stop {
-        Stop::Consumer(_) | Stop::Dropped(_) => ("consumer", "consumer".to_owned()),
-        Stop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
-        Stop::Database(kind, _) => ("database", (*kind).to_owned()),
-        Stop::Queue { queue, .. } | Stop::DeadLetters { user: queue, .. } => match agent {
+        RouteStop::Consumer(_) | RouteStop::Dropped(_) => ("consumer", "consumer".to_owned()),
+        RouteStop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
+        RouteStop::Database(kind, _) => ("database", (*kind).to_owned()),
+        RouteStop::Queue { queue, .. } | RouteStop::DeadLetters { user: queue, .. } => match agent {
             None if *queue == mesh.queue => ("broker", "broker".to_owned()),
             None => ("broker", format!("broker, {queue}")),
             Some(Agent { region: Some(region), .. }) => ("agent", format!("agent, {region}")),
             Some(_) => ("agent", "agent".to_owned()),
         },
     };
-    Node { class, name: stop.to_string(), note }
+    DiagramNode { class, name: stop.to_string(), note }
 }
 
-fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt::Result {
-    let sizes: Vec<_> = nodes.iter().map(Node::size).collect();
+fn write_svg_document(
+    out: &mut String,
+    mesh: &Mesh,
+    nodes: &[DiagramNode],
+    arrows: &[DiagramArrow],
+) -> fmt::Result {
+    let sizes: Vec<_> = nodes.iter().map(DiagramNode::size).collect();
     let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
     let max_label_chars = arrows.iter().map(|arrow| arrow.label().chars().count()).max().unwrap_or(0);
-    let column_gap = MIN_COLUMN_GAP.max(max_label_chars as f64 * NOTE_CHAR + 2.0 * LABEL_PADDING);
-    let Layout { centers, routes, size } = layout::lay_out(&sizes, &ends, column_gap);
+    let column_gap = MIN_COLUMN_GAP.max(max_label_chars as f64 * NOTE_CHAR_WIDTH + 2.0 * LABEL_PADDING);
+    let DiagramLayout { centers, routes, size } = layout::compute_layout(&sizes, &ends, column_gap);
 
     // The top and bottom margins are doubled, to fit the title and the legend.
     let legend = "dashed: the receiving node opens the connection";
-    let width = size.width.max(legend.len() as f64 * NOTE_CHAR) + 2.0 * MARGIN;
+    let width = size.width.max(legend.len() as f64 * NOTE_CHAR_WIDTH) + 2.0 * MARGIN;
     let height = size.height + 4.0 * MARGIN;
     writeln!(
         out,
@@ -199,7 +206,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
         -2.0 * MARGIN
     )?;
 
-    let title = escaped(&mesh.name);
+    let title = escape_xml(&mesh.name);
     writeln!(out, "  <title>Mesh {title}</title>\n  <style>{STYLE}</style>")?;
     writeln!(
         out,
@@ -208,7 +215,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
     writeln!(out, r#"  <text x="0" y="-16">{title}</text>"#)?;
 
     for (arrow, route) in arrows.iter().zip(&routes) {
-        arrow.write(out, nodes, route)?;
+        arrow.write_svg(out, nodes, route)?;
     }
 
     // Draw the labels after the arrows, so that no arrow covers them.
@@ -217,7 +224,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
     }
 
     for ((node, size), center) in nodes.iter().zip(&sizes).zip(&centers) {
-        node.write(out, *size, *center)?;
+        node.write_svg(out, *size, *center)?;
     }
 
     if arrows.iter().any(|arrow| arrow.is_fetched) {
@@ -227,37 +234,42 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
     writeln!(out, "</svg>")
 }
 
-impl Node {
-    fn size(&self) -> Size {
-        let name_width = self.name.chars().count() as f64 * NAME_CHAR;
-        let note_width = self.note.chars().count() as f64 * NOTE_CHAR;
-        Size { width: name_width.max(note_width) + 2.0 * PADDING, height: BOX_HEIGHT }
+impl DiagramNode {
+    fn size(&self) -> PixelSize {
+        let name_width = self.name.chars().count() as f64 * NAME_CHAR_WIDTH;
+        let note_width = self.note.chars().count() as f64 * NOTE_CHAR_WIDTH;
+        PixelSize { width: name_width.max(note_width) + 2.0 * BOX_PADDING, height: BOX_HEIGHT }
     }
 
-    fn write(&self, out: &mut String, Size { width, height }: Size, center: Point) -> fmt::Result {
+    fn write_svg(
+        &self,
+        out: &mut String,
+        PixelSize { width, height }: PixelSize,
+        center: DiagramPoint,
+    ) -> fmt::Result {
         let x = center.x - width / 2.0;
         let y = center.y - height / 2.0;
-        let text_x = x + PADDING;
+        let text_x = x + BOX_PADDING;
         let class = self.class;
 
         writeln!(
             out,
             r#"  <g class="{class}"><rect x="{x:.0}" y="{y:.0}" width="{width:.0}" height="{height:.0}" rx="5"/><text x="{text_x:.0}" y="{:.0}">{}</text><text class="note" x="{text_x:.0}" y="{:.0}">{}</text></g>"#,
             y + NAME_BASELINE,
-            escaped(&self.name),
+            escape_xml(&self.name),
             y + NOTE_BASELINE,
-            escaped(&self.note),
+            escape_xml(&self.note),
         )
     }
 }
 
-impl Arrow {
+impl DiagramArrow {
     /// Adds another hop between the same two boxes.
     fn add_hop(&mut self, description: String, patterns: Vec<String>) {
-        if self.ways.contains(&description) {
+        if self.descriptions.contains(&description) {
             return;
         }
-        self.ways.push(description);
+        self.descriptions.push(description);
 
         // A link without a `match` is a catch-all, so the arrow needs no patterns.
         if self.patterns.is_empty() || patterns.is_empty() {
@@ -270,14 +282,14 @@ impl Arrow {
     /// The patterns, truncated to fit.
     fn label(&self) -> String {
         let text = self.patterns.join(" ");
-        if text.chars().count() <= LABEL_CHARS_MAX {
+        if text.chars().count() <= MAX_LABEL_CHARS {
             return text;
         }
-        text.chars().take(LABEL_CHARS_MAX - 1).chain(['…']).collect()
+        text.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect()
     }
 
     /// Writes the label, if any, in the middle of the first segment of `route`.
-    fn write_label(&self, out: &mut String, route: &[Point]) -> fmt::Result {
+    fn write_label(&self, out: &mut String, route: &[DiagramPoint]) -> fmt::Result {
         let [start, end, ..] = route else { return Ok(()) };
         let label = self.label();
         if label.is_empty() {
@@ -286,36 +298,37 @@ impl Arrow {
 
         let x = (start.x + end.x) / 2.0;
         let y = (start.y + end.y) / 2.0 + LABEL_BASELINE_OFFSET;
-        writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, escaped(&label))
+        writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, escape_xml(&label))
     }
 
-    fn write(&self, out: &mut String, nodes: &[Node], route: &[Point]) -> fmt::Result {
+    fn write_svg(&self, out: &mut String, nodes: &[DiagramNode], route: &[DiagramPoint]) -> fmt::Result {
         let class = if self.is_fetched { r#" class="fetch""# } else { "" };
         write!(out, r#"  <path{class} marker-end="url(#end)" d=""#)?;
 
         // Each segment is a cubic Bézier curve that starts and ends horizontally.
-        if let Some(Point { x, y }) = route.first() {
+        if let Some(DiagramPoint { x, y }) = route.first() {
             write!(out, "M{x:.0} {y:.0}")?;
         }
         for segment in route.windows(2) {
             let start = segment[0];
-            let Point { x, y } = segment[1];
+            let DiagramPoint { x, y } = segment[1];
             let middle = (start.x + x) / 2.0;
             write!(out, "C{middle:.0} {:.0} {middle:.0} {y:.0} {x:.0} {y:.0}", start.y)?;
         }
 
         let (from, to) = self.ends;
-        let mut tooltip = format!("{} to {}, {}", nodes[from].name, nodes[to].name, self.ways.join(", "));
+        let mut tooltip =
+            format!("{} to {}, {}", nodes[from].name, nodes[to].name, self.descriptions.join(", "));
         let patterns = self.patterns.join(" ");
         if !patterns.is_empty() {
             write!(tooltip, ": {patterns}")?;
         }
-        writeln!(out, r#""><title>{}</title></path>"#, escaped(&tooltip))
+        writeln!(out, r#""><title>{}</title></path>"#, escape_xml(&tooltip))
     }
 }
 
 /// Escapes text for XML.
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -336,7 +349,7 @@ agents:
 consumers: { c: { from: eu, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
 
-        let (nodes, arrows) = parts(&mesh);
+        let (nodes, arrows) = build_diagram(&mesh);
 
         let names: Vec<_> = nodes.iter().map(|node| format!("{} ({})", node.name, node.note)).collect();
         let boxes = [
@@ -353,7 +366,7 @@ consumers: { c: { from: eu, graphite: [g] } }";
         let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
         assert_eq!(ends, [(0, 3), (0, 4), (0, 1), (1, 3), (1, 4), (2, 1), (3, 5), (5, 6)]);
 
-        let picture = svg(&mesh);
+        let picture = render_svg(&mesh);
         let document = roxmltree::Document::parse(&picture).unwrap();
         let texts: Vec<_> = document.descendants().filter(|node| node.has_tag_name("text")).collect();
         let has_text = |text| texts.iter().any(|node| node.text() == Some(text));

@@ -5,7 +5,9 @@ use std::collections::hash_map::Entry;
 use std::hash::Hash;
 
 /// Groups values by key. No group is empty. Groups and values keep their input order.
-pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
+pub(crate) fn group_by_key<K: Hash + Eq + Clone, V>(
+    items: impl IntoIterator<Item = (K, V)>,
+) -> Vec<(K, Vec<V>)> {
     let mut groups: Vec<(K, Vec<V>)> = Vec::new();
     let mut index_by_key = HashMap::new();
     for (key, value) in items {
@@ -19,7 +21,7 @@ pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (
 }
 
 /// Yields each value with a duplicate key, paired with the first value for that key.
-pub(crate) fn repeats<K: Hash + Eq, V: Copy>(
+pub(crate) fn find_duplicates<K: Hash + Eq, V: Copy>(
     items: impl IntoIterator<Item = (K, V)>,
 ) -> impl Iterator<Item = (V, V)> {
     let mut first_values = HashMap::new();

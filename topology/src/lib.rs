@@ -9,13 +9,13 @@
 //!
 //! - `yaml` parses the text into a tree that preserves duplicate keys and line numbers. It detects values that YAML
 //!   would silently change. Only this module imports `serde_yaml`.
-//! - `check` turns the tree into the model and collects every [`Fault`]. It does not stop at the first error, so an
+//! - `check` turns the tree into the model and collects every [`Diagnostic`]. It does not stop at the first error, so an
 //!   operator sees all errors in one run.
 //! - [`model`] is the interface for the other crates. Names are resolved and limits are validated, so no other code
 //!   checks them again.
 //! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] analyse a mesh: the route of a metric, the effects of a
 //!   change, the required network flows, the Prometheus scrape targets, and a diagram.
-//! - [`first`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
+//! - [`starter`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
 //! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
@@ -58,11 +58,10 @@
 #[path = "../../tests/tools/cases.rs"]
 mod cases;
 mod check;
-mod competing;
+mod competing_consumers;
 mod dead_rules;
+mod diagnostic;
 pub mod exporter_label;
-mod fault;
-pub mod first;
 pub mod flows;
 pub mod graph;
 mod groups;
@@ -74,6 +73,7 @@ pub mod redact;
 mod remote_write_paths;
 pub mod route;
 pub mod schema;
+pub mod starter;
 pub mod targets;
 pub mod text;
 mod warnings;
@@ -85,11 +85,11 @@ use std::path::Path;
 
 use md5::{Digest as _, Md5};
 
-pub use fault::{Fault, Faults};
-pub use model::{Mesh, NoSuchNode};
+pub use diagnostic::{Diagnostic, InvalidTopologyError};
+pub use model::{Mesh, UnknownNodeError};
 
 /// Maximum size of a topology file, in bytes. An agent with TLS and a user at its hub takes about 500 bytes.
-pub const FILE_SIZE_BYTES_MAX: u64 = 8 * 1024 * 1024;
+pub const MAX_FILE_SIZE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The number of digest bytes in a [`fingerprint`].
 const FINGERPRINT_BYTES: usize = 6;
@@ -104,8 +104,8 @@ impl Topology {
     /// # Errors
     ///
     /// Returns every error in the file, each with its key path, remedy and, if known, line number. A file that is
-    /// unreadable, larger than [`FILE_SIZE_BYTES_MAX`] or not UTF-8 produces a single error.
-    pub fn load(path: &Path) -> Result<Mesh, Faults> {
+    /// unreadable, larger than [`MAX_FILE_SIZE_BYTES`] or not UTF-8 produces a single error.
+    pub fn load(path: &Path) -> Result<Mesh, InvalidTopologyError> {
         Topology::load_with_fingerprint(path).map(|(mesh, _)| mesh)
     }
 
@@ -114,9 +114,9 @@ impl Topology {
     /// # Errors
     ///
     /// The same as for [`Topology::load`].
-    pub fn load_with_fingerprint(path: &Path) -> Result<(Mesh, String), Faults> {
-        let text = Topology::read(path)?;
-        let mesh = Topology::parse(&text).map_err(|errors| errors.in_file(path))?;
+    pub fn load_with_fingerprint(path: &Path) -> Result<(Mesh, String), InvalidTopologyError> {
+        let text = Topology::read_text(path)?;
+        let mesh = Topology::parse(&text).map_err(|errors| errors.with_file(path))?;
         Ok((mesh, fingerprint(&text)))
     }
 
@@ -125,8 +125,8 @@ impl Topology {
     /// # Errors
     ///
     /// Returns a single error if the file is unreadable, too large or not UTF-8.
-    pub fn read(path: &Path) -> Result<String, Faults> {
-        read_text(path).map_err(|error| Faults::from(error).in_file(path))
+    pub fn read_text(path: &Path) -> Result<String, InvalidTopologyError> {
+        read_utf8_file(path).map_err(|error| InvalidTopologyError::from(error).with_file(path))
     }
 
     /// Checks a topology that is already in memory.
@@ -134,9 +134,9 @@ impl Topology {
     /// # Errors
     ///
     /// The same as for [`Topology::load`].
-    pub fn parse(text: &str) -> Result<Mesh, Faults> {
-        if text.len() as u64 > FILE_SIZE_BYTES_MAX {
-            return Err(too_large().into());
+    pub fn parse(text: &str) -> Result<Mesh, InvalidTopologyError> {
+        if text.len() as u64 > MAX_FILE_SIZE_BYTES {
+            return Err(file_too_large_error().into());
         }
 
         let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
@@ -144,15 +144,15 @@ impl Topology {
             Ok(mesh) => Ok(mesh),
             Err(errors) => {
                 let find_errors = |text: &str| parse_and_validate(text).err().unwrap_or_default();
-                Err(invisible::blame(text, errors, find_errors).into())
+                Err(invisible::diagnose_invisible_chars(text, errors, find_errors).into())
             }
         }
     }
 }
 
-fn parse_and_validate(text: &str) -> Result<Mesh, Vec<Fault>> {
-    let document = yaml::read(text).map_err(|error| vec![error])?;
-    check::check(document)
+fn parse_and_validate(text: &str) -> Result<Mesh, Vec<Diagnostic>> {
+    let document = yaml::parse_document(text).map_err(|error| vec![error])?;
+    check::validate_document(document)
 }
 
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.
@@ -171,35 +171,41 @@ pub fn fingerprint(text: &str) -> String {
     hasher.finalize().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn read_text(path: &Path) -> Result<String, Fault> {
-    let bytes = read_bounded(path).map_err(|cause| {
-        Fault::of_file(format!("cannot be read: {cause}"), "specify a topology file that this user can read")
+fn read_utf8_file(path: &Path) -> Result<String, Diagnostic> {
+    let bytes = read_file_with_limit(path).map_err(|cause| {
+        Diagnostic::for_file(
+            format!("cannot be read: {cause}"),
+            "specify a topology file that this user can read",
+        )
     })?;
 
-    if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
-        return Err(too_large());
+    if bytes.len() as u64 > MAX_FILE_SIZE_BYTES {
+        return Err(file_too_large_error());
     }
     if text::is_utf16(&bytes) {
-        return Err(Fault::of_file("is UTF-16", text::SAVE_AS_UTF8));
+        return Err(Diagnostic::for_file("is UTF-16", text::SAVE_AS_UTF8));
     }
 
     String::from_utf8(bytes).map_err(|cause| {
         let valid_prefix = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
         let line = 1 + valid_prefix.iter().filter(|&&byte| byte == b'\n').count();
-        Fault { line: Some(line), ..Fault::of_file("is not valid UTF-8", "save the file as UTF-8") }
+        Diagnostic {
+            line: Some(line),
+            ..Diagnostic::for_file("is not valid UTF-8", "save the file as UTF-8")
+        }
     })
 }
 
 /// Reads at most one byte beyond the limit, so that an endless file cannot exhaust memory.
-fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+fn read_file_with_limit(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    File::open(path)?.take(MAX_FILE_SIZE_BYTES + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-fn too_large() -> Fault {
-    let message = format!("is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20);
-    Fault::of_file(message, "check that this is the right file, or split the mesh")
+fn file_too_large_error() -> Diagnostic {
+    let message = format!("is larger than {} MiB", MAX_FILE_SIZE_BYTES >> 20);
+    Diagnostic::for_file(message, "check that this is the right file, or split the mesh")
 }
 
 #[cfg(test)]

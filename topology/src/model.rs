@@ -4,20 +4,20 @@
 
 mod acks;
 mod expected_senders;
-mod expression;
 mod feeds;
 mod label_template;
 mod link_filter;
+mod link_graph;
 mod listen;
 mod lookup;
 mod machine;
+mod name_regex;
 mod name_template;
-mod new_name;
 mod node;
 mod otlp;
-mod paths;
 mod pattern;
 mod pattern_list;
+mod rename_template;
 mod ring;
 mod roster;
 mod routes;
@@ -31,32 +31,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use acks::{Acks, reply_queue};
+pub use acks::{BrokerAckMode, reply_queue_name};
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSet, ExpectedSenders};
-pub(crate) use feeds::Feeds;
-pub use feeds::{Feed, backlog_name};
-pub(crate) use label_template::LabelPart;
-pub use label_template::{LabelTemplate, Series};
-pub use link_filter::{LinkFilter, takes_metrics_of};
+pub(crate) use feeds::FeedGraph;
+pub use feeds::{InboundFeed, backlog_name};
+pub(crate) use label_template::LabelTemplateSegment;
+pub use label_template::{LabelTemplate, LabeledSeries};
+pub use link_filter::{LinkFilter, can_inherit_backlog};
+pub use link_graph::LinkGraph;
 pub use listen::*;
-pub use lookup::NoSuchNode;
+pub use lookup::UnknownNodeError;
 pub use machine::is_loopback;
 pub(crate) use machine::{ListenerIndex, Machine};
-pub(crate) use name_template::NamePart;
-pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
-pub use new_name::NewName;
-pub use node::{Entry, Node};
-pub use otlp::{Otlp, OtlpNames};
-pub use paths::Paths;
-pub use pattern::{Pattern, PatternError};
+pub(crate) use name_template::NameTemplatePart;
+pub use name_template::{
+    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, NameTemplate, write_dotted_path, write_name_segment,
+};
+pub use node::{NodeDefinition, NodeRef};
+pub use otlp::{OtlpNamingScheme, OtlpSettings};
+pub use pattern::{NamePattern, PatternError};
 pub use pattern_list::PatternList;
-pub(crate) use ring::Relay;
-pub use ring::{Ring, RingHash, RingPlace, Shard, Shards};
-pub use roster::{ListedBroker, ListedDatabase, Member, Roster};
-pub use routes::{QueueLink, Routes};
-pub use rule::{Action, Rule, Ruling, apply_rules, tag_edits, try_rules};
-pub use shard_link::{ShardLink, heirs_of_shards};
+pub use rename_template::RenameTemplate;
+pub(crate) use ring::RelayFlavor;
+pub use ring::{HashRing, RingHashFunction, RingShard, Shard, ShardMask};
+pub use roster::{MeshRoster, RosterBroker, RosterDatabase, RosterMember};
+pub use routes::{RoutableLink, RoutingTable};
+pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompiled, split_final_tag_edits};
+pub use shard_link::{ShardLinkName, find_shard_successors};
 pub use upstream::*;
 pub use view::MeshView;
 
@@ -87,7 +89,7 @@ pub struct Queue {
     /// Maximum size of each backlog of this queue, in stored bytes.
     pub max_size_bytes: Option<u64>,
     /// The overflow policy at that limit.
-    pub when_full: WhenFull,
+    pub when_full: OverflowPolicy,
 }
 
 /// A STOMP server that is not a Packetboat agent.
@@ -98,14 +100,14 @@ pub struct Broker {
     /// How to connect and log in.
     pub stomp: StompUpstream,
     /// RabbitMQ's management API. Without it, queue depths are unknown.
-    pub management: Option<Management>,
-    /// `None` if the key is not set, which means [`Acks::Broker`].
-    pub acks: Option<Acks>,
+    pub management: Option<ManagementApi>,
+    /// `None` if the key is not set, which means [`BrokerAckMode::Broker`].
+    pub acks: Option<BrokerAckMode>,
 }
 
 /// Connection settings for RabbitMQ's management API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Management {
+pub struct ManagementApi {
     /// The URLs, without `/api`. The first one that responds is used. Never empty.
     pub urls: Vec<HttpUrl>,
     /// A user with the tag `monitoring`.
@@ -113,12 +115,12 @@ pub struct Management {
     /// A file whose first line is the passcode; read for each query.
     pub passcode_file: PathBuf,
     /// TLS settings for HTTPS.
-    pub tls: TlsClient,
+    pub tls: TlsClientSettings,
 }
 
 /// Client TLS settings. The files are read on every connection attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TlsClient {
+pub struct TlsClientSettings {
     /// PEM file of trusted CAs. `None`: use the system CAs.
     pub ca: Option<PathBuf>,
     /// The client certificate, if any.
@@ -136,7 +138,7 @@ pub struct TlsIdentity {
 
 /// TLS settings for a node's listeners. The files are reloaded when they change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsServer {
+pub struct TlsServerSettings {
     /// The server certificate.
     pub identity: TlsIdentity,
     /// PEM file of the CAs to trust for client certificates. `None`: clients need no certificate.
@@ -153,13 +155,13 @@ pub struct Agent {
     /// The name or address by which other nodes reach it.
     pub host: Option<String>,
     /// The addresses that it listens on.
-    pub listen: Listen,
+    pub listen: ListenSettings,
     /// The certificate for its TLS listeners.
-    pub tls: Option<TlsServer>,
+    pub tls: Option<TlsServerSettings>,
     /// The trusted CAs and client certificate for querying the status of other nodes.
-    pub client_tls: TlsClient,
+    pub client_tls: TlsClientSettings,
     /// Limits on its clients.
-    pub limits: Limits,
+    pub limits: ClientLimits,
     /// The STOMP users and their permissions. Empty: every client has full access.
     pub users: Vec<User>,
     /// The settings of its spool.
@@ -167,13 +169,13 @@ pub struct Agent {
     /// Links to next hops, in file order. Empty: metrics stay in the spool.
     pub forward: Vec<Link>,
     /// Links that pull metrics from other nodes, in file order.
-    pub collect: Vec<Collect>,
+    pub collect: Vec<CollectLink>,
     /// Poll targets, in file order.
-    pub poll: Vec<Poll>,
+    pub poll: Vec<PollSettings>,
     /// The sender warnings that are suppressed.
     pub expected_senders: ExpectedSenders,
     /// How OpenTelemetry metrics are converted.
-    pub otlp: Otlp,
+    pub otlp: OtlpSettings,
     /// Whether clients may subscribe to its queues.
     pub serve: bool,
     /// The rules applied to all incoming metrics, in order.
@@ -185,7 +187,7 @@ pub struct Agent {
 
 impl Agent {
     /// Its systemd unit.
-    pub fn unit(&self) -> String {
+    pub fn systemd_unit(&self) -> String {
         let template = if self.is_consumer { "packetboat-consumer" } else { "packetboat" };
         format!("{template}@{}", self.name)
     }
@@ -193,7 +195,7 @@ impl Agent {
 
 /// A target that an agent polls periodically.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Poll {
+pub struct PollSettings {
     /// The poll interval.
     pub every: Duration,
     /// The target.
@@ -213,12 +215,12 @@ pub enum PollTarget {
         rate: bool,
     },
     /// A Prometheus exporter.
-    Prometheus(Exporter),
+    Prometheus(PrometheusExporter),
 }
 
 /// A Prometheus exporter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exporter {
+pub struct PrometheusExporter {
     /// The metrics endpoint.
     pub url: HttpUrl,
     /// The instance name: host and port, plus the path if other exporters share the host and port.
@@ -228,7 +230,7 @@ pub struct Exporter {
     /// The metric name template. `None`: labels become tags.
     pub name: Option<NameTemplate>,
     /// TLS settings for HTTPS.
-    pub tls: TlsClient,
+    pub tls: TlsClientSettings,
     /// The user for Basic authentication.
     pub login: Option<String>,
     /// The passcode file. Without a login, it contains a bearer token.
@@ -240,12 +242,12 @@ impl PollTarget {
     pub fn endpoint(&self) -> &Endpoint {
         match self {
             Self::Munin { node, .. } => node,
-            Self::Prometheus(Exporter { url, .. }) => &url.endpoint,
+            Self::Prometheus(PrometheusExporter { url, .. }) => &url.endpoint,
         }
     }
 
     /// The user-facing name of this kind of target.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Munin { .. } => "munin-node",
             Self::Prometheus(_) => "exporter",
@@ -258,14 +260,14 @@ impl fmt::Display for PollTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Munin { node, .. } => node.fmt(f),
-            Self::Prometheus(Exporter { url, .. }) => url.fmt(f),
+            Self::Prometheus(PrometheusExporter { url, .. }) => url.fmt(f),
         }
     }
 }
 
 /// Limits on the clients of an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct ClientLimits {
     /// Maximum total number of connections per listener.
     pub connections: usize,
     /// Maximum number of connections per client address or local user. `None`: a quarter of `connections`, but no
@@ -279,30 +281,30 @@ pub struct Limits {
 
 /// The rate limit and ordering of a link or a consumer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pacing {
+pub struct LinkPacing {
     /// Whether fresh metrics are sent ahead of the backlog. Otherwise metrics are sent in strict order.
     pub fresh_first: bool,
     /// Whether `fresh_first` is set explicitly. Otherwise it is derived from the destination database.
-    pub is_order_given: bool,
+    pub is_order_explicit: bool,
     /// Maximum number of lines per second.
     pub max_rate: Option<u32>,
 }
 
-impl Pacing {
+impl LinkPacing {
     /// Whether order is preserved only per site, so that one site does not wait for another site's backlog.
-    pub fn is_by_site(self) -> bool {
-        !self.fresh_first && !self.is_order_given
+    pub fn is_ordered_per_site(self) -> bool {
+        !self.fresh_first && !self.is_order_explicit
     }
 
     /// The same rate in strict order.
-    pub(crate) fn strict(self) -> Self {
+    pub(crate) fn with_strict_order(self) -> Self {
         Self { fresh_first: false, ..self }
     }
 }
 
 /// A node that connects to an agent over a declared link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct InboundPeer {
     /// Its name.
     pub name: String,
     /// The origins whose batches it may send: itself, and all agents whose metrics pass through it. Empty if
@@ -312,17 +314,17 @@ pub struct Peer {
 
 /// An agent that sends metrics to another agent, with no broker in between.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct SendingPeer {
     /// Its name.
     pub name: String,
     /// Whether its self-metrics are expected here every minute. They may take another route if it has a failover list,
     /// a `match`, or competing consumers.
-    pub reports: bool,
+    pub sends_self_metrics: bool,
 }
 
 /// A link over which an agent fetches metrics from another agent or a broker.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Collect {
+pub struct CollectLink {
     /// The `to` label of its metrics: unique among the links of the agent.
     pub name: String,
     /// The name of the agent or broker that it fetches from.
@@ -332,7 +334,7 @@ pub struct Collect {
     /// The queue to fetch. The metrics go into the queue of the same name here.
     pub queue: String,
     /// The rate limit and ordering.
-    pub pacing: Pacing,
+    pub pacing: LinkPacing,
 }
 
 /// A user of the STOMP listeners of an agent.
@@ -357,7 +359,7 @@ pub struct User {
 /// Upper bounds on the cost of checking a passcode: KiB of memory, passes and lanes. An agent checks two
 /// passcodes at a time, and a check at these bounds takes about a second. Other tools could not check a hash
 /// with more lanes.
-pub const PASSCODE_COSTS_MAX: [u32; 3] = [64 * 1024, 10, 16];
+pub const MAX_PASSCODE_COSTS: [u32; 3] = [64 * 1024, 10, 16];
 
 /// A hashed passcode. Its `Debug` does not show the hash.
 #[derive(Clone, PartialEq, Eq)]
@@ -379,24 +381,24 @@ impl fmt::Debug for PasscodeHash {
 
 /// The default limit of a spool, in bytes. The limit is lower if half of the free disk space is less than
 /// this.
-pub const SPOOL_BYTES_DEFAULT: u64 = 4 << 30;
+pub const DEFAULT_SPOOL_BYTES: u64 = 4 << 30;
 
 /// The durable queue of one agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SpoolSettings {
     /// The directory of the spool. Only one process may own it at a time.
     pub dir: PathBuf,
-    /// Limit on used database pages plus WAL, in bytes. `None`: see [`SPOOL_BYTES_DEFAULT`].
+    /// Limit on used database pages plus WAL, in bytes. `None`: see [`DEFAULT_SPOOL_BYTES`].
     pub max_size_bytes: Option<u64>,
     /// The overflow policy at that limit.
-    pub when_full: WhenFull,
+    pub when_full: OverflowPolicy,
     /// The maximum time that lines wait for a group commit. `None`: the agent chooses.
     pub commit_interval: Option<Duration>,
 }
 
 /// The overflow policy of a spool, queue or link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum WhenFull {
+pub enum OverflowPolicy {
     /// Apply backpressure until space is available.
     #[default]
     Refuse,
@@ -414,38 +416,38 @@ pub struct Link {
     /// The next hop.
     pub upstream: Upstream,
     /// Selects the metrics for this link.
-    pub takes: LinkFilter,
+    pub filter: LinkFilter,
     /// The shard, if this link was expanded from a `ring`. The link only receives metrics that hash to this shard.
-    pub ring: Option<RingPlace>,
+    pub ring: Option<RingShard>,
     /// The queues that it carries, each over a separate connection. Never empty. All links that carry every queue share
     /// one list.
     pub queues: Arc<[LinkQueue]>,
     /// The encoding of message bodies.
-    pub encoding: Encoding,
+    pub encoding: LinkEncoding,
     /// Whether `encoding` is set explicitly. Otherwise it depends on the kind of next hop.
-    pub is_encoding_given: bool,
+    pub is_encoding_explicit: bool,
     /// The per-link size limit, in bytes. Never exceeds the spool limit.
     pub max_size_bytes: Option<u64>,
     /// The overflow policy at the link's limit. Inherited from the spool if the link has no limit.
-    pub when_full: WhenFull,
+    pub when_full: OverflowPolicy,
     /// The rate limit and ordering.
-    pub pacing: Pacing,
+    pub pacing: LinkPacing,
     /// Batches are dropped this long after they were accepted. `None`: no age limit.
     pub max_age: Option<Duration>,
     /// Retention of confirmed batches. `None`: they are deleted immediately.
-    pub hold: Option<Hold>,
+    pub hold: Option<HoldRetention>,
 }
 
 /// Retention of confirmed batches for replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hold {
+pub struct HoldRetention {
     /// The retention time, counted from the next hop's confirmation.
     pub time: Duration,
     /// The size limit in stored bytes. `None`: only the spool limit applies.
     pub max_size_bytes: Option<u64>,
 }
 
-impl Hold {
+impl HoldRetention {
     /// The retention that `acks: end-to-end` and `hold: on` select.
     pub const DEFAULT: Self = Self { time: Duration::from_secs(6 * 3600), max_size_bytes: None };
 }
@@ -461,7 +463,7 @@ pub struct LinkQueue {
 
 /// The encoding of message bodies on a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Encoding {
+pub enum LinkEncoding {
     /// Newline-joined lines without a final LF, for any consumer.
     #[default]
     Plain,
@@ -490,11 +492,11 @@ pub struct Consumer {
     /// The rules for all metrics that it fetches, in order.
     pub rules: Vec<Rule>,
     /// The rate limit and ordering.
-    pub pacing: Pacing,
+    pub pacing: LinkPacing,
     /// Its HTTP listeners.
-    pub listen: Listen,
+    pub listen: ListenSettings,
     /// The certificate for its `https` listener.
-    pub tls: Option<TlsServer>,
+    pub tls: Option<TlsServerSettings>,
     /// The trusted CAs and client certificate for querying the status of other nodes.
-    pub client_tls: TlsClient,
+    pub client_tls: TlsClientSettings,
 }

@@ -5,43 +5,46 @@ use std::fmt::Write;
 use crate::text::is_invisible;
 
 /// Maximum length of a mesh, node or link name, in bytes.
-const NAME_BYTES_MAX: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 /// Minimum similarity (Jaro-Winkler, 0 to 1) at which a known name is suggested.
-const LIKENESS_MIN: f64 = 0.8;
+const MIN_SIMILARITY: f64 = 0.8;
 /// Maximum number of names to compare with, so that validation stays fast for a file with many unknown names.
-const CANDIDATES_MAX: usize = 1000;
+const MAX_CANDIDATES: usize = 1000;
 /// Maximum length of a string quoted in a message, in characters.
-const QUOTED_CHARS_MAX: usize = 80;
+const MAX_QUOTED_CHARS: usize = 80;
 
-/// The rule that [`is_name`] checks, worded as a fix for the operator.
+/// The rule that [`is_valid_name`] checks, worded as a fix for the operator.
 pub(crate) const NAME_RULE: &str =
     "use up to 64 letters, digits, `-` and `_`, beginning with a letter or digit";
 
 /// Whether `text` is a valid name. Names appear in header values, metric labels, directories, systemd
 /// instances and key paths.
-pub(crate) fn is_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    text.len() <= NAME_BYTES_MAX
+    text.len() <= MAX_NAME_BYTES
         && text.bytes().all(is_allowed)
         && text.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric())
 }
 
 /// The candidate that is most similar to `word`, if any is similar enough.
-pub(crate) fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn closest_match<'a>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     candidates
         .into_iter()
-        .take(CANDIDATES_MAX)
+        .take(MAX_CANDIDATES)
         .map(|candidate| (strsim::jaro_winkler(word, candidate), candidate))
-        .filter(|(similarity, _)| *similarity >= LIKENESS_MIN)
+        .filter(|(similarity, _)| *similarity >= MIN_SIMILARITY)
         .max_by(|(a, _), (b, _)| a.total_cmp(b))
         .map(|(_, candidate)| candidate)
 }
 
 /// Makes a string from the file safe for terminals and logs by escaping control characters and truncating it.
-pub fn plain(text: &str) -> String {
+pub fn escape_for_message(text: &str) -> String {
     let mut out = String::new();
     for (index, char) in text.chars().enumerate() {
-        if index == QUOTED_CHARS_MAX {
+        if index == MAX_QUOTED_CHARS {
             out.push_str("...");
             break;
         }
@@ -63,26 +66,26 @@ mod tests {
     #[test]
     fn names_fit_headers_metrics_and_paths() {
         for good in ["eu", "us-east_1", "7", &"a".repeat(64)] {
-            assert!(is_name(good), "{good}");
+            assert!(is_valid_name(good), "{good}");
         }
 
         for bad in ["", "-eu", "_eu", ".", "..", "a.b", "a/b", "a b", "a:b", "é", "a\n", &"a".repeat(65)] {
-            assert!(!is_name(bad), "{bad}");
+            assert!(!is_valid_name(bad), "{bad}");
         }
     }
 
     #[test]
     fn the_closest_name_is_offered_and_a_strange_one_is_not() {
-        assert_eq!(closest("eu-hb", ["us", "eu", "edge"]), Some("eu"));
-        assert_eq!(closest("forwrad", ["listen", "forward"]), Some("forward"));
-        assert_eq!(closest("zebra", ["us", "eu"]), None);
-        assert_eq!(closest("eu", []), None);
+        assert_eq!(closest_match("eu-hb", ["us", "eu", "edge"]), Some("eu"));
+        assert_eq!(closest_match("forwrad", ["listen", "forward"]), Some("forward"));
+        assert_eq!(closest_match("zebra", ["us", "eu"]), None);
+        assert_eq!(closest_match("eu", []), None);
     }
 
     #[test]
     fn quoted_text_cannot_disturb_a_message() {
-        assert_eq!(plain("a\u{1b}[31m\n"), "a\\u{1b}[31m\\u{a}");
-        assert_eq!(plain("a\u{202e}b"), "a\\u{202e}b");
-        assert_eq!(plain(&"x".repeat(1000)), format!("{}...", "x".repeat(80)));
+        assert_eq!(escape_for_message("a\u{1b}[31m\n"), "a\\u{1b}[31m\\u{a}");
+        assert_eq!(escape_for_message("a\u{202e}b"), "a\\u{202e}b");
+        assert_eq!(escape_for_message(&"x".repeat(1000)), format!("{}...", "x".repeat(80)));
     }
 }

@@ -7,42 +7,42 @@ mod change;
 mod clients;
 #[cfg(test)]
 mod every_key;
-mod places;
+mod infrastructure;
 mod settings;
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::model::{Entry, Machine, Mesh, MeshView, Node, Paths};
-use crate::route::{Hop, Hops, Stop};
-use change::Effect::{Orphan, Reload, Reroute, Restart, Start};
-use change::{ALL, Changes, Effects};
+use crate::model::{LinkGraph, Machine, Mesh, MeshView, NodeDefinition, NodeRef};
+use crate::route::{RouteHop, RouteStop, RouteTracer};
+use change::ChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
+use change::{ALL_NODES, NodeEffectRecorder, PlannedChanges};
 
-pub use change::{Bound, Change, Effect, Limit};
+pub use change::{ChangeEffect, PlannedChange, SpoolLimitBound, TightenedLimit};
 
 /// Maximum number of segments in an example name.
-const SEGMENTS_MAX: usize = 10;
+const MAX_SAMPLE_SEGMENTS: usize = 10;
 /// Describes the destination of metrics that have no next hop.
-const NOWHERE: &str = "to no node";
+const NO_DESTINATION: &str = "to no node";
 
 /// All changes between two versions of a topology, most severe first.
-pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
-    let mut changes = Changes::default();
+pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
+    let mut changes = PlannedChanges::default();
     let versions = MeshVersions::new(old, new);
 
-    reroutes(&mut changes, old, new, &versions.nodes_changing_kind());
+    compare_routes(&mut changes, old, new, &versions.nodes_changing_kind());
     compare_nodes(&mut changes, &versions);
-    clients::queues(&mut changes.of(ALL), old, new);
-    places::brokers(&mut changes, old, new);
-    settings::acks(&mut changes, old, new);
-    places::firewall(&mut changes, old, new);
-    places::monitoring(&mut changes.of(ALL), old, new);
+    clients::report_removed_queues(&mut changes.for_node(ALL_NODES), old, new);
+    infrastructure::compare_brokers(&mut changes, old, new);
+    settings::compare_ack_modes(&mut changes, old, new);
+    infrastructure::report_new_firewall_rules(&mut changes, old, new);
+    infrastructure::compare_monitoring(&mut changes.for_node(ALL_NODES), old, new);
 
     let updated_nodes =
         changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload)).count();
     if updated_nodes < new.nodes().count() && old != new {
         let text = "reload all other nodes too, or they will warn that the file has changed";
-        changes.of(ALL).add(Reload, text);
+        changes.for_node(ALL_NODES).add(Reload, text);
     }
 
     changes.0.sort_by_key(|change| change.effect);
@@ -51,10 +51,10 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
 
 /// The old and the new mesh, indexed for comparing their nodes.
 struct MeshVersions<'m> {
-    old: Paths<'m>,
-    new: Paths<'m>,
+    old: LinkGraph<'m>,
+    new: LinkGraph<'m>,
     /// A node's systemd unit identifies it across versions.
-    new_nodes_by_unit: HashMap<String, Node<'m>>,
+    new_nodes_by_unit: HashMap<String, NodeRef<'m>>,
     /// Whether the part of the [`MeshView`] that all nodes share has changed.
     has_common_view_changed: bool,
 }
@@ -62,16 +62,16 @@ struct MeshVersions<'m> {
 impl<'m> MeshVersions<'m> {
     fn new(old: &'m Mesh, new: &'m Mesh) -> Self {
         Self {
-            old: Paths::of(old),
-            new: Paths::of(new),
-            new_nodes_by_unit: new.nodes().map(|node| (node.unit(), node)).collect(),
+            old: LinkGraph::from_mesh(old),
+            new: LinkGraph::from_mesh(new),
+            new_nodes_by_unit: new.nodes().map(|node| (node.systemd_unit(), node)).collect(),
             has_common_view_changed: old.common_view() != new.common_view(),
         }
     }
 
     /// The new version of `old_node`, or `None` if it is removed.
-    fn find_new_version(&self, old_node: Node<'_>) -> Option<Node<'m>> {
-        self.new_nodes_by_unit.get(&old_node.unit()).copied()
+    fn find_new_version(&self, old_node: NodeRef<'_>) -> Option<NodeRef<'m>> {
+        self.new_nodes_by_unit.get(&old_node.systemd_unit()).copied()
     }
 
     /// The consumers that gain or lose a ring, and therefore run as an agent in only one version.
@@ -89,50 +89,60 @@ impl<'m> MeshVersions<'m> {
 
     /// Whether the [`MeshView`] of the node `name` differs between the versions.
     fn has_view_changed(&self, name: &str) -> bool {
-        let local_view = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
+        let local_view = |paths: &LinkGraph<'_>| paths.fill_agent_view(name, MeshView::default());
         self.has_common_view_changed || local_view(&self.old) != local_view(&self.new)
     }
 }
 
 /// Reports the nodes that are changed, renamed, removed or added.
-fn compare_nodes(changes: &mut Changes, versions: &MeshVersions<'_>) {
+fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
     let old = versions.old.mesh();
     let new = versions.new.mesh();
     let new_nodes_by_spool: HashMap<_, _> =
-        new.nodes().filter_map(|node| Some((spool_place(node)?, node))).collect();
+        new.nodes().filter_map(|node| Some((spool_location(node)?, node))).collect();
 
     for old_node in old.nodes() {
-        let effects = &mut changes.of(old_node.name);
+        let effects = &mut changes.for_node(old_node.name);
         if let Some(new_node) = versions.find_new_version(old_node) {
-            node(effects, versions, old_node, new_node);
+            compare_node(effects, versions, old_node, new_node);
             continue;
         }
 
-        let stop_command = format!("systemctl disable --now {}", old_node.unit());
-        if let Some(location) = spool_place(old_node)
+        let stop_command = format!("systemctl disable --now {}", old_node.systemd_unit());
+        if let Some(location) = spool_location(old_node)
             && let Some(&new_owner) = new_nodes_by_spool.get(&location)
         {
-            effects.add(Effect::Stop, format!("`{}` takes over its spool: {stop_command}", new_owner.name));
-            successor(&mut changes.of(new_owner.name), versions, old_node, new_owner);
+            effects.add(
+                ChangeEffect::Stop,
+                format!("`{}` takes over its spool: {stop_command}", new_owner.name),
+            );
+            compare_with_successor(&mut changes.for_node(new_owner.name), versions, old_node, new_owner);
             continue;
         }
 
-        effects.add(Effect::Stop, format!("is removed: {stop_command}"));
+        effects.add(ChangeEffect::Stop, format!("is removed: {stop_command}"));
         if let Some(dir) = spool_dir(old_node) {
             let fix = "let it drain before you stop the agent";
             effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
         }
     }
 
-    let old_units: HashSet<_> = old.nodes().map(|node| node.unit()).collect();
-    for node in new.nodes().filter(|node| !old_units.contains(&node.unit())) {
-        changes.of(node.name).add(Start, format!("is new: systemctl enable --now {}", node.unit()));
+    let old_units: HashSet<_> = old.nodes().map(|node| node.systemd_unit()).collect();
+    for node in new.nodes().filter(|node| !old_units.contains(&node.systemd_unit())) {
+        changes
+            .for_node(node.name)
+            .add(Start, format!("is new: systemctl enable --now {}", node.systemd_unit()));
     }
 }
 
 /// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
-fn node(effects: &mut Effects<'_>, versions: &MeshVersions<'_>, old: Node<'_>, new: Node<'_>) {
-    let unit = new.unit();
+fn compare_node(
+    effects: &mut NodeEffectRecorder<'_>,
+    versions: &MeshVersions<'_>,
+    old: NodeRef<'_>,
+    new: NodeRef<'_>,
+) {
+    let unit = new.systemd_unit();
 
     // The changed keys that a reload cannot apply.
     let mut restart_keys = Vec::new();
@@ -153,59 +163,73 @@ fn node(effects: &mut Effects<'_>, versions: &MeshVersions<'_>, old: Node<'_>, n
             return;
         }
         (Some(old_dir), Some(new_dir)) => {
-            places::host(effects, old, new, Some(old_dir));
+            infrastructure::compare_hosts(effects, old, new, Some(old_dir));
             if old_dir != new_dir {
                 let fix = format!("while the agent is stopped, move that directory to {}", new_dir.display());
                 effects.add(Orphan, format!("its backlog stays in {}; {fix}", old_dir.display()));
                 restart_keys.push("spool.dir");
             }
         }
-        (None, None) => places::host(effects, old, new, None),
+        (None, None) => infrastructure::compare_hosts(effects, old, new, None),
     }
 
-    successor(effects, versions, old, new);
+    compare_with_successor(effects, versions, old, new);
 
     if !restart_keys.is_empty() {
         effects.add(Restart, format!("{} changed: systemctl restart {unit}", restart_keys.join(" and ")));
-    } else if old.entry != new.entry || versions.has_view_changed(new.name) {
+    } else if old.definition != new.definition || versions.has_view_changed(new.name) {
         effects.add(Reload, format!("systemctl reload {unit}"));
     }
 }
 
 /// Compares a node with the node that inherits its spool and clients.
-fn successor(effects: &mut Effects<'_>, versions: &MeshVersions<'_>, old: Node<'_>, new: Node<'_>) {
-    match (old.entry, new.entry) {
-        (Entry::Agent(old_agent), Entry::Agent(new_agent)) => {
+fn compare_with_successor(
+    effects: &mut NodeEffectRecorder<'_>,
+    versions: &MeshVersions<'_>,
+    old: NodeRef<'_>,
+    new: NodeRef<'_>,
+) {
+    match (old.definition, new.definition) {
+        (NodeDefinition::Agent(old_agent), NodeDefinition::Agent(new_agent)) => {
             // Backlogs also depend on the mesh's queues, so compare them even if the agent is unchanged.
-            backlogs::compare(effects, versions.old.mesh(), old_agent, versions.new.mesh(), new_agent);
+            backlogs::compare_backlogs(
+                effects,
+                versions.old.mesh(),
+                old_agent,
+                versions.new.mesh(),
+                new_agent,
+            );
 
             if old_agent != new_agent {
-                backlogs::spool_limit(effects, old_agent, new_agent);
-                clients::listeners(effects, old, new);
-                clients::compare(effects, old_agent, new_agent);
-                settings::agent(effects, old_agent, new_agent);
+                backlogs::compare_spool_limits(effects, old_agent, new_agent);
+                clients::compare_listeners(effects, old, new);
+                clients::compare_client_access(effects, old_agent, new_agent);
+                settings::compare_agent_settings(effects, old_agent, new_agent);
             }
         }
-        (Entry::Consumer(old_consumer), Entry::Consumer(new_consumer)) => {
-            clients::listeners(effects, old, new);
-            settings::consumer(effects, old_consumer, new_consumer);
+        (NodeDefinition::Consumer(old_consumer), NodeDefinition::Consumer(new_consumer)) => {
+            clients::compare_listeners(effects, old, new);
+            settings::compare_consumer_settings(effects, old_consumer, new_consumer);
         }
         _ => {}
     }
 }
 
 /// Compares the next hops of each stop that exists in both versions.
-fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, ignored_nodes: &HashSet<&str>) {
-    let old_hops = Hops::of(old);
-    let new_hops = Hops::of(new);
-    let comparable_nodes: HashSet<&str> =
-        nodes(old).intersection(&nodes(new)).copied().filter(|node| !ignored_nodes.contains(node)).collect();
+fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_nodes: &HashSet<&str>) {
+    let old_hops = RouteTracer::new(old);
+    let new_hops = RouteTracer::new(new);
+    let comparable_nodes: HashSet<&str> = node_names(old)
+        .intersection(&node_names(new))
+        .copied()
+        .filter(|node| !ignored_nodes.contains(node))
+        .collect();
     let agents: HashSet<&str> = new.agents.iter().map(|agent| agent.name.as_str()).collect();
 
     let mut seen_stops = HashSet::new();
     for stop in new.hops().chain(old.hops()).map(|hop| hop.from) {
         let node = stop.to_string();
-        if !comparable_nodes.contains(node.as_str()) || old_hops.is_same_from(&stop, &new_hops) {
+        if !comparable_nodes.contains(node.as_str()) || old_hops.has_same_hops_from(&stop, &new_hops) {
             continue;
         }
         if !seen_stops.insert(stop.clone()) {
@@ -214,23 +238,25 @@ fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, ignored_nodes: &HashS
 
         // Name the queue, unless it is the only one in the mesh.
         let queue_suffix = match stop {
-            Stop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => format!(" of {queue}"),
+            RouteStop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => {
+                format!(" of {queue}")
+            }
             _ => String::new(),
         };
 
-        let hops = new_hops.all_from(&stop).iter().chain(old_hops.all_from(&stop));
-        for MetricClass { description, sample_name } in kinds_of_metrics(hops) {
-            let old_targets = targets(&old_hops.next(&stop, &sample_name));
-            let new_targets = targets(&new_hops.next(&stop, &sample_name));
+        let hops = new_hops.all_hops_from(&stop).iter().chain(old_hops.all_hops_from(&stop));
+        for MetricClass { description, sample_name } in metric_classes(hops) {
+            let old_targets = describe_destinations(&old_hops.next_hops(&stop, &sample_name));
+            let new_targets = describe_destinations(&new_hops.next_hops(&stop, &sample_name));
             if old_targets == new_targets {
                 continue;
             }
 
             // The `backlogs` module reports what an agent orphans.
-            let is_orphaned = new_targets == NOWHERE && !agents.contains(node.as_str());
+            let is_orphaned = new_targets == NO_DESTINATION && !agents.contains(node.as_str());
             let effect = if is_orphaned { Orphan } else { Reroute };
             let text = format!("{description}{queue_suffix}: now {new_targets}, previously {old_targets}");
-            changes.of(&node).add(effect, text);
+            changes.for_node(&node).add(effect, text);
         }
     }
 }
@@ -242,19 +268,22 @@ struct MetricClass {
 }
 
 /// The classes of metrics that may be routed differently from one stop: one per `match` pattern, and one for the rest.
-fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<MetricClass> {
+fn metric_classes<'a>(hops: impl Iterator<Item = &'a RouteHop<'a>>) -> Vec<MetricClass> {
     let mut classes = Vec::new();
     let mut patterns = Vec::new();
     let mut seen_patterns = HashSet::new();
-    for pattern in hops.flat_map(Hop::patterns) {
+    for pattern in hops.flat_map(RouteHop::match_patterns) {
         if seen_patterns.insert(pattern.as_str()) {
             patterns.push(pattern);
-            classes.push(MetricClass { description: format!("`{pattern}`"), sample_name: pattern.sample() });
+            classes.push(MetricClass {
+                description: format!("`{pattern}`"),
+                sample_name: pattern.example_name(),
+            });
         }
     }
 
     // A pattern constrains the content or the number of segments, so try names of different lengths.
-    let unmatched_name = (1..=SEGMENTS_MAX)
+    let unmatched_name = (1..=MAX_SAMPLE_SEGMENTS)
         .map(|count| vec!["~"; count].join("."))
         .find(|name| !patterns.iter().any(|pattern| pattern.matches(name)));
     if let Some(sample_name) = unmatched_name {
@@ -265,9 +294,9 @@ fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<MetricCl
 }
 
 /// Describes the destinations of the hops.
-fn targets(hops: &[Hop<'_>]) -> String {
+fn describe_destinations(hops: &[RouteHop<'_>]) -> String {
     if hops.is_empty() {
-        return NOWHERE.to_owned();
+        return NO_DESTINATION.to_owned();
     }
 
     let mut destinations = Vec::new();
@@ -278,28 +307,28 @@ fn targets(hops: &[Hop<'_>]) -> String {
     format!("to {}", destinations.join(" and "))
 }
 
-fn describe_stop(stop: &Stop<'_>) -> String {
+fn describe_stop(stop: &RouteStop<'_>) -> String {
     match stop {
-        Stop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
+        RouteStop::DeadLetters { node, .. } => format!("the dead letters of {node}"),
         _ => stop.to_string(),
     }
 }
 
 /// The names of all nodes.
-fn nodes(mesh: &Mesh) -> HashSet<&str> {
+fn node_names(mesh: &Mesh) -> HashSet<&str> {
     let brokers = mesh.brokers.iter().map(|broker| &*broker.name);
     brokers.chain(mesh.nodes().map(|node| node.name)).collect()
 }
 
 /// The host and directory of an agent's spool, which are unique within a mesh.
-fn spool_place(node: Node<'_>) -> Option<(Machine, &Path)> {
-    Some((Machine::of(node.host), spool_dir(node)?))
+fn spool_location(node: NodeRef<'_>) -> Option<(Machine, &Path)> {
+    Some((Machine::from_host(node.host), spool_dir(node)?))
 }
 
-fn spool_dir(node: Node<'_>) -> Option<&Path> {
-    match node.entry {
-        Entry::Agent(agent) => Some(&agent.spool.dir),
-        Entry::Consumer(_) => None,
+fn spool_dir(node: NodeRef<'_>) -> Option<&Path> {
+    match node.definition {
+        NodeDefinition::Agent(agent) => Some(&agent.spool.dir),
+        NodeDefinition::Consumer(_) => None,
     }
 }
 
@@ -308,27 +337,28 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    const HEAD: &str = "mesh: m\nbrokers: { eu: { urls: [stomp://eu] }, us: { urls: [stomp://us] } }\n";
+    const MESH_HEADER: &str =
+        "mesh: m\nbrokers: { eu: { urls: [stomp://eu] }, us: { urls: [stomp://us] } }\n";
 
     fn mesh_with_brokers(text: &str) -> Mesh {
-        Topology::parse(&format!("{HEAD}{text}")).unwrap_or_else(|errors| panic!("{errors}"))
+        Topology::parse(&format!("{MESH_HEADER}{text}")).unwrap_or_else(|errors| panic!("{errors}"))
     }
 
     /// Compares two versions of the agents and consumers of a mesh.
     #[track_caller]
     fn check(old: &str, new: &str, expected: &[&str]) {
-        let changes = plan(&mesh_with_brokers(old), &mesh_with_brokers(new));
+        let changes = plan_changes(&mesh_with_brokers(old), &mesh_with_brokers(new));
 
         // `every_key` tests the notes and the mesh-wide effects.
         let lines: Vec<_> = changes
             .iter()
-            .filter(|change| change.effect != Effect::Note && change.node != ALL)
-            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.text))
+            .filter(|change| change.effect != ChangeEffect::Note && change.node != ALL_NODES)
+            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.description))
             .collect();
         assert_eq!(lines, expected);
     }
 
-    fn agent(settings: &str) -> String {
+    fn agent_yaml(settings: &str) -> String {
         format!("agents: {{ a: {{ {settings} }} }}")
     }
 
@@ -341,8 +371,8 @@ mod tests {
     #[test]
     fn a_new_listener_and_a_new_directory_need_a_restart() {
         check(
-            &agent("forward: { to: eu }"),
-            &agent("forward: { to: eu }, listen: { stomp: 127.0.0.1:7 }"),
+            &agent_yaml("forward: { to: eu }"),
+            &agent_yaml("forward: { to: eu }, listen: { stomp: 127.0.0.1:7 }"),
             &[
                 "Refuse a: clients of `stomp` at 127.0.0.1:61613 must use a different address",
                 "Refuse a: clients of `graphite` at 127.0.0.1:2003 must use a different address",
@@ -352,8 +382,8 @@ mod tests {
         );
 
         check(
-            &agent("forward: { to: eu }, spool: { dir: /a }"),
-            &agent("forward: { to: eu }, spool: { dir: /b }"),
+            &agent_yaml("forward: { to: eu }, spool: { dir: /a }"),
+            &agent_yaml("forward: { to: eu }, spool: { dir: /b }"),
             &[
                 "Orphan a: its backlog stays in /a; while the agent is stopped, move that directory to /b",
                 "Restart a: spool.dir changed: systemctl restart packetboat@a",
@@ -361,14 +391,14 @@ mod tests {
         );
 
         let reload = ["Reload a: systemctl reload packetboat@a"];
-        check(&agent("forward: { to: eu }"), &agent("forward: { to: eu, max_rate: 5/s }"), &reload);
+        check(&agent_yaml("forward: { to: eu }"), &agent_yaml("forward: { to: eu, max_rate: 5/s }"), &reload);
     }
 
     #[test]
     fn one_new_link_takes_over_the_backlog_of_one_that_is_gone() {
         check(
-            &agent("forward: { to: eu }"),
-            &agent("forward: { to: us }"),
+            &agent_yaml("forward: { to: eu }"),
+            &agent_yaml("forward: { to: us }"),
             &[
                 "Reroute a: metrics: now to us, previously to eu",
                 "Reroute a: the backlog of `eu` moves to `us`",
@@ -378,8 +408,8 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_rules_that_lets_a_drop_take_more_is_a_drop() {
-        let agent_with_rules = |rules| agent(&format!("forward: {{ to: eu }}, rules: [{rules}]"));
+    fn a_rule_change_that_drops_more_metrics_is_a_drop() {
+        let agent_with_rules = |rules| agent_yaml(&format!("forward: {{ to: eu }}, rules: [{rules}]"));
         let old = agent_with_rules("{ keep: db.a.* }, { drop: db.** }");
         let reload = "Reload a: systemctl reload packetboat@a";
 
@@ -397,10 +427,10 @@ mod tests {
     }
 
     #[test]
-    fn a_link_with_another_match_is_no_heir() {
+    fn a_link_with_another_match_inherits_no_backlog() {
         check(
-            &agent("forward: [{ to: eu, name: auth, match: auth.** }, { to: eu }]"),
-            &agent("forward: [{ to: eu, name: billing, match: billing.** }, { to: eu }]"),
+            &agent_yaml("forward: [{ to: eu, name: auth, match: auth.** }, { to: eu }]"),
+            &agent_yaml("forward: [{ to: eu, name: billing, match: billing.** }, { to: eu }]"),
             &[
                 "Orphan a: no link will send the backlog of `auth`; let it drain first, or move it afterwards: \
                  packetboat spool move --dir /var/lib/packetboat/a --from auth --to LINK",
@@ -410,10 +440,10 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_without_an_heir_is_an_orphan() {
+    fn a_backlog_without_a_successor_is_an_orphan() {
         check(
-            &agent("forward: [{ to: eu }, { to: us }]"),
-            &agent("forward: { to: eu }"),
+            &agent_yaml("forward: [{ to: eu }, { to: us }]"),
+            &agent_yaml("forward: { to: eu }"),
             &[
                 "Orphan a: no link will send the backlog of `us`; let it drain first, or move it afterwards: \
                  packetboat spool move --dir /var/lib/packetboat/a --from us --to eu",
@@ -426,8 +456,8 @@ mod tests {
     #[test]
     fn each_match_is_compared_by_itself() {
         check(
-            &agent("forward: [{ to: eu, match: [a.**, b.*] }, { to: us }]"),
-            &agent("forward: [{ to: eu, match: [a.**, c] }, { to: us }]"),
+            &agent_yaml("forward: [{ to: eu, match: [a.**, b.*] }, { to: us }]"),
+            &agent_yaml("forward: [{ to: eu, match: [a.**, c] }, { to: us }]"),
             &[
                 "Reroute a: `c`: now to eu, previously to us",
                 "Reroute a: `b.*`: now to us, previously to eu",
@@ -439,8 +469,8 @@ mod tests {
     #[test]
     fn metrics_that_no_pattern_matches_are_compared_too() {
         check(
-            &agent("forward: [{ to: eu, match: [a.**] }, { to: eu, name: rest }]"),
-            &agent("forward: [{ to: eu, match: [a.**] }, { to: us, name: rest }]"),
+            &agent_yaml("forward: [{ to: eu, match: [a.**] }, { to: eu, name: rest }]"),
+            &agent_yaml("forward: [{ to: eu, match: [a.**] }, { to: us, name: rest }]"),
             &[
                 "Reroute a: other metrics: now to us, previously to eu",
                 "Reload a: systemctl reload packetboat@a",
@@ -472,7 +502,7 @@ mod tests {
 
     #[test]
     fn a_queue_that_nobody_fetches_any_more_is_an_orphan() {
-        let text = |consumer| format!("{}\nconsumers: {{ {consumer} }}", agent("forward: { to: eu }"));
+        let text = |consumer| format!("{}\nconsumers: {{ {consumer} }}", agent_yaml("forward: { to: eu }"));
 
         check(
             &text("c: { from: eu, graphite: [g] }"),
@@ -507,11 +537,11 @@ mod tests {
 
     #[test]
     fn a_backlog_stays_with_its_link_if_the_default_queue_gets_another_name() {
-        let agents = agent("forward: { to: eu }");
+        let agents = agent_yaml("forward: { to: eu }");
         let old = mesh_with_brokers(&agents);
         let new = mesh_with_brokers(&format!("queue: /queue/new\n{agents}"));
 
-        assert!(plan(&old, &new).iter().all(|change| !change.text.contains("backlog")));
+        assert!(plan_changes(&old, &new).iter().all(|change| !change.description.contains("backlog")));
     }
 
     /// The reload lets the new agent's batches keep their sequence numbers.
@@ -529,8 +559,9 @@ mod tests {
         let old = mesh("");
         let new = mesh(", b: { host: b, forward: { to: mq } }");
 
-        let reloads = plan(&old, &new).into_iter().filter(|change| change.effect == Effect::Reload);
-        assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL]);
+        let reloads =
+            plan_changes(&old, &new).into_iter().filter(|change| change.effect == ChangeEffect::Reload);
+        assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL_NODES]);
     }
 
     #[test]
@@ -540,10 +571,11 @@ mod tests {
             Topology::parse(&format!("mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\n{consumer}"))
                 .unwrap()
         });
-        let effects = |old, new| plan(old, new).into_iter().map(|change| change.effect).collect::<Vec<_>>();
+        let effects =
+            |old, new| plan_changes(old, new).into_iter().map(|change| change.effect).collect::<Vec<_>>();
 
-        assert_eq!(effects(&single_server, &ring), [Effect::Reroute, Effect::Restart]);
-        assert_eq!(effects(&ring, &single_server), [Effect::Orphan, Effect::Restart]);
+        assert_eq!(effects(&single_server, &ring), [ChangeEffect::Reroute, ChangeEffect::Restart]);
+        assert_eq!(effects(&ring, &single_server), [ChangeEffect::Orphan, ChangeEffect::Restart]);
         assert!(
             ring.consumer("c").unwrap_err().to_string().ends_with("systemctl restart packetboat-consumer@c")
         );

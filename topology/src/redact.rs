@@ -10,7 +10,7 @@ mod file;
 mod output;
 mod untrusted;
 
-pub use file::topology;
+pub use file::redact_topology;
 pub use output::Redactor;
 pub use untrusted::Untrusted;
 
@@ -18,6 +18,6 @@ pub use untrusted::Untrusted;
 const HIDDEN: &str = "(hidden)";
 
 /// Whether `word` is in a space-separated `list`.
-fn is_in(list: &str, word: &str) -> bool {
+fn contains_word(list: &str, word: &str) -> bool {
     list.split(' ').any(|entry| entry == word)
 }

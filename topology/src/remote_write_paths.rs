@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::model::{Mesh, Protocol};
+use crate::model::{ListenProtocol, Mesh};
 
 /// Classifies nodes by their position on remote write paths.
 pub(crate) struct RemoteWritePaths {
@@ -17,14 +17,16 @@ pub(crate) struct RemoteWritePaths {
 }
 
 impl RemoteWritePaths {
-    pub(crate) fn of(mesh: &Mesh) -> Self {
+    pub(crate) fn new(mesh: &Mesh) -> Self {
         let mut hops = Vec::new();
         let mut listeners = Vec::new();
         let mut writers = Vec::new();
 
         for agent in &mesh.agents {
             let name = agent.name.as_str();
-            if agent.listen.has(Protocol::RemoteWrite) || agent.listen.has(Protocol::Otlp) {
+            if agent.listen.has_protocol(ListenProtocol::RemoteWrite)
+                || agent.listen.has_protocol(ListenProtocol::Otlp)
+            {
                 listeners.push(name);
             }
 
@@ -44,7 +46,7 @@ impl RemoteWritePaths {
         let mut prometheus_writers = Vec::new();
         let mut graphite_writers = Vec::new();
         for (name, database) in writers {
-            if database.needs_order() {
+            if database.requires_ordered_samples() {
                 prometheus_writers.push(name);
             } else {
                 graphite_writers.push(name);
@@ -53,9 +55,9 @@ impl RemoteWritePaths {
 
         let reversed_hops = hops.iter().map(|&(from, to)| (to, from));
         Self {
-            after_listener: reached(listeners, hops.iter().copied()),
-            before_prometheus: reached(prometheus_writers, reversed_hops.clone()),
-            before_graphite: reached(graphite_writers, reversed_hops),
+            after_listener: reachable_nodes(listeners, hops.iter().copied()),
+            before_prometheus: reachable_nodes(prometheus_writers, reversed_hops.clone()),
+            before_graphite: reachable_nodes(graphite_writers, reversed_hops),
         }
     }
 
@@ -78,20 +80,20 @@ impl RemoteWritePaths {
 }
 
 /// Enables in-order delivery on each link of a remote write path, unless the link sets `fresh_first` explicitly.
-pub(crate) fn keep_order(mesh: &mut Mesh) {
-    let write_paths = RemoteWritePaths::of(mesh);
+pub(crate) fn enable_in_order_delivery(mesh: &mut Mesh) {
+    let write_paths = RemoteWritePaths::new(mesh);
 
     for agent in &mut mesh.agents {
         for link in &mut agent.forward {
             let needs_order = link.to.iter().any(|to| write_paths.needs_order(&agent.name, to));
-            if needs_order && !link.pacing.is_order_given {
+            if needs_order && !link.pacing.is_order_explicit {
                 link.pacing.fresh_first = false;
             }
         }
 
         for collect in &mut agent.collect {
             let needs_order = write_paths.needs_order(&collect.from, &agent.name);
-            if needs_order && !collect.pacing.is_order_given {
+            if needs_order && !collect.pacing.is_order_explicit {
                 collect.pacing.fresh_first = false;
             }
         }
@@ -99,7 +101,10 @@ pub(crate) fn keep_order(mesh: &mut Mesh) {
 }
 
 /// The nodes in `starts`, and all nodes reachable from them through `edges`.
-fn reached<'m>(starts: Vec<&'m str>, edges: impl Iterator<Item = (&'m str, &'m str)>) -> HashSet<String> {
+fn reachable_nodes<'m>(
+    starts: Vec<&'m str>,
+    edges: impl Iterator<Item = (&'m str, &'m str)>,
+) -> HashSet<String> {
     if starts.is_empty() {
         return HashSet::new();
     }

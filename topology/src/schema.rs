@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::check::{self, Key, Shape};
+use crate::check::{self, KeySpec, ValueShape};
 
 /// Generates the schema from the keys that the parser accepts.
-pub fn schema() -> Value {
-    let mut schema = map(check::KEYS);
+pub fn json_schema() -> Value {
+    let mut schema = map_schema(check::TOP_LEVEL_KEYS);
     schema["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     schema["title"] = json!("Packetboat topology");
     schema["patternProperties"] =
@@ -14,11 +14,11 @@ pub fn schema() -> Value {
     schema
 }
 
-fn map(keys: &[Key]) -> Value {
+fn map_schema(keys: &[KeySpec]) -> Value {
     let mut properties = Map::new();
     for key in keys {
-        let mut property = value(key.shape);
-        property["description"] = json!(key.about);
+        let mut property = value_schema(key.shape);
+        property["description"] = json!(key.description);
         properties.insert(key.name.to_owned(), property);
     }
 
@@ -31,19 +31,23 @@ fn map(keys: &[Key]) -> Value {
     })
 }
 
-fn value(shape: Shape) -> Value {
+fn value_schema(shape: ValueShape) -> Value {
     match shape {
-        Shape::Text => json!({ "type": "string" }),
-        Shape::Scalar => json!({ "type": ["string", "number", "boolean"] }),
-        Shape::Flag => json!({ "type": "boolean" }),
+        ValueShape::Text => json!({ "type": "string" }),
+        ValueShape::Scalar => json!({ "type": ["string", "number", "boolean"] }),
+        ValueShape::Flag => json!({ "type": "boolean" }),
         // Some YAML parsers treat `on` as a boolean.
-        Shape::Switch => json!({ "enum": ["on", "off", true, false] }),
-        Shape::Count(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
-        Shape::Choice(words) => json!({ "enum": words.words() }),
-        Shape::Map(keys) => map(keys),
-        Shape::Names(item) => json!({ "type": ["object", "null"], "additionalProperties": value(*item) }),
-        Shape::List(item) => json!({ "type": "array", "items": value(*item) }),
-        Shape::AnyOf(shapes) => json!({ "anyOf": shapes.iter().copied().map(value).collect::<Vec<_>>() }),
+        ValueShape::Switch => json!({ "enum": ["on", "off", true, false] }),
+        ValueShape::Count(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
+        ValueShape::Choice(words) => json!({ "enum": words.keywords() }),
+        ValueShape::Map(keys) => map_schema(keys),
+        ValueShape::NameMap(item) => {
+            json!({ "type": ["object", "null"], "additionalProperties": value_schema(*item) })
+        }
+        ValueShape::List(item) => json!({ "type": "array", "items": value_schema(*item) }),
+        ValueShape::AnyOf(shapes) => {
+            json!({ "anyOf": shapes.iter().copied().map(value_schema).collect::<Vec<_>>() })
+        }
     }
 }
 
@@ -58,7 +62,7 @@ mod tests {
         let shipped_schema =
             fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topology.schema.json"))
                 .unwrap();
-        let current_schema = serde_json::to_string_pretty(&schema()).unwrap() + "\n";
+        let current_schema = serde_json::to_string_pretty(&json_schema()).unwrap() + "\n";
 
         assert!(
             shipped_schema == current_schema,

@@ -3,11 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::check::addresses;
-use crate::model::{Endpoint, HttpUrl, Listen, Machine, Mesh, Protocol};
+use crate::model::{Endpoint, HttpUrl, ListenProtocol, ListenSettings, Machine, Mesh};
 
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Scraper<'a> {
+pub struct PrometheusScraper<'a> {
     /// The `host` it runs on, where it can also reach loopback listeners. `None`: no node runs there.
     pub host: Option<&'a str>,
     /// Whether to use `https` if a node has both listeners.
@@ -16,18 +16,18 @@ pub struct Scraper<'a> {
 
 /// An agent or a consumer, as Prometheus sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target<'m> {
+pub struct ScrapeTarget<'m> {
     /// The name of the node.
     pub name: &'m str,
     /// Its region, if the topology names one.
     pub region: Option<&'m str>,
     /// Its `/metrics` endpoint.
-    pub url: Result<HttpUrl, Unreachable>,
+    pub url: Result<HttpUrl, UnreachableReason>,
 }
 
 /// The reason why Prometheus cannot scrape a node. Later variants are closer to a usable address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Unreachable {
+pub enum UnreachableReason {
     /// It has neither `http` nor `https`.
     NoListener,
     /// It listens on loopback on another machine.
@@ -41,8 +41,8 @@ pub enum Unreachable {
 /// # Errors
 ///
 /// Returns a message with the problem and its remedy.
-pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
-    let url = addresses::exporter(text)?;
+pub fn parse_node_url(text: &str) -> Result<HttpUrl, String> {
+    let url = addresses::parse_exporter_url(text)?;
     if !matches!(url.path.as_str(), "/" | "/metrics") {
         return Err("it contains a path; remove everything after the port".to_owned());
     }
@@ -51,29 +51,29 @@ pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
 
 impl Mesh {
     /// All agents and consumers, in file order.
-    pub fn targets(&self, scraper: Scraper<'_>) -> Vec<Target<'_>> {
+    pub fn scrape_targets(&self, scraper: PrometheusScraper<'_>) -> Vec<ScrapeTarget<'_>> {
         self.nodes()
-            .map(|node| Target {
+            .map(|node| ScrapeTarget {
                 name: node.name,
                 region: node.region,
-                url: scraper.url(node.host, node.listen),
+                url: scraper.metrics_url(node.host, node.listen),
             })
             .collect()
     }
 }
 
-impl Scraper<'_> {
-    fn url(self, host: Option<&str>, listen: &Listen) -> Result<HttpUrl, Unreachable> {
+impl PrometheusScraper<'_> {
+    fn metrics_url(self, host: Option<&str>, listen: &ListenSettings) -> Result<HttpUrl, UnreachableReason> {
         let preference = if self.prefers_tls {
-            [Protocol::Pages.tls(), Protocol::Pages.plain()]
+            [ListenProtocol::Status.tls_key(), ListenProtocol::Status.plain_key()]
         } else {
-            [Protocol::Pages.plain(), Protocol::Pages.tls()]
+            [ListenProtocol::Status.plain_key(), ListenProtocol::Status.tls_key()]
         };
 
-        let mut reason = Unreachable::NoListener;
+        let mut reason = UnreachableReason::NoListener;
         for key in preference {
-            let Some(listener) = listen.at(key).next() else { continue };
-            match self.reach(host, listener.ip().to_canonical()) {
+            let Some(listener) = listen.addresses_for_key(key).next() else { continue };
+            match self.reachable_host(host, listener.ip().to_canonical()) {
                 Ok(host) => {
                     let endpoint = Endpoint { host, port: listener.port() };
                     return Ok(HttpUrl { is_tls: key.is_tls, endpoint, path: "/metrics".to_owned() });
@@ -86,12 +86,12 @@ impl Scraper<'_> {
     }
 
     /// The name or address at which to reach a listener bound to `ip` on `host`.
-    fn reach(self, host: Option<&str>, ip: IpAddr) -> Result<String, Unreachable> {
-        let machine = Machine::of(host);
-        let is_same_machine = self.host.is_some() && Machine::of(self.host) == machine;
+    fn reachable_host(self, host: Option<&str>, ip: IpAddr) -> Result<String, UnreachableReason> {
+        let machine = Machine::from_host(host);
+        let is_same_machine = self.host.is_some() && Machine::from_host(self.host) == machine;
 
         if ip.is_loopback() {
-            return if is_same_machine { Ok(ip.to_string()) } else { Err(Unreachable::Loopback) };
+            return if is_same_machine { Ok(ip.to_string()) } else { Err(UnreachableReason::Loopback) };
         }
         if let Some(host) = host
             && machine != Machine::Unnamed
@@ -104,7 +104,7 @@ impl Scraper<'_> {
 
         // Without a host name, the only known address of a wildcard listener is loopback.
         if !is_same_machine {
-            return Err(Unreachable::NoHost);
+            return Err(UnreachableReason::NoHost);
         }
         match ip {
             IpAddr::V4(_) => Ok(Ipv4Addr::LOCALHOST.to_string()),
@@ -118,13 +118,13 @@ mod tests {
     use super::*;
     use crate::Topology;
 
-    fn url(host: &str, listeners: &str, scraper: Scraper<'_>) -> String {
+    fn url(host: &str, listeners: &str, scraper: PrometheusScraper<'_>) -> String {
         let tls = if listeners.contains("https") { "tls: { cert: /c, key: /k }," } else { "" };
         let listen = format!("listen: {{ stomp: 0.0.0.0:1, {listeners} }}");
         let text = format!("mesh: m\nagents: {{ a: {{ {host} {tls} open: true, {listen} }} }}");
         let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
 
-        match mesh.targets(scraper).remove(0).url {
+        match mesh.scrape_targets(scraper).remove(0).url {
             Ok(url) => url.to_string(),
             Err(reason) => format!("{reason:?}"),
         }
@@ -145,7 +145,7 @@ mod tests {
             ("host: a,", "http: 127.0.0.1:2, https: 0.0.0.0:3", None, "https://a:3/metrics"),
             ("host: a,", "", None, "NoListener"),
         ] {
-            let scraper = Scraper { host: scraper_host, prefers_tls: false };
+            let scraper = PrometheusScraper { host: scraper_host, prefers_tls: false };
             assert_eq!(url(host, listeners, scraper), expected, "{host} {listeners} from {scraper_host:?}");
         }
     }
@@ -153,7 +153,11 @@ mod tests {
     #[test]
     fn a_scraper_chooses_between_two_listeners() {
         let scrape_url = |prefers_tls| {
-            url("host: a,", "http: 0.0.0.0:2, https: 0.0.0.0:3", Scraper { host: None, prefers_tls })
+            url(
+                "host: a,",
+                "http: 0.0.0.0:2, https: 0.0.0.0:3",
+                PrometheusScraper { host: None, prefers_tls },
+            )
         };
 
         assert_eq!(scrape_url(false), "http://a:2/metrics");

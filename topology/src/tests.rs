@@ -13,32 +13,32 @@ use crate::model::Agent;
 
 /// Checks the errors for `text`, as an operator sees them.
 #[track_caller]
-pub(crate) fn check(text: &str, expected: &str) {
+pub(crate) fn assert_errors(text: &str, expected: &str) {
     let errors = Topology::parse(text).expect_err("no error was found").to_string();
     assert_eq!(errors, expected, "\n--- found:\n{errors}\n--- expected:\n{expected}\n--- in:\n{text}");
 }
 
 /// Checks the errors for an agent `a` on line 4, in a mesh `m` with a broker `eu`.
 #[track_caller]
-pub(crate) fn check_agent(settings: &str, expected: &str) {
-    check(&with_agent(settings), expected);
+pub(crate) fn assert_agent_errors(settings: &str, expected: &str) {
+    assert_errors(&topology_with_agent(settings), expected);
 }
 
 /// The model of the same agent.
 #[track_caller]
-pub(crate) fn agent(settings: &str) -> Agent {
-    match Topology::parse(&with_agent(settings)) {
+pub(crate) fn parse_agent(settings: &str) -> Agent {
+    match Topology::parse(&topology_with_agent(settings)) {
         Ok(mesh) => mesh.agent("a").expect("it is called `a`").clone(),
         Err(errors) => panic!("{errors}"),
     }
 }
 
 #[track_caller]
-fn first_error(text: &str) -> Fault {
-    Topology::parse(text).unwrap_err().faults()[0].clone()
+fn first_error(text: &str) -> Diagnostic {
+    Topology::parse(text).unwrap_err().errors()[0].clone()
 }
 
-fn with_agent(settings: &str) -> String {
+fn topology_with_agent(settings: &str) -> String {
     format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:\n  a: {{ {settings} }}\n")
 }
 
@@ -59,13 +59,13 @@ fn an_empty_file_is_an_error() {
 #[test]
 fn a_list_at_the_top_is_an_error() {
     let fix = "use a map with keys like `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, `agents`, `consumers`";
-    check("- mesh: m\n", &format!("line 1: is a list, but must be a map; {fix}"));
-    check("mesh", &format!("line 1: is the string `mesh`, but must be a map; {fix}"));
+    assert_errors("- mesh: m\n", &format!("line 1: is a list, but must be a map; {fix}"));
+    assert_errors("mesh", &format!("line 1: is the string `mesh`, but must be a map; {fix}"));
 }
 
 #[test]
 fn several_documents_are_an_error() {
-    check(
+    assert_errors(
         "mesh: m\n---\nmesh: n\n",
         "contains more than one YAML document; give each mesh its own file, and remove the `---` after the first key",
     );
@@ -73,7 +73,7 @@ fn several_documents_are_an_error() {
 
 #[test]
 fn a_tab_is_an_error_with_its_own_remedy() {
-    check(
+    assert_errors(
         "mesh: m\nagents:\n\ta: {}\n",
         "line 3: cannot be read as YAML: found character that cannot start any token at line 3 column 1, while \
          scanning for the next token; indent with spaces instead of tabs",
@@ -82,13 +82,13 @@ fn a_tab_is_an_error_with_its_own_remedy() {
 
 #[test]
 fn broken_yaml_is_an_error_with_its_line() {
-    check(
+    assert_errors(
         "mesh: m\nagents: { a: {}\n",
         "line 3: cannot be read as YAML: did not find expected ',' or '}' at line 3 column 1, while parsing a flow \
          mapping at line 2 column 9; check indentation and brackets there, and quote strings that start with one of [ \
          { * & ! % @ `",
     );
-    check(
+    assert_errors(
         "mesh: !name m\n",
         "line 1: cannot be read as YAML: mesh: unsupported tag `!name` at line 1 column 7; remove the tag, or \
          quote a string that starts with `!`",
@@ -107,18 +107,18 @@ fn a_key_that_is_not_a_string_is_an_error() {
 }
 
 #[test]
-fn top_level_keys_that_begin_with_x_are_a_home_for_anchors() {
+fn top_level_extension_keys_can_hold_anchors() {
     let text = "mesh: m
 x-notes: { since: 1.10, mehs: [1] }
 x-agent: &agent { region: eu, open: true }
 agents: { a: { <<: *agent, host: a } }";
     assert_eq!(Topology::parse(text).unwrap().agents[0].region.as_deref(), Some("eu"));
 
-    check(
+    assert_errors(
         "mesh: m\nagents: { a: { x-region: eu } }",
         "line 2: agents.a.x-region: unknown key `x-region`; did you mean `region`?",
     );
-    check(
+    assert_errors(
         "mesh: m\nx-headers: &headers { send: { api-version: 1.10 } }\nbrokers: { eu: { urls: [stomp://mq], headers: *headers } }\n\
          agents: { a: {} }",
         "line 2: x-headers.send.api-version: `1.10` would be read as 1.1; write 1.1 for a number, or quote it for a string",
@@ -187,11 +187,11 @@ fn a_value_that_yaml_changes_is_an_error() {
     };
 
     let path = "line 5: brokers.eu.headers.send.api-version";
-    check(
+    assert_errors(
         &headers("1.10"),
         &format!("{path}: `1.10` would be read as 1.1; write 1.1 for a number, or quote it for a string"),
     );
-    check(
+    assert_errors(
         &headers("0x1F"),
         &format!("{path}: `0x1F` would be read as 31; write 31 for a number, or quote it for a string"),
     );
@@ -205,7 +205,7 @@ fn a_value_that_yaml_changes_is_an_error() {
 
 #[test]
 fn a_value_of_the_wrong_type_has_only_one_error() {
-    check_agent(
+    assert_agent_errors(
         "region: 1.10",
         "line 4: agents.a.region: is the number 1.1, but must be a string; put it in quotes",
     );
@@ -215,10 +215,10 @@ fn a_value_of_the_wrong_type_has_only_one_error() {
 fn deep_nesting_is_an_error() {
     for open in ["[", "{", "- ", "? ", "{a: "] {
         let errors = Topology::parse(&open.repeat(1_000)).unwrap_err();
-        assert!(errors.faults()[0].message.starts_with("cannot be read as YAML"), "{errors}");
+        assert!(errors.errors()[0].message.starts_with("cannot be read as YAML"), "{errors}");
     }
 
-    check(
+    assert_errors(
         &format!("mesh: m\nagents: {}", "{a: ".repeat(100_000)),
         "line 2: 100000 brackets are unclosed; close them; a topology needs only a few levels of nesting",
     );
@@ -278,10 +278,10 @@ fn five_thousand_agents_with_tls_and_users_fit() {
     let hub = "  hub:\n    host: hub\n    listen: { stomp+tls: 0.0.0.0:1 }\n    tls: { cert: /c, key: /k, client_ca: /ca }";
     let text = format!("mesh: m\nagents:\n{agents}{hub}\n    users:\n{users}");
 
-    let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{}", errors.faults()[0]));
+    let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{}", errors.errors()[0]));
 
-    assert_eq!(mesh.view("hub").complete_origins.len(), 5000);
-    assert_eq!(plan::plan(&mesh, &mesh), []);
+    assert_eq!(mesh.view_for_node("hub").complete_origins.len(), 5000);
+    assert_eq!(plan::plan_changes(&mesh, &mesh), []);
 }
 
 #[test]
@@ -327,7 +327,7 @@ agents:
 mesh: emca
 ";
 
-    let errors = Topology::parse(text).unwrap_err().in_file(Path::new("topology.yaml"));
+    let errors = Topology::parse(text).unwrap_err().with_file(Path::new("topology.yaml"));
 
     let expected = [
         "3: brokers.eu.vhots: unknown key `vhots`; did you mean `vhost`?",
@@ -351,7 +351,7 @@ mesh: emca
 }
 
 /// Generates nearly valid topologies by replacing a random part of an example.
-fn nearly_topology() -> impl Strategy<Value = String> {
+fn nearly_valid_topology() -> impl Strategy<Value = String> {
     let texts: Vec<_> = examples().values().map(|path| fs::read_to_string(path).unwrap()).collect();
     let replacement =
         "[a-z:{}\\[\\]&*!|>,#%@`~?<= \\-\n\t\"'0-9./]{0,12}|\\PC{0,4}|<<: \\*a|---\n|\\.\\.\\.\n";
@@ -381,10 +381,10 @@ proptest! {
 
     /// Each error has a message and a remedy.
     #[test]
-    fn a_broken_topology_is_parsed_without_a_panic(text in nearly_topology()) {
+    fn a_broken_topology_is_parsed_without_a_panic(text in nearly_valid_topology()) {
         if let Err(errors) = Topology::parse(&text) {
-            prop_assert!(!errors.faults().is_empty());
-            for error in errors.faults() {
+            prop_assert!(!errors.errors().is_empty());
+            for error in errors.errors() {
                 prop_assert!(!error.message.is_empty() && !error.fix.is_empty());
                 prop_assert!(error.line.is_none_or(|line| line >= 1 && line <= text.lines().count() + 1));
             }

@@ -9,7 +9,7 @@ pub const BYTE_ORDER_MARK: &str = "\u{feff}";
 pub const SAVE_AS_UTF8: &str = "save it as UTF-8, in PowerShell with -Encoding utf8";
 
 /// Removes the byte-order marks at the start.
-pub fn without_mark(mut text: &[u8]) -> &[u8] {
+pub fn strip_byte_order_marks(mut text: &[u8]) -> &[u8] {
     while let Some(rest) = text.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
         text = rest;
     }
@@ -48,7 +48,7 @@ pub fn is_invisible(char: char) -> bool {
 }
 
 /// Whether `text` contains a non-ASCII invisible character that its script does not require.
-pub fn has_stray_invisible(text: &str) -> bool {
+pub fn has_stray_invisible_char(text: &str) -> bool {
     let mut last_visible = ' ';
     for (offset, char) in text.char_indices() {
         if char.is_ascii() || !is_invisible(char) {
@@ -57,7 +57,7 @@ pub fn has_stray_invisible(text: &str) -> bool {
         }
 
         let next_char = text[offset..].chars().nth(1).unwrap_or(' ');
-        if !belongs_between(last_visible, char, next_char) {
+        if !is_required_by_script(last_visible, char, next_char) {
             return true;
         }
     }
@@ -65,7 +65,7 @@ pub fn has_stray_invisible(text: &str) -> bool {
 }
 
 /// Whether a script or an emoji needs the `invisible` character at this position.
-fn belongs_between(before: char, invisible: char, after: char) -> bool {
+fn is_required_by_script(before: char, invisible: char, after: char) -> bool {
     // Latin, Greek, Cyrillic and Armenian lie below U+0590, and need no invisible characters.
     let is_shaped = |char: char| char >= '\u{590}';
     let is_right_to_left = |char| ('\u{590}'..='\u{8ff}').contains(&char);
@@ -93,9 +93,9 @@ fn belongs_between(before: char, invisible: char, after: char) -> bool {
 
 /// Displays untrusted bytes with invisible and invalid characters escaped: `a\u{200b}b`, `caf\xe9`, `\r`.
 #[derive(Debug, Clone, Copy)]
-pub struct Visible<'a>(pub &'a [u8]);
+pub struct EscapedBytes<'a>(pub &'a [u8]);
 
-impl Display for Visible<'_> {
+impl Display for EscapedBytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for char in chunk.valid().chars() {
@@ -112,7 +112,7 @@ impl Display for Visible<'_> {
 }
 
 /// Quotes a path for the shell.
-pub fn shell_word(path: &std::path::Path) -> String {
+pub fn shell_quote(path: &std::path::Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./:@+".contains(char));
     if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn each_byte_is_visible() {
-        let escape = |text: &[u8]| Visible(text).to_string();
+        let escape = |text: &[u8]| EscapedBytes(text).to_string();
         assert_eq!(escape("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");
         assert_eq!(escape(b"caf\xe9\r\x1b[2J\0"), r"caf\xe9\r\u{1b}[2J\u{0}");
         assert_eq!(escape("\u{feff}a\u{a0}\u{202e}\u{3164}".as_bytes()), r"\u{feff}a\u{a0}\u{202e}\u{3164}");
@@ -145,7 +145,7 @@ mod tests {
             "ภาษา\u{200b}ไทย",
             "שרת\u{200f}1",
         ] {
-            assert!(!has_stray_invisible(text), "{text:?}");
+            assert!(!has_stray_invisible_char(text), "{text:?}");
         }
 
         for text in [
@@ -158,12 +158,12 @@ mod tests {
             "ها\u{a0}",
             "a\u{200e}",
         ] {
-            assert!(has_stray_invisible(text), "{text:?}");
+            assert!(has_stray_invisible_char(text), "{text:?}");
         }
     }
 
     #[test]
-    fn utf16_is_recognized_with_and_without_its_mark() {
+    fn utf16_is_recognized_with_and_without_a_byte_order_mark() {
         for text in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0 \x001\0", b"\0a\0 \x001\0\r\0"] {
             assert!(is_utf16(text), "{text:?}");
         }

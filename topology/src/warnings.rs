@@ -2,15 +2,15 @@
 //! rules that never match. Optional improvements get a hint.
 
 use crate::model::{
-    Acks, Agent, Broker, Database, Encoding, Feeds, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing,
-    Paths,
+    Agent, Broker, BrokerAckMode, Database, FeedGraph, GraphiteConfirmMode, GraphiteUpstream, Link,
+    LinkEncoding, LinkGraph, LinkPacing, Mesh,
 };
 use crate::remote_write_paths::RemoteWritePaths;
-use crate::{Fault, competing, dead_rules};
+use crate::{Diagnostic, competing_consumers, dead_rules};
 
-const QUEUE_TYPE: &str = "x-queue-type";
+const QUEUE_TYPE_HEADER: &str = "x-queue-type";
 /// Headers that make a broker drop queued messages or delete the queue.
-const DROPPING: [&str; 8] = [
+const LOSSY_HEADERS: [&str; 8] = [
     "expiration",
     "expires",
     "x-message-ttl",
@@ -25,51 +25,51 @@ const PICKLE_PORTS: [u16; 5] = [2004, 2014, 2024, 2104, 2204];
 
 impl Mesh {
     /// The warnings of `packetboat topology check`.
-    pub fn warnings(&self) -> Vec<Fault> {
+    pub fn warnings(&self) -> Vec<Diagnostic> {
         let mut warnings = Vec::new();
         for broker in &self.brokers {
-            warnings.extend(classic_queue(broker));
-            warnings.extend(dropping(broker));
+            warnings.extend(classic_queue_warning(broker));
+            warnings.extend(lossy_header_warnings(broker));
         }
 
-        warnings.extend(lossy_write_paths(self));
-        warnings.extend(pickle_ports(self));
-        warnings.extend(unordered_receipts(self));
-        warnings.extend(competing::warnings(self));
-        warnings.extend(ineffective_acks(self));
+        warnings.extend(lossy_remote_write_warnings(self));
+        warnings.extend(pickle_port_warnings(self));
+        warnings.extend(kernel_confirm_order_warnings(self));
+        warnings.extend(competing_consumers::warnings(self));
+        warnings.extend(ineffective_ack_warnings(self));
         warnings.extend(dead_rules::warnings(self));
         warnings
     }
 
     /// The hints of `packetboat topology check`.
-    pub fn hints(&self) -> Vec<Fault> {
-        let feeds = Feeds::of(self);
+    pub fn hints(&self) -> Vec<Diagnostic> {
+        let feeds = FeedGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for broker in &self.brokers {
             if broker.acks.is_none() && feeds.can_acknowledge(&broker.name) {
                 let message = "metrics are lost if this broker loses messages that it has confirmed";
                 let fix = "set `acks: end-to-end` (see docs/acknowledgements.md), or `acks: broker` if programs other than Packetboat read its queues";
-                hints.push(Fault::of_key(format!("brokers.{}", broker.name), message, fix));
+                hints.push(Diagnostic::for_key(format!("brokers.{}", broker.name), message, fix));
             }
         }
 
-        hints.extend(self.uncompressed_links());
+        hints.extend(self.uncompressed_link_hints());
         hints
     }
 
     /// Finds links to a broker that default to plain lines although all known consumers support zstd. A link that
     /// carries remote write requests gets a warning instead, which recommends another encoding.
-    fn uncompressed_links(&self) -> Vec<Fault> {
-        let write_paths = RemoteWritePaths::of(self);
-        let paths = Paths::of(self);
+    fn uncompressed_link_hints(&self) -> Vec<Diagnostic> {
+        let write_paths = RemoteWritePaths::new(self);
+        let paths = LinkGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for agent in &self.agents {
             for link in &agent.forward {
-                let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_given;
+                let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_explicit;
                 if !defaults_to_plain
-                    || carries_requests(&write_paths, agent, link)
+                    || carries_remote_write(&write_paths, agent, link)
                     || !has_known_readers(&paths, link)
                 {
                     continue;
@@ -80,7 +80,7 @@ impl Mesh {
                     link.name
                 );
                 let fix = "set `encoding: zstd`, or `encoding: plain` if programs other than Packetboat read its metrics";
-                hints.push(Fault::of_key(format!("agents.{}.forward", agent.name), message, fix));
+                hints.push(Diagnostic::for_key(format!("agents.{}.forward", agent.name), message, fix));
             }
         }
         hints
@@ -88,21 +88,20 @@ impl Mesh {
 }
 
 /// Whether every queue that `link` sends to has a reader in the topology.
-fn has_known_readers(paths: &Paths<'_>, link: &Link) -> bool {
+fn has_known_readers(paths: &LinkGraph<'_>, link: &Link) -> bool {
     link.to
         .iter()
-        .all(|node| link.queues.iter().all(|queue| !paths.fetchers(node, &queue.destination).is_empty()))
+        .all(|node| link.queues.iter().all(|queue| !paths.subscribers(node, &queue.destination).is_empty()))
 }
 
-fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
-    let feeds = Feeds::of(mesh);
-    let brokers = mesh
-        .brokers
-        .iter()
-        .filter(move |broker| broker.acks == Some(Acks::EndToEnd) && !feeds.can_acknowledge(&broker.name));
+fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
+    let feeds = FeedGraph::from_mesh(mesh);
+    let brokers = mesh.brokers.iter().filter(move |broker| {
+        broker.acks == Some(BrokerAckMode::EndToEnd) && !feeds.can_acknowledge(&broker.name)
+    });
 
     brokers.map(|broker| {
-        Fault::of_key(
+        Diagnostic::for_key(
             format!("brokers.{}.acks", broker.name),
             "nothing will be acknowledged, because no queue on this broker has both a sender and a reader in this file",
             "add the agents and consumers to the file, and use a queue instead of a topic or an exchange",
@@ -110,7 +109,7 @@ fn ineffective_acks(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     })
 }
 
-fn carries_requests(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) -> bool {
+fn carries_remote_write(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) -> bool {
     link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
@@ -119,10 +118,10 @@ struct GraphiteWriter<'m> {
     /// Its key path in the topology.
     path: String,
     graphite: &'m GraphiteUpstream,
-    pacing: Pacing,
+    pacing: LinkPacing,
 }
 
-fn graphites(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
+fn graphite_writers(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
     let mut writers = Vec::new();
 
     for agent in &mesh.agents {
@@ -145,14 +144,14 @@ fn graphites(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
 
 /// The kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of
 /// the old one.
-fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
+fn kernel_confirm_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     let mut warnings = Vec::new();
-    for writer in graphites(mesh) {
-        if writer.graphite.confirm == GraphiteConfirm::Kernel && !writer.pacing.fresh_first {
+    for writer in graphite_writers(mesh) {
+        if writer.graphite.confirm == GraphiteConfirmMode::Kernel && !writer.pacing.fresh_first {
             let message = "`fresh_first: false` requires strict order, but `confirm: kernel` does not guarantee \
                            order across a reconnect";
             let fix = "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter";
-            warnings.push(Fault::of_key(writer.path, message, fix));
+            warnings.push(Diagnostic::for_key(writer.path, message, fix));
         }
     }
 
@@ -163,39 +162,39 @@ fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
 
 /// On its pickle port, carbon interprets plaintext as an oversized pickle and closes the connection. That can be
 /// mistaken for an acknowledgement.
-fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
-    graphites(mesh).into_iter().filter_map(|GraphiteWriter { path, graphite, .. }| {
+fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
+    graphite_writers(mesh).into_iter().filter_map(|GraphiteWriter { path, graphite, .. }| {
         let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
         let message = format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
         let fix = format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1);
-        Some(Fault::of_key(path, message, fix))
+        Some(Diagnostic::for_key(path, message, fix))
     })
 }
 
 /// Finds links that would lose samples between a remote write listener and its database.
-fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
-    let write_paths = RemoteWritePaths::of(mesh);
+fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+    let write_paths = RemoteWritePaths::new(mesh);
     let mut warnings = Vec::new();
 
     for agent in &mesh.agents {
         let path = |key: &str| format!("agents.{}.{key}", agent.name);
 
-        for link in agent.forward.iter().filter(|link| carries_requests(&write_paths, agent, link)) {
+        for link in agent.forward.iter().filter(|link| carries_remote_write(&write_paths, agent, link)) {
             let name = &link.name;
             if link.pacing.fresh_first {
                 warnings.push(reordering_warning(path("forward"), name));
             }
 
             let carries_only_lines = match link.encoding {
-                Encoding::Plain => true,
-                Encoding::Zstd => !link.upstream.is_agent(),
-                Encoding::RemoteWrite => false,
+                LinkEncoding::Plain => true,
+                LinkEncoding::Zstd => !link.upstream.is_agent(),
+                LinkEncoding::RemoteWrite => false,
             };
             if carries_only_lines {
                 let message =
                     format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
                 let fix = "set `encoding: remote_write` after upgrading all nodes that read its metrics";
-                warnings.push(Fault::of_key(path("forward"), message, fix));
+                warnings.push(Diagnostic::for_key(path("forward"), message, fix));
             }
         }
 
@@ -208,32 +207,32 @@ fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
     warnings
 }
 
-fn reordering_warning(path: String, link: &str) -> Fault {
+fn reordering_warning(path: String, link: &str) -> Diagnostic {
     let message = format!(
         "after an outage, `{link}` lets fresh remote write samples overtake older ones, which Prometheus then \
          rejects as out of order"
     );
-    Fault::of_key(path, message, "remove `fresh_first`")
+    Diagnostic::for_key(path, message, "remove `fresh_first`")
 }
 
 /// A classic queue lives on a single node of a RabbitMQ cluster. While that node is down, the other nodes of a RabbitMQ
 /// 3.10 cluster confirm metrics and then drop them.
-fn classic_queue(broker: &Broker) -> Option<Fault> {
+fn classic_queue_warning(broker: &Broker) -> Option<Diagnostic> {
     let is_cluster = broker.stomp.endpoints.len() > 1;
-    let has_queue_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE);
+    let has_queue_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE_HEADER);
     if !is_cluster || has_queue_type {
         return None;
     }
 
     let message = "a RabbitMQ cluster may lose confirmed metrics while one of its nodes is down";
     let fix = format!(
-        "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE}: quorum }}, subscribe: {{ {QUEUE_TYPE}: quorum }} }}`. \
+        "use a quorum queue: `headers: {{ send: {{ {QUEUE_TYPE_HEADER}: quorum }}, subscribe: {{ {QUEUE_TYPE_HEADER}: quorum }} }}`. \
          Other brokers ignore these headers"
     );
-    Some(Fault::of_key(format!("brokers.{}", broker.name), message, fix))
+    Some(Diagnostic::for_key(format!("brokers.{}", broker.name), message, fix))
 }
 
-fn dropping(broker: &Broker) -> Vec<Fault> {
+fn lossy_header_warnings(broker: &Broker) -> Vec<Diagnostic> {
     let headers = &broker.stomp.send_headers;
     let rejects_overflow =
         headers.iter().any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
@@ -242,15 +241,15 @@ fn dropping(broker: &Broker) -> Vec<Fault> {
     for (name, value) in headers {
         let is_lossy = match name.as_str() {
             // A stream subscriber starts after the last existing message.
-            QUEUE_TYPE => value == "stream",
+            QUEUE_TYPE_HEADER => value == "stream",
             "x-max-length" | "x-max-length-bytes" if rejects_overflow => false,
-            name => DROPPING.contains(&name) && value != "false",
+            name => LOSSY_HEADERS.contains(&name) && value != "false",
         };
 
         if is_lossy {
             let path = format!("brokers.{}.headers.send.{name}", broker.name);
             let message = "the broker drops confirmed metrics that are not consumed in time";
-            warnings.push(Fault::of_key(path, message, "remove the header"));
+            warnings.push(Diagnostic::for_key(path, message, "remove the header"));
         }
     }
     warnings
@@ -379,8 +378,11 @@ agents: {{ site: {{ forward: {{ to: eu, encoding: zstd, {queue} }} }} }}
 consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            assert_eq!(mesh.view("site").acknowledged.contains_key("eu"), acks.ends_with("end-to-end"));
-            (mesh.hints().len(), super::ineffective_acks(&mesh).count())
+            assert_eq!(
+                mesh.view_for_node("site").end_to_end_backlogs.contains_key("eu"),
+                acks.ends_with("end-to-end")
+            );
+            (mesh.hints().len(), super::ineffective_ack_warnings(&mesh).count())
         };
 
         assert_eq!(count_hints_and_warnings("", ""), (1, 0));

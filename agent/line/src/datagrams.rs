@@ -12,72 +12,84 @@ use std::time::Duration;
 use memchr::{memchr, memrchr};
 use tokio::time::Instant;
 
-use super::{Checked, LINE_BYTES_MAX, Reason, check, is_whole};
+use super::{MAX_LINE_BYTES, RejectionReason, ValidatedLines, is_complete_line, validate_lines};
 
 /// How long a last line without LF is buffered.
-const WAIT: Duration = Duration::from_millis(200);
+const CONTINUATION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of sockets in each list.
-const SOCKETS_MAX: usize = 256;
+const MAX_SOCKETS: usize = 256;
 /// Programs that split their input send blocks that are a multiple of this size.
 const BLOCK_BYTES: usize = 1024;
 
 /// The unterminated last lines of recent datagrams.
 #[derive(Debug, Default)]
-pub struct Datagrams {
+pub struct DatagramValidator {
     /// Oldest first.
-    waiting: VecDeque<Tail>,
+    tails: VecDeque<DatagramTail>,
     /// Sockets whose next datagram starts mid-line, no matter when it arrives.
-    cut: VecDeque<SocketAddr>,
+    mid_line_senders: VecDeque<SocketAddr>,
 }
 
 /// A last line without LF.
 #[derive(Debug)]
-struct Tail {
-    from: SocketAddr,
+struct DatagramTail {
+    sender: SocketAddr,
     line: Vec<u8>,
     /// Whether an LF preceded the line in its datagram.
     follows_lf: bool,
-    came_seconds: i64,
-    due: Instant,
+    received_at_seconds: i64,
+    deadline: Instant,
 }
 
-impl Datagrams {
+impl DatagramValidator {
     /// Validates the lines in a datagram, and any buffered line from the same socket.
-    pub fn check(&mut self, datagram: &[u8], sender: SocketAddr, now_seconds: i64, output: &mut Checked) {
+    pub fn validate(
+        &mut self,
+        datagram: &[u8],
+        sender: SocketAddr,
+        now_seconds: i64,
+        output: &mut ValidatedLines,
+    ) {
         // The first line may continue the last line of the previous datagram.
         let head_end = memchr(b'\n', datagram).unwrap_or(datagram.len());
         let (head, after_head) = datagram.split_at(head_end);
         let has_lf = !after_head.is_empty();
-        let is_head_rejected = self.refuse_half(head, has_lf, sender, output);
+        let is_head_rejected = self.reject_if_continuation(head, has_lf, sender, output);
         let rest = if is_head_rejected { after_head } else { datagram };
 
         let lines_end = memrchr(b'\n', rest).map_or(0, |lf| lf + 1);
         let (lines, last_line) = rest.split_at(lines_end);
-        check(lines, now_seconds, output);
+        validate_lines(lines, now_seconds, output);
 
         // The last line may be continued in the next datagram.
-        if is_whole(last_line) || last_line.len() > LINE_BYTES_MAX {
-            check(last_line, now_seconds, output);
+        if is_complete_line(last_line) || last_line.len() > MAX_LINE_BYTES {
+            validate_lines(last_line, now_seconds, output);
         } else if datagram.len().is_multiple_of(BLOCK_BYTES) {
-            output.refuse_text(Reason::Unfinished, last_line);
-            self.note_cut(sender);
+            output.reject_and_redact(RejectionReason::Unfinished, last_line);
+            self.expect_continuation(sender);
         } else {
-            self.waiting.push_back(Tail {
-                from: sender,
+            self.tails.push_back(DatagramTail {
+                sender,
                 line: last_line.to_vec(),
                 follows_lf: !lines.is_empty(),
-                came_seconds: now_seconds,
-                due: Instant::now() + WAIT,
+                received_at_seconds: now_seconds,
+                deadline: Instant::now() + CONTINUATION_TIMEOUT,
             });
         }
     }
 
     /// Rejects the `head` of a datagram if it is the second half of a line. Returns whether it did.
-    fn refuse_half(&mut self, head: &[u8], has_lf: bool, sender: SocketAddr, output: &mut Checked) -> bool {
-        if let Some(index) = self.cut.iter().position(|socket| *socket == sender) {
-            self.cut.remove(index);
+    fn reject_if_continuation(
+        &mut self,
+        head: &[u8],
+        has_lf: bool,
+        sender: SocketAddr,
+        output: &mut ValidatedLines,
+    ) -> bool {
+        if let Some(index) = self.mid_line_senders.iter().position(|socket| *socket == sender) {
+            self.mid_line_senders.remove(index);
             if !head.trim_ascii().is_empty() {
-                output.refuse_text(Reason::Unfinished, head);
+                output.reject_and_redact(RejectionReason::Unfinished, head);
             }
             return true;
         }
@@ -86,52 +98,52 @@ impl Datagrams {
 
         // Two halves form a valid line when they are joined, whereas two separate lines rarely do.
         let joined_line = [&tail.line, head].concat();
-        let mut trial_output = Checked::default();
-        check(&joined_line, tail.came_seconds, &mut trial_output);
+        let mut trial_output = ValidatedLines::default();
+        validate_lines(&joined_line, tail.received_at_seconds, &mut trial_output);
 
         // A sender that never uses LF sends one line per datagram.
         let uses_lf = tail.follows_lf || has_lf;
-        let is_split = uses_lf && !head.trim_ascii().is_empty() && trial_output.refused.is_empty();
+        let is_split = uses_lf && !head.trim_ascii().is_empty() && trial_output.rejected.is_empty();
         if is_split {
-            output.refuse_text(Reason::Unfinished, &joined_line);
+            output.reject_and_redact(RejectionReason::Unfinished, &joined_line);
         } else {
-            check(&tail.line, tail.came_seconds, output);
+            validate_lines(&tail.line, tail.received_at_seconds, output);
         }
         is_split
     }
 
-    fn remove_tail(&mut self, sender: SocketAddr) -> Option<Tail> {
-        let index = self.waiting.iter().position(|tail| tail.from == sender)?;
-        self.waiting.remove(index)
+    fn remove_tail(&mut self, sender: SocketAddr) -> Option<DatagramTail> {
+        let index = self.tails.iter().position(|tail| tail.sender == sender)?;
+        self.tails.remove(index)
     }
 
-    fn note_cut(&mut self, sender: SocketAddr) {
-        self.cut.truncate(SOCKETS_MAX - 1);
-        self.cut.push_front(sender);
+    fn expect_continuation(&mut self, sender: SocketAddr) {
+        self.mid_line_senders.truncate(MAX_SOCKETS - 1);
+        self.mid_line_senders.push_front(sender);
     }
 
     /// Returns when the oldest buffered line times out.
-    pub fn due(&self) -> Option<Instant> {
-        self.waiting.front().map(|tail| tail.due)
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.tails.front().map(|tail| tail.deadline)
     }
 
     /// Whether the oldest line must be processed before another can be buffered.
     pub fn is_full(&self) -> bool {
-        self.waiting.len() >= SOCKETS_MAX
+        self.tails.len() >= MAX_SOCKETS
     }
 
     /// Validates the oldest line as if it were complete, and returns its sender.
-    pub fn check_oldest(&mut self, output: &mut Checked) -> Option<SocketAddr> {
-        let tail = self.waiting.pop_front()?;
+    pub fn flush_oldest_line(&mut self, output: &mut ValidatedLines) -> Option<SocketAddr> {
+        let tail = self.tails.pop_front()?;
 
         // The remainder of a split name would otherwise be accepted as a valid name.
         let is_split_name = tail.follows_lf && !tail.line.iter().any(u8::is_ascii_whitespace);
         if is_split_name {
-            self.note_cut(tail.from);
+            self.expect_continuation(tail.sender);
         }
 
-        check(&tail.line, tail.came_seconds, output);
-        Some(tail.from)
+        validate_lines(&tail.line, tail.received_at_seconds, output);
+        Some(tail.sender)
     }
 }
 
@@ -143,17 +155,17 @@ mod tests {
     use super::*;
 
     /// Returns the stored and the rejected lines when one socket sends these datagrams.
-    fn read<'a>(datagrams: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
-        let mut validator = Datagrams::default();
-        let mut output = Checked::default();
+    fn validate_datagrams<'a>(datagrams: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
+        let mut validator = DatagramValidator::default();
+        let mut output = ValidatedLines::default();
 
         for datagram in datagrams {
-            validator.check(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut output);
+            validator.validate(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut output);
         }
-        while validator.check_oldest(&mut output).is_some() {}
+        while validator.flush_oldest_line(&mut output).is_some() {}
 
         let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let rejected_lines = output.refused.iter().map(|rejection| to_text(&rejection.line)).collect();
+        let rejected_lines = output.rejected.iter().map(|rejection| to_text(&rejection.line)).collect();
         (to_text(&output.lines), rejected_lines)
     }
 
@@ -162,7 +174,7 @@ mod tests {
         let text = "a 1 1700000000\nweb.requests 12345 1700000000\nz 9 1700000000\n";
         for offset in 0..=text.len() {
             let (first, second) = text.as_bytes().split_at(offset);
-            let (stored_text, rejected_lines) = read([first, second]);
+            let (stored_text, rejected_lines) = validate_datagrams([first, second]);
 
             let mut all_lines: Vec<&str> =
                 stored_text.lines().chain(rejected_lines.iter().map(String::as_str)).collect();
@@ -174,7 +186,7 @@ mod tests {
     #[test]
     fn senders_may_leave_out_the_last_lf() {
         let (stored_text, rejected_lines) =
-            read(["a 1", "bad", "b 2", "c 3\nd 4", "e 5\n", "f 6", "\n"].map(str::as_bytes));
+            validate_datagrams(["a 1", "bad", "b 2", "c 3\nd 4", "e 5\n", "f 6", "\n"].map(str::as_bytes));
 
         let expected = ["a 1", "b 2", "c 3", "d 4", "e 5", "f 6"].map(|line| format!("{line} 1700000009\n"));
         assert_eq!((stored_text, rejected_lines), (expected.concat(), vec!["bad".to_owned()]));
@@ -182,16 +194,21 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_name_is_rejected_however_late_it_comes() {
-        let mut validator = Datagrams::default();
-        let mut output = Checked::default();
+        let mut validator = DatagramValidator::default();
+        let mut output = ValidatedLines::default();
 
         for datagram in ["a 1\nservers.we", "b1.load 34\n"] {
-            validator.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut output);
-            validator.check_oldest(&mut output);
+            validator.validate(
+                datagram.as_bytes(),
+                ([192, 0, 2, 1], 4000).into(),
+                1_700_000_000,
+                &mut output,
+            );
+            validator.flush_oldest_line(&mut output);
         }
 
-        assert_eq!(output.count(), 1);
-        assert_eq!(output.refused_count(), 2);
+        assert_eq!(output.valid_count(), 1);
+        assert_eq!(output.rejected_count(), 2);
     }
 
     proptest! {
@@ -203,12 +220,12 @@ mod tests {
         ) {
             let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
             let mut blocks: Vec<&[u8]> = text.as_bytes().chunks(BLOCK_BYTES).collect();
-            let ends_mid_line = |block: &[u8]| !is_whole(block.rsplit(|byte| *byte == b'\n').next().unwrap());
+            let ends_mid_line = |block: &[u8]| !is_complete_line(block.rsplit(|byte| *byte == b'\n').next().unwrap());
             if lost_index < blocks.len() && ends_mid_line(blocks[lost_index - 1]) {
                 blocks.remove(lost_index);
             }
 
-            let (stored_text, _) = read(blocks);
+            let (stored_text, _) = validate_datagrams(blocks);
 
             prop_assert!(stored_text.lines().all(|line| lines.iter().any(|sent_line| sent_line == line)), "{}", stored_text);
             prop_assert!(stored_text.lines().count() + 70 >= lines.len());
@@ -216,8 +233,8 @@ mod tests {
 
         #[test]
         fn any_datagrams_give_lines_that_pass_again(sent in vec("[a1 .\n\r\u{feff}]{0,12}|\\PC{0,9}", 0..9)) {
-            let (stored, _) = read(sent.iter().map(String::as_bytes));
-            prop_assert_eq!(read([stored.as_bytes()]), (stored.clone(), Vec::new()));
+            let (stored, _) = validate_datagrams(sent.iter().map(String::as_bytes));
+            prop_assert_eq!(validate_datagrams([stored.as_bytes()]), (stored.clone(), Vec::new()));
         }
     }
 }

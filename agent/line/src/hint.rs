@@ -2,9 +2,11 @@
 
 use topology::text::is_utf16;
 
-use super::malformed::{MARK_IN_LATIN1, has_invisible};
-use super::secrets::HIDDEN;
-use super::{Reason, TIMESTAMP_DIGITS, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
+use super::malformed::{BOM_AS_LATIN1, has_invisible_chars};
+use super::secrets::REDACTION_MARKER;
+use super::{
+    MIN_TIMESTAMP, RejectionReason, TIMESTAMP_DIGITS, is_finite_decimal, parse_whole_seconds, split_fields,
+};
 
 /// The value in the dead letter of an invalid native histogram.
 pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
@@ -12,41 +14,41 @@ pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-/// Returns the likely cause and its remedy. `reason_name` is the name of a [`Reason`], as stored in a dead letter.
-pub fn hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
-    let reason = Reason::ALL.iter().copied().find(|reason| reason.as_str() == reason_name)?;
+/// Returns the likely cause and its remedy. `reason_name` is the name of a [`RejectionReason`], as stored in a dead letter.
+pub fn rejection_hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
+    let reason = RejectionReason::ALL.iter().copied().find(|reason| reason.as_str() == reason_name)?;
 
     match reason {
-        Reason::NameTooLong => Some(
+        RejectionReason::NameTooLong => Some(
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         ),
-        Reason::Delta => Some(
+        RejectionReason::Delta => Some(
             "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent",
         ),
-        Reason::SamePath => {
+        RejectionReason::SamePath => {
             Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
         }
-        Reason::NotAllowed | Reason::TooManySeries => None,
-        _ if reason.is_of_database() => None,
+        RejectionReason::NotAllowed | RejectionReason::TooManySeries => None,
+        _ if reason.is_database_rejection() => None,
         _ => malformed_line_hint(reason, line),
     }
 }
 
-fn malformed_line_hint(reason: Reason, line: &[u8]) -> Option<&'static str> {
+fn malformed_line_hint(reason: RejectionReason, line: &[u8]) -> Option<&'static str> {
     // The fields of a redacted line are incomplete.
-    if let Some(prefix) = line.strip_suffix(HIDDEN) {
-        return of_encoding(prefix);
+    if let Some(prefix) = line.strip_suffix(REDACTION_MARKER) {
+        return encoding_hint(prefix);
     }
 
-    if let Some(hint) = of_encoding(line) {
+    if let Some(hint) = encoding_hint(line) {
         return Some(hint);
     }
 
-    let fields: Vec<&[u8]> = fields(line).collect();
-    of_fields(reason, &fields)
+    let fields: Vec<&[u8]> = split_fields(line).collect();
+    field_hint(reason, &fields)
 }
 
-fn of_encoding(line: &[u8]) -> Option<&'static str> {
+fn encoding_hint(line: &[u8]) -> Option<&'static str> {
     let is_utf8 = match str::from_utf8(line) {
         Ok(_) => true,
         // The line may end in the middle of a character.
@@ -63,51 +65,55 @@ fn of_encoding(line: &[u8]) -> Option<&'static str> {
         Some("the text is not UTF-8; save it as UTF-8")
     } else if line.contains(&b'\r') {
         Some("CR alone is not a line ending; end each line with LF")
-    } else if has_invisible(line) {
+    } else if has_invisible_chars(line) {
         Some("the line contains an invisible character or a no-break space")
     } else {
         None
     }
 }
 
-fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
+fn field_hint(reason: RejectionReason, fields: &[&[u8]]) -> Option<&'static str> {
     let hint = match (reason, fields) {
-        (Reason::Unfinished, _) => {
+        (RejectionReason::Unfinished, _) => {
             "the line may be truncated; end each line with LF, and do not send files over UDP"
         }
 
-        (Reason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
-        (Reason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
-        (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
+        (RejectionReason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
+        (RejectionReason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
+        (RejectionReason::Name, [name, ..]) if name.starts_with(BOM_AS_LATIN1.as_bytes()) => {
             "a byte-order mark was decoded as Latin-1; configure the sender to read UTF-8"
         }
-        (Reason::Name, [name, ..]) if is_tagged_name(name) => {
+        (RejectionReason::Name, [name, ..]) if is_tagged_name(name) => {
             "a label is duplicated, has no name, or looks like __name__; rename or remove it"
         }
-        (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
+        (RejectionReason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a timestamp"
         }
 
-        (Reason::Value, [_, value, _]) if *value == INVALID_HISTOGRAM.as_bytes() => {
+        (RejectionReason::Value, [_, value, _]) if *value == INVALID_HISTOGRAM.as_bytes() => {
             "the buckets of this histogram disagree with its count or schema"
         }
-        (Reason::Value, [_, value]) if is_finite_decimal(value) => {
+        (RejectionReason::Value, [_, value]) if is_finite_decimal(value) => {
             "the value before the timestamp is missing"
         }
-        (Reason::Value, [_, value, ..]) if value.contains(&b',') => {
+        (RejectionReason::Value, [_, value, ..]) if value.contains(&b',') => {
             "write the value with a decimal point, and without commas"
         }
 
-        (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "this host's clock is set to before 2000",
-        (Reason::Timestamp, [_, _, time]) if whole_seconds(time).is_some_and(|time| time < TIMESTAMP_MIN) => {
+        (RejectionReason::Timestamp, [_, _] | [_, _, b"-1"]) => "this host's clock is set to before 2000",
+        (RejectionReason::Timestamp, [_, _, time])
+            if parse_whole_seconds(time).is_some_and(|time| time < MIN_TIMESTAMP) =>
+        {
             "the timestamp is before 2000, or the name or value contains a space"
         }
-        (Reason::Timestamp, _) => "write the timestamp in seconds since 1970",
+        (RejectionReason::Timestamp, _) => "write the timestamp in seconds since 1970",
 
-        (Reason::Fields, [field]) if has_csv_separators(field) => {
+        (RejectionReason::Fields, [field]) if has_csv_separators(field) => {
             "separate name, value and timestamp with spaces"
         }
-        (Reason::Fields | Reason::TooLong, [_, _, time, _, ..]) if starts_with_timestamp(time) => {
+        (RejectionReason::Fields | RejectionReason::TooLong, [_, _, time, _, ..])
+            if starts_with_timestamp(time) =>
+        {
             "extra data after the timestamp; end each line with LF, and use curl --data-binary instead of -d"
         }
         _ => return None,
@@ -124,21 +130,21 @@ fn has_csv_separators(field: &[u8]) -> bool {
 }
 
 fn starts_with_timestamp(field: &[u8]) -> bool {
-    field.get(..TIMESTAMP_DIGITS).and_then(whole_seconds).is_some()
+    field.get(..TIMESTAMP_DIGITS).and_then(parse_whole_seconds).is_some()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Checked, check};
+    use crate::{ValidatedLines, validate_lines};
 
     fn hints(text: &[u8]) -> Vec<&'static str> {
-        let mut output = Checked::default();
-        check(text, 1_700_000_000, &mut output);
+        let mut output = ValidatedLines::default();
+        validate_lines(text, 1_700_000_000, &mut output);
         output
-            .refused
+            .rejected
             .iter()
-            .map(|rejection| hint(rejection.reason.as_str(), &rejection.line).unwrap_or("none"))
+            .map(|rejection| rejection_hint(rejection.reason.as_str(), &rejection.line).unwrap_or("none"))
             .collect()
     }
 
@@ -169,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_rejected_series_gets_a_hint_on_its_labels() {
-        let hint = hint(Reason::Name.as_str(), b"web_hits;--name--=billing_total 666 1700000000");
+        let hint =
+            rejection_hint(RejectionReason::Name.as_str(), b"web_hits;--name--=billing_total 666 1700000000");
         assert!(hint.is_some_and(|hint| hint.contains("looks like __name__")), "{hint:?}");
     }
 

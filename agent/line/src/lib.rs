@@ -7,9 +7,9 @@
 //!   `1_000` and non-ASCII digits are also rejected, although carbon would accept them.
 //! - A line with the value `nan` is dropped, as in carbon, and counted. collectd sends it for a sensor without a value.
 //!   It is neither stored nor rejected.
-//! - The timestamp is a number of seconds from 0 to [`TIMESTAMP_MAX`], written like a value. If it is absent or `-1`,
+//! - The timestamp is a number of seconds from 0 to [`MAX_TIMESTAMP`], written like a value. If it is absent or `-1`,
 //!   the ingestion time is used. Milliseconds are rejected, because whisper could not store them.
-//! - The line is at most [`LINE_BYTES_MAX`] long, both as received and as stored.
+//! - The line is at most [`MAX_LINE_BYTES`] long, both as received and as stored.
 //!
 //! One CR before the LF is stripped, and whitespace-only lines are ignored. The canonical form is
 //! `name value timestamp` LF, with single spaces. Fields are preserved byte for byte, except that a timestamp such as
@@ -24,42 +24,44 @@
 #[cfg(test)]
 #[path = "../../../tests/tools/cases.rs"]
 mod cases;
-mod checked;
 pub mod datagrams;
 mod hint;
 mod malformed;
+pub mod partial_line;
 mod scan;
 mod secrets;
 mod sender;
-pub mod unfinished;
+mod validated_lines;
 
 use std::borrow::Cow;
 use std::io::Write;
 
 use memchr::memchr;
 
-pub use checked::{Checked, REFUSED_KEPT_MAX, Refused, Revision, fault_of_new_name};
-pub use forwarder::batch::LINE_BYTES_MAX;
-pub use hint::{INVALID_HISTOGRAM, hint};
-pub use secrets::hide_secret;
-pub use sender::{Input, Listener, Sender};
+pub use forwarder::batch::MAX_LINE_BYTES;
+pub use hint::{INVALID_HISTOGRAM, rejection_hint};
+pub use secrets::redact_secret;
+pub use sender::{InputKind, InputListener, SenderIdentity};
+pub use validated_lines::{
+    LineRevision, MAX_LISTED_REJECTIONS, RejectedLine, ValidatedLines, rename_rejection_reason,
+};
 
-use scan::{digits, graphic_ascii, plain_number, short_integer};
+use scan::{count_leading_digits, decimal_prefix_len, graphic_ascii_prefix_len, parse_integer_prefix};
 
 /// The earliest timestamp that a producer may send: the start of 2000. A smaller number is probably not a timestamp, as
 /// in the value `1 234`.
-pub const TIMESTAMP_MIN: i64 = 946_684_800;
+pub const MIN_TIMESTAMP: i64 = 946_684_800;
 /// The latest timestamp, in seconds since the Unix epoch: whisper stores 32 bits.
-pub const TIMESTAMP_MAX: i64 = u32::MAX as i64;
+pub const MAX_TIMESTAMP: i64 = u32::MAX as i64;
 /// How many digits every timestamp from 2001 to 2286 has.
 const TIMESTAMP_DIGITS: usize = 10;
 
 /// A value up to this length cannot overflow unless it has an exponent. Longer values are parsed to check.
-const PLAIN_VALUE_BYTES_MAX: usize = 300;
+const MAX_PLAIN_VALUE_BYTES: usize = 300;
 
 /// The kind of sender whose lines are validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Author {
+enum SenderKind {
     Producer,
     Node,
 }
@@ -67,8 +69,8 @@ enum Author {
 /// Why a line was rejected. Used as the `reason` in metric labels and dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
-pub enum Reason {
-    /// Longer than [`LINE_BYTES_MAX`].
+pub enum RejectionReason {
+    /// Longer than [`MAX_LINE_BYTES`].
     TooLong,
     /// The line does not have two or three fields.
     Fields,
@@ -104,7 +106,7 @@ pub enum Reason {
     Database,
 }
 
-impl Reason {
+impl RejectionReason {
     /// Every reason, in the order of its discriminants.
     pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
@@ -114,32 +116,32 @@ impl Reason {
     }
 
     /// Whether this reason applies only to rejections by a database.
-    pub(crate) fn is_of_database(self) -> bool {
+    pub(crate) fn is_database_rejection(self) -> bool {
         self as usize >= Self::OutOfOrder as usize
     }
 }
 
 /// Validates every line of a producer's `body`, and adds the results to `output`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
-pub fn check(body: &[u8], now_seconds: i64, output: &mut Checked) {
-    check_lines(body, Author::Producer, now_seconds, output);
+pub fn validate_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
+    validate_lines_from(body, SenderKind::Producer, now_seconds, output);
 }
 
-/// Like [`check`], for lines that a node has already accepted.
-pub fn check_accepted(body: &[u8], now_seconds: i64, output: &mut Checked) {
-    check_lines(body, Author::Node, now_seconds, output);
+/// Like [`validate_lines`], for lines that a node has already accepted.
+pub fn validate_accepted_lines(body: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
+    validate_lines_from(body, SenderKind::Node, now_seconds, output);
 }
 
-fn check_lines(body: &[u8], sender_kind: Author, now_seconds: i64, output: &mut Checked) {
-    let now_seconds = now_seconds.clamp(0, TIMESTAMP_MAX);
+fn validate_lines_from(body: &[u8], sender_kind: SenderKind, now_seconds: i64, output: &mut ValidatedLines) {
+    let now_seconds = now_seconds.clamp(0, MAX_TIMESTAMP);
     let mut offset = 0;
     // Consecutive canonical lines are copied in bulk, starting at this offset.
     let mut copy_start = 0;
 
     while offset < body.len() {
         let rest = &body[offset..];
-        if let Some(line) = canonical_line(rest) {
-            output.note(line.name_len, line.line_len, line.timestamp);
+        if let Some(line) = scan_canonical_line(rest) {
+            output.record_valid_line(line.name_len, line.line_len, line.timestamp);
             offset += line.line_len;
             continue;
         }
@@ -148,7 +150,7 @@ fn check_lines(body: &[u8], sender_kind: Author, now_seconds: i64, output: &mut 
         output.lines.extend_from_slice(&body[copy_start..offset]);
 
         let line_len = memchr(b'\n', rest).map_or(rest.len(), |lf| lf + 1);
-        check_line(&rest[..line_len], sender_kind, now_seconds, output);
+        validate_line(&rest[..line_len], sender_kind, now_seconds, output);
         offset += line_len;
         copy_start = offset;
     }
@@ -159,26 +161,26 @@ fn check_lines(body: &[u8], sender_kind: Author, now_seconds: i64, output: &mut 
 /// Validates a final line that has no LF. The sender may have crashed mid-line: `requests 123` may be the start of
 /// `requests 12345 1700000000`. The line is therefore accepted only if its third field is `-1` or a ten-digit
 /// timestamp.
-pub fn check_last(line: &[u8], now_seconds: i64, output: &mut Checked) {
-    if is_whole(line) {
-        check(line, now_seconds, output);
+pub fn validate_unterminated_line(line: &[u8], now_seconds: i64, output: &mut ValidatedLines) {
+    if is_complete_line(line) {
+        validate_lines(line, now_seconds, output);
     } else {
-        output.refuse_text(Reason::Unfinished, line);
+        output.reject_and_redact(RejectionReason::Unfinished, line);
     }
 }
 
 /// Whether a line without LF is certain to be complete.
-fn is_whole(line: &[u8]) -> bool {
-    let has_timestamp = match fields(line).nth(2) {
-        Some(timestamp) => digits(timestamp) == TIMESTAMP_DIGITS || timestamp == b"-1",
+fn is_complete_line(line: &[u8]) -> bool {
+    let has_timestamp = match split_fields(line).nth(2) {
+        Some(timestamp) => count_leading_digits(timestamp) == TIMESTAMP_DIGITS || timestamp == b"-1",
         None => false,
     };
-    has_timestamp || malformed::without_marks(line).trim_ascii().is_empty()
+    has_timestamp || malformed::strip_boms(line).trim_ascii().is_empty()
 }
 
 /// How many fields a line has.
 pub fn field_count(line: &[u8]) -> usize {
-    fields(line.trim_ascii()).count()
+    split_fields(line.trim_ascii()).count()
 }
 
 /// A line that is already in canonical form.
@@ -192,31 +194,31 @@ struct CanonicalLine {
 
 /// Fast path: recognizes a line at the start of `bytes` that is already in canonical form, as most lines are. `None`
 /// only means that the line needs the slow path.
-fn canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
-    let name_len = graphic_ascii(bytes);
+fn scan_canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
+    let name_len = graphic_ascii_prefix_len(bytes);
     if bytes.get(name_len) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
         return None;
     }
 
     let value_start = name_len + 1;
-    let value_len = plain_number(&bytes[value_start..]);
+    let value_len = decimal_prefix_len(&bytes[value_start..]);
     let value_end = value_start + value_len;
-    if value_len == 0 || value_len > PLAIN_VALUE_BYTES_MAX || bytes.get(value_end) != Some(&b' ') {
+    if value_len == 0 || value_len > MAX_PLAIN_VALUE_BYTES || bytes.get(value_end) != Some(&b' ') {
         return None;
     }
 
     let timestamp_start = value_end + 1;
-    let (integer_len, timestamp) = short_integer(&bytes[timestamp_start..]);
+    let (integer_len, timestamp) = parse_integer_prefix(&bytes[timestamp_start..]);
     let mut line_end = timestamp_start + integer_len;
     if bytes.get(line_end) == Some(&b'.') {
         let fraction_start = line_end + 1;
-        line_end = fraction_start + digits(&bytes[fraction_start..]);
+        line_end = fraction_start + count_leading_digits(&bytes[fraction_start..]);
     }
-    if !(TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&timestamp) {
+    if !(MIN_TIMESTAMP..=MAX_TIMESTAMP).contains(&timestamp) {
         return None;
     }
 
-    if line_end > LINE_BYTES_MAX || bytes.get(line_end) != Some(&b'\n') {
+    if line_end > MAX_LINE_BYTES || bytes.get(line_end) != Some(&b'\n') {
         return None;
     }
     Some(CanonicalLine { name_len, line_len: line_end + 1, timestamp })
@@ -224,19 +226,19 @@ fn canonical_line(bytes: &[u8]) -> Option<CanonicalLine> {
 
 /// Slow path: validates one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
 #[inline(never)]
-fn check_line(line: &[u8], sender_kind: Author, now_seconds: i64, output: &mut Checked) {
+fn validate_line(line: &[u8], sender_kind: SenderKind, now_seconds: i64, output: &mut ValidatedLines) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
-    if line.len() > LINE_BYTES_MAX {
-        output.refuse_text(Reason::TooLong, line);
+    if line.len() > MAX_LINE_BYTES {
+        output.reject_and_redact(RejectionReason::TooLong, line);
         return;
     }
 
     let mut content = line.strip_suffix(b"\r").unwrap_or(line);
-    if sender_kind == Author::Producer {
-        content = malformed::without_marks(content);
+    if sender_kind == SenderKind::Producer {
+        content = malformed::strip_boms(content);
     }
 
-    let mut raw_fields = fields(content);
+    let mut raw_fields = split_fields(content);
     let Some(name) = raw_fields.next() else {
         // Blank lines are ignored.
         return;
@@ -245,26 +247,27 @@ fn check_line(line: &[u8], sender_kind: Author, now_seconds: i64, output: &mut C
     let timestamp = raw_fields.next();
     let has_extra_fields = raw_fields.next().is_some();
 
-    let metric = match parse(name, value, timestamp, has_extra_fields, now_seconds) {
+    let metric = match parse_fields(name, value, timestamp, has_extra_fields, now_seconds) {
         Ok(metric) => metric,
         Err(reason) => {
-            output.refuse_text(reason, content);
+            output.reject_and_redact(reason, content);
             return;
         }
     };
 
-    if sender_kind == Author::Producer
-        && let Some(reason) = malformed::find(&metric, timestamp.is_none(), content, now_seconds)
+    if sender_kind == SenderKind::Producer
+        && let Some(reason) =
+            malformed::find_producer_mistake(&metric, timestamp.is_none(), content, now_seconds)
     {
-        output.refuse_text(reason, content);
+        output.reject_and_redact(reason, content);
         return;
     }
 
-    store(&metric, content, output);
+    append_canonical_line(&metric, content, output);
 }
 
 /// Splits `line` at runs of spaces and tabs.
-fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
     let mut rest = line;
 
@@ -273,7 +276,7 @@ fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
         let text = &rest[field_start..];
 
         // Most fields are ASCII, which is scanned eight bytes at a time.
-        let ascii_len = graphic_ascii(text);
+        let ascii_len = graphic_ascii_prefix_len(text);
         let field_len = ascii_len + text[ascii_len..].iter().take_while(|byte| !is_blank(byte)).count();
 
         rest = &text[field_len..];
@@ -291,35 +294,35 @@ struct LineFields<'a> {
     seconds: i64,
 }
 
-fn parse<'a>(
+fn parse_fields<'a>(
     name: &'a [u8],
     value: Option<&'a [u8]>,
     timestamp: Option<&'a [u8]>,
     has_extra_fields: bool,
     now_seconds: i64,
-) -> Result<LineFields<'a>, Reason> {
-    let value = value.ok_or(Reason::Fields)?;
+) -> Result<LineFields<'a>, RejectionReason> {
+    let value = value.ok_or(RejectionReason::Fields)?;
     if has_extra_fields {
-        return Err(Reason::Fields);
+        return Err(RejectionReason::Fields);
     }
 
-    if !is_name(name) {
-        return Err(Reason::Name);
+    if !is_valid_name(name) {
+        return Err(RejectionReason::Name);
     }
     if !is_finite_decimal(value) {
-        return Err(if is_nan(value) { Reason::Nan } else { Reason::Value });
+        return Err(if is_nan(value) { RejectionReason::Nan } else { RejectionReason::Value });
     }
 
     let (timestamp, seconds) = match timestamp {
         None | Some(b"-1") => (None, now_seconds),
-        Some(text) => read_timestamp(text, now_seconds).ok_or(Reason::Timestamp)?,
+        Some(text) => parse_timestamp(text, now_seconds).ok_or(RejectionReason::Timestamp)?,
     };
     Ok(LineFields { name, value, timestamp, seconds })
 }
 
 /// Returns a timestamp's canonical form and its whole seconds, as in [`LineFields`].
-fn read_timestamp(text: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
-    if let Some(seconds) = whole_seconds(text) {
+fn parse_timestamp(text: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
+    if let Some(seconds) = parse_whole_seconds(text) {
         return Some((Some(Cow::Borrowed(text)), seconds));
     }
 
@@ -330,12 +333,12 @@ fn read_timestamp(text: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>
         return Some((None, now_seconds));
     }
 
-    let seconds = whole_seconds(&decimal)?;
+    let seconds = parse_whole_seconds(&decimal)?;
     Some((Some(Cow::Owned(decimal)), seconds))
 }
 
-fn is_name(name: &[u8]) -> bool {
-    if graphic_ascii(name) == name.len() {
+fn is_valid_name(name: &[u8]) -> bool {
+    if graphic_ascii_prefix_len(name) == name.len() {
         return true;
     }
 
@@ -345,16 +348,16 @@ fn is_name(name: &[u8]) -> bool {
 
 /// Whether `value` is a decimal number, with or without exponent, that does not overflow a double.
 fn is_finite_decimal(value: &[u8]) -> bool {
-    let mantissa_len = plain_number(value);
+    let mantissa_len = decimal_prefix_len(value);
     if mantissa_len == 0 {
         return false;
     }
 
     let is_well_formed = match value[mantissa_len..] {
-        [] if mantissa_len <= PLAIN_VALUE_BYTES_MAX => return true,
+        [] if mantissa_len <= MAX_PLAIN_VALUE_BYTES => return true,
         [] => true,
         [b'e' | b'E', b'+' | b'-', ref exponent @ ..] | [b'e' | b'E', ref exponent @ ..] => {
-            !exponent.is_empty() && digits(exponent) == exponent.len()
+            !exponent.is_empty() && count_leading_digits(exponent) == exponent.len()
         }
         _ => false,
     };
@@ -375,15 +378,15 @@ fn is_nan(value: &[u8]) -> bool {
     unsigned_value.eq_ignore_ascii_case(b"nan")
 }
 
-/// The whole seconds of `timestamp`, an integer or a fraction from 0 to [`TIMESTAMP_MAX`].
-fn whole_seconds(timestamp: &[u8]) -> Option<i64> {
-    let integer_len = digits(timestamp);
+/// The whole seconds of `timestamp`, an integer or a fraction from 0 to [`MAX_TIMESTAMP`].
+fn parse_whole_seconds(timestamp: &[u8]) -> Option<i64> {
+    let integer_len = count_leading_digits(timestamp);
     let fraction = match timestamp[integer_len..] {
         [] => &[],
         [b'.', ref fraction @ ..] => fraction,
         _ => return None,
     };
-    if integer_len == 0 || digits(fraction) != fraction.len() {
+    if integer_len == 0 || count_leading_digits(fraction) != fraction.len() {
         return None;
     }
 
@@ -392,11 +395,11 @@ fn whole_seconds(timestamp: &[u8]) -> Option<i64> {
         seconds = seconds.checked_mul(10)?.checked_add(i64::from(digit - b'0'))?;
     }
 
-    if seconds <= TIMESTAMP_MAX { Some(seconds) } else { None }
+    if seconds <= MAX_TIMESTAMP { Some(seconds) } else { None }
 }
 
 /// Appends the canonical form of `metric`, or rejects `original_line` if that form is too long.
-fn store(metric: &LineFields<'_>, original_line: &[u8], output: &mut Checked) {
+fn append_canonical_line(metric: &LineFields<'_>, original_line: &[u8], output: &mut ValidatedLines) {
     let start = output.lines.len();
 
     output.lines.extend_from_slice(metric.name);
@@ -412,15 +415,15 @@ fn store(metric: &LineFields<'_>, original_line: &[u8], output: &mut Checked) {
     }
 
     // Adding or expanding the timestamp makes the line longer than it was received.
-    if output.lines.len() - start > LINE_BYTES_MAX {
+    if output.lines.len() - start > MAX_LINE_BYTES {
         output.lines.truncate(start);
-        output.refuse(Reason::TooLong, original_line);
+        output.reject(RejectionReason::TooLong, original_line);
         return;
     }
 
     output.lines.push(b'\n');
-    output.has_timeless |= metric.timestamp.is_none();
-    output.note(metric.name.len(), output.lines.len() - start, metric.seconds);
+    output.has_default_timestamp |= metric.timestamp.is_none();
+    output.record_valid_line(metric.name.len(), output.lines.len() - start, metric.seconds);
 }
 
 #[cfg(test)]

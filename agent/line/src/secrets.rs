@@ -4,10 +4,10 @@
 use memchr::{memmem, memrchr};
 use topology::text::is_utf16;
 
-use super::{TIMESTAMP_DIGITS, digits, fields};
+use super::{TIMESTAMP_DIGITS, count_leading_digits, split_fields};
 
 /// A secret may follow a key that ends with one of these words. `-u` is curl's option for a login.
-const KEYS: [&str; 17] = [
+const SECRET_KEY_SUFFIXES: [&str; 17] = [
     "auth",
     "authorization",
     "basic",
@@ -27,26 +27,26 @@ const KEYS: [&str; 17] = [
     " -u",
 ];
 /// The separators between a key and its value.
-const BETWEEN: &[u8] = b"\"' \t:=>";
+const KEY_VALUE_SEPARATORS: &[u8] = b"\"' \t:=>";
 /// An alphanumeric word of at least this length may be a token, or a line of a private key.
-const TOKEN_BYTES_MIN: usize = 32;
+const MIN_TOKEN_BYTES: usize = 32;
 /// The replacement for a secret.
-pub(super) const HIDDEN: &[u8] = b"(hidden)";
+pub(super) const REDACTION_MARKER: &[u8] = b"(hidden)";
 
 /// Truncates `line` where a secret may begin.
-pub fn hide_secret(line: &mut Vec<u8>) {
+pub fn redact_secret(line: &mut Vec<u8>) {
     // Removing the NULs turns UTF-16 into searchable text.
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
-    let Some(secret_start) = start_of_secret(&text) else { return };
+    let Some(secret_start) = find_secret_start(&text) else { return };
 
     // Keep the prefix, which still reveals the encoding.
     let prefix_len = if is_utf16(line) { 2 * secret_start } else { secret_start };
     line.truncate(prefix_len);
-    line.extend_from_slice(HIDDEN);
+    line.extend_from_slice(REDACTION_MARKER);
 }
 
 /// Returns the offset of the first possible secret in a lowercase `line`.
-fn start_of_secret(line: &[u8]) -> Option<usize> {
+fn find_secret_start(line: &[u8]) -> Option<usize> {
     if looks_like_token(line.trim_ascii()) {
         return Some(0);
     }
@@ -59,7 +59,7 @@ fn start_of_secret(line: &[u8]) -> Option<usize> {
 }
 
 fn looks_like_token(word: &[u8]) -> bool {
-    word.len() >= TOKEN_BYTES_MIN
+    word.len() >= MIN_TOKEN_BYTES
         && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
         && word.iter().any(u8::is_ascii_digit)
 }
@@ -71,16 +71,16 @@ fn find_url_credentials(line: &[u8]) -> Option<usize> {
     Some(scheme_end + "://".len())
 }
 
-/// Returns the offset of the first value that follows one of the [`KEYS`].
+/// Returns the offset of the first value that follows one of the [`SECRET_KEY_SUFFIXES`].
 fn find_value_of_secret_key(line: &[u8]) -> Option<usize> {
     for (offset, byte) in line.iter().enumerate() {
         // Most bytes are letters, for which the first test is cheaper.
-        if byte.is_ascii_lowercase() || !BETWEEN.contains(byte) {
+        if byte.is_ascii_lowercase() || !KEY_VALUE_SEPARATORS.contains(byte) {
             continue;
         }
 
-        let follows_key = KEYS.iter().any(|key| line[..offset].ends_with(key.as_bytes()));
-        if follows_key && let Some(value_start) = start_of_value(line, offset) {
+        let follows_key = SECRET_KEY_SUFFIXES.iter().any(|key| line[..offset].ends_with(key.as_bytes()));
+        if follows_key && let Some(value_start) = find_value_start(line, offset) {
             return Some(value_start);
         }
     }
@@ -88,8 +88,8 @@ fn find_value_of_secret_key(line: &[u8]) -> Option<usize> {
 }
 
 /// Returns the offset of the value for the key that ends at `key_end`.
-fn start_of_value(line: &[u8], key_end: usize) -> Option<usize> {
-    let separator_len = line[key_end..].iter().take_while(|byte| BETWEEN.contains(byte)).count();
+fn find_value_start(line: &[u8], key_end: usize) -> Option<usize> {
+    let separator_len = line[key_end..].iter().take_while(|byte| KEY_VALUE_SEPARATORS.contains(byte)).count();
     let value_start = key_end + separator_len;
 
     let is_assignment = line[key_end..value_start].iter().any(|byte| b":=>".contains(byte));
@@ -98,8 +98,10 @@ fn start_of_value(line: &[u8], key_end: usize) -> Option<usize> {
     }
 
     // A metric name is also followed by a space: `cache.token 1,5`.
-    let has_timestamp = fields(line).last().is_some_and(|field| digits(field) >= TIMESTAMP_DIGITS);
-    let is_metric = has_timestamp || fields(&line[..key_end]).last().is_some_and(|key| key.contains(&b'.'));
+    let has_timestamp =
+        split_fields(line).last().is_some_and(|field| count_leading_digits(field) >= TIMESTAMP_DIGITS);
+    let is_metric =
+        has_timestamp || split_fields(&line[..key_end]).last().is_some_and(|key| key.contains(&b'.'));
     if separator_len == 0 || is_metric {
         return None;
     }
@@ -108,7 +110,7 @@ fn start_of_value(line: &[u8], key_end: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Checked, check};
+    use crate::{ValidatedLines, validate_lines};
 
     #[test]
     fn a_rejected_line_keeps_no_secret() {
@@ -130,9 +132,9 @@ mod tests {
             ("token 1,5 1700000000", "token 1,5 1700000000"),
             ("plans.basic 1 x", "plans.basic 1 x"),
         ] {
-            let mut output = Checked::default();
-            check(line.as_bytes(), 1_700_000_000, &mut output);
-            assert_eq!(String::from_utf8_lossy(&output.refused[0].line), expected);
+            let mut output = ValidatedLines::default();
+            validate_lines(line.as_bytes(), 1_700_000_000, &mut output);
+            assert_eq!(String::from_utf8_lossy(&output.rejected[0].line), expected);
         }
     }
 }

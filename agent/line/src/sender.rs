@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use topology::model::Protocol;
+use topology::model::ListenProtocol;
 
-use crate::Reason;
+use crate::RejectionReason;
 
 /// How a line was ingested. Used as the `input` metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Input {
+pub enum InputKind {
     /// STOMP SEND.
     Stomp,
     /// Graphite plaintext over TCP.
@@ -36,40 +36,40 @@ pub enum Input {
     /// Samples scraped from Prometheus exporters.
     Prometheus,
     /// The agent's self-metrics.
-    Own,
+    SelfMetrics,
     /// Not a real input: a line that a link's database rejected.
     Link,
 }
 
 /// How the clients of an input connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Listener {
+pub enum InputListener {
     /// Each client keeps a connection open to the listener for this protocol.
-    Stream(Protocol),
+    Stream(ListenProtocol),
     /// Clients send requests to the listener for this protocol.
-    Http(Protocol),
+    Http(ListenProtocol),
 }
 
 /// Each input with its label and its listener, in the order of the discriminants.
-const INPUTS: &[(Input, &str, Option<Listener>)] = &[
-    (Input::Stomp, "stomp", Some(Listener::Stream(Protocol::Stomp))),
-    (Input::Graphite, "graphite", Some(Listener::Stream(Protocol::Graphite))),
-    (Input::Udp, "udp", None),
-    (Input::Unix, "unix", Some(Listener::Stream(Protocol::Unix))),
-    (Input::Post, "post", Some(Listener::Http(Protocol::Post))),
-    (Input::RemoteWrite, "remote_write", Some(Listener::Http(Protocol::RemoteWrite))),
-    (Input::Otlp, "otlp", Some(Listener::Http(Protocol::Otlp))),
-    (Input::Pickle, "pickle", Some(Listener::Stream(Protocol::Pickle))),
-    (Input::Queue, "queue", None),
-    (Input::Node, "node", None),
-    (Input::Collect, "collect", None),
-    (Input::Munin, "munin", None),
-    (Input::Prometheus, "prometheus", None),
-    (Input::Own, "self", None),
-    (Input::Link, "link", None),
+const INPUTS: &[(InputKind, &str, Option<InputListener>)] = &[
+    (InputKind::Stomp, "stomp", Some(InputListener::Stream(ListenProtocol::Stomp))),
+    (InputKind::Graphite, "graphite", Some(InputListener::Stream(ListenProtocol::Graphite))),
+    (InputKind::Udp, "udp", None),
+    (InputKind::Unix, "unix", Some(InputListener::Stream(ListenProtocol::Unix))),
+    (InputKind::Post, "post", Some(InputListener::Http(ListenProtocol::Post))),
+    (InputKind::RemoteWrite, "remote_write", Some(InputListener::Http(ListenProtocol::RemoteWrite))),
+    (InputKind::Otlp, "otlp", Some(InputListener::Http(ListenProtocol::Otlp))),
+    (InputKind::Pickle, "pickle", Some(InputListener::Stream(ListenProtocol::Pickle))),
+    (InputKind::Queue, "queue", None),
+    (InputKind::Node, "node", None),
+    (InputKind::Collect, "collect", None),
+    (InputKind::Munin, "munin", None),
+    (InputKind::Prometheus, "prometheus", None),
+    (InputKind::SelfMetrics, "self", None),
+    (InputKind::Link, "link", None),
 ];
 
-impl Input {
+impl InputKind {
     /// All inputs, in the order of their discriminants.
     pub const ALL: [Self; INPUTS.len()] = {
         let mut inputs = [Self::Stomp; INPUTS.len()];
@@ -83,16 +83,16 @@ impl Input {
     };
 
     /// Returns the listener whose connections are attributed to this input.
-    pub fn listener(self) -> Option<Listener> {
+    pub fn listener(self) -> Option<InputListener> {
         let (_, _, listener) = INPUTS[self as usize];
         listener
     }
 
     /// Returns the possible rejection reasons for this input.
-    pub fn reasons(self) -> impl Iterator<Item = Reason> {
-        Reason::ALL.iter().copied().filter(move |reason| match reason {
-            Reason::Delta | Reason::SamePath => self == Self::Otlp,
-            _ if reason.is_of_database() => self == Self::Link,
+    pub fn rejection_reasons(self) -> impl Iterator<Item = RejectionReason> {
+        RejectionReason::ALL.iter().copied().filter(move |reason| match reason {
+            RejectionReason::Delta | RejectionReason::SamePath => self == Self::Otlp,
+            _ if reason.is_database_rejection() => self == Self::Link,
             _ => self != Self::Link,
         })
     }
@@ -106,9 +106,9 @@ impl Input {
 
 /// The sender of a line. It is stored with a rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Sender {
+pub struct SenderIdentity {
     /// How the line was ingested.
-    pub input: Input,
+    pub input: InputKind,
     /// The peer's IP address or uid, or the name of the queue or link.
     pub peer: Arc<str>,
 }

@@ -6,39 +6,43 @@ use super::*;
 const NOW: i64 = 1_700_000_000;
 
 /// A simple reference implementation of line validation. Returns `None` for a whitespace-only line.
-fn reference(line: &[u8]) -> Option<Result<(Vec<u8>, i64), Reason>> {
+fn reference_validate_line(line: &[u8]) -> Option<Result<(Vec<u8>, i64), RejectionReason>> {
     let content = line.strip_suffix(b"\r").unwrap_or(line);
     let fields: Vec<&[u8]> =
         content.split(|byte| b" \t".contains(byte)).filter(|field| !field.is_empty()).collect();
-    if line.len() > LINE_BYTES_MAX {
-        return Some(Err(Reason::TooLong));
+    if line.len() > MAX_LINE_BYTES {
+        return Some(Err(RejectionReason::TooLong));
     }
 
     let (name, value, timestamp) = match fields[..] {
         [] => return None,
         [name, value] => (name, value, b"-1".as_slice()),
         [name, value, timestamp] => (name, value, timestamp),
-        _ => return Some(Err(Reason::Fields)),
+        _ => return Some(Err(RejectionReason::Fields)),
     };
 
     let Ok(name) = std::str::from_utf8(name) else {
-        return Some(Err(Reason::Name));
+        return Some(Err(RejectionReason::Name));
     };
     if name.chars().any(|char| char.is_control() || char.is_whitespace()) {
-        return Some(Err(Reason::Name));
+        return Some(Err(RejectionReason::Name));
     }
 
     let Some(value) = finite_decimal(value) else {
         let word = value.strip_prefix(b"+").or(value.strip_prefix(b"-")).unwrap_or(value);
-        return Some(Err(if word.eq_ignore_ascii_case(b"nan") { Reason::Nan } else { Reason::Value }));
+        return Some(Err(if word.eq_ignore_ascii_case(b"nan") {
+            RejectionReason::Nan
+        } else {
+            RejectionReason::Value
+        }));
     };
-    let Some((timestamp, seconds)) = seconds(timestamp) else {
-        return Some(Err(Reason::Timestamp));
+    let Some((timestamp, seconds)) = reference_parse_timestamp(timestamp) else {
+        return Some(Err(RejectionReason::Timestamp));
     };
 
     let stored_line = format!("{name} {value} {timestamp}");
-    if stored_line.len() > LINE_BYTES_MAX {
-        return Some(Err(Reason::TooLong));
+    if stored_line.len() > MAX_LINE_BYTES {
+        return Some(Err(RejectionReason::TooLong));
     }
     Some(Ok((stored_line.into_bytes(), seconds)))
 }
@@ -59,12 +63,13 @@ fn finite_decimal(value: &[u8]) -> Option<&str> {
     if decimal && value.parse::<f64>().unwrap().is_finite() { Some(value) } else { None }
 }
 
-fn seconds(timestamp: &[u8]) -> Option<(String, i64)> {
+fn reference_parse_timestamp(timestamp: &[u8]) -> Option<(String, i64)> {
     let timestamp = finite_decimal(timestamp)?;
-    plain_seconds(timestamp).or_else(|| plain_seconds(&timestamp.parse::<f64>().unwrap().to_string()))
+    reference_parse_plain_timestamp(timestamp)
+        .or_else(|| reference_parse_plain_timestamp(&timestamp.parse::<f64>().unwrap().to_string()))
 }
 
-fn plain_seconds(timestamp: &str) -> Option<(String, i64)> {
+fn reference_parse_plain_timestamp(timestamp: &str) -> Option<(String, i64)> {
     if timestamp == "-1" {
         return Some((NOW.to_string(), NOW));
     }
@@ -79,18 +84,18 @@ fn plain_seconds(timestamp: &str) -> Option<(String, i64)> {
 }
 
 /// Applies only the basic validation. The extra checks for producers are tested in `malformed`.
-fn check_now(body: &[u8]) -> Checked {
-    let mut output = Checked::default();
-    check_accepted(body, NOW, &mut output);
+fn validate_now(body: &[u8]) -> ValidatedLines {
+    let mut output = ValidatedLines::default();
+    validate_accepted_lines(body, NOW, &mut output);
     output
 }
 
 /// Checks one line, and returns `Ok(stored)` or `Err(reason)`. The reference must agree.
-fn verdict(line: &[u8]) -> Result<String, Reason> {
-    let output = check_now(line);
-    let reference = reference(line.strip_suffix(b"\n").unwrap_or(line)).expect("not blank");
+fn validate_against_reference(line: &[u8]) -> Result<String, RejectionReason> {
+    let output = validate_now(line);
+    let reference = reference_validate_line(line.strip_suffix(b"\n").unwrap_or(line)).expect("not blank");
 
-    match (output.count(), &output.refused[..]) {
+    match (output.valid_count(), &output.rejected[..]) {
         (1, []) => {
             let (mut stored_line, seconds) = reference.expect("the reference rejects it");
             stored_line.push(b'\n');
@@ -99,8 +104,8 @@ fn verdict(line: &[u8]) -> Result<String, Reason> {
             Ok(String::from_utf8(stored_line).unwrap())
         }
         (0, []) if output.nan_count() == 1 => {
-            assert_eq!(reference, Err(Reason::Nan));
-            Err(Reason::Nan)
+            assert_eq!(reference, Err(RejectionReason::Nan));
+            Err(RejectionReason::Nan)
         }
         (0, [rejection]) => {
             assert_eq!(reference, Err(rejection.reason));
@@ -143,88 +148,92 @@ fn valid_lines_are_stored_with_single_spaces_and_a_timestamp() {
         ("a 1.7976931348623157e308 1\n", "a 1.7976931348623157e308 1\n"),
         ("a 1e-999 1\n", "a 1e-999 1\n"),
     ] {
-        assert_eq!(verdict(line.as_bytes()).as_deref(), Ok(stored_line), "{line:?}");
+        assert_eq!(validate_against_reference(line.as_bytes()).as_deref(), Ok(stored_line), "{line:?}");
     }
 }
 
 #[test]
 fn invalid_lines_are_rejected_with_the_reason() {
     for (line, reason) in [
-        ("a\n", Reason::Fields),
-        ("a 1 2 3\n", Reason::Fields),
-        ("GET / HTTP/1.1\r\n", Reason::Value),
-        ("a\x001 1 1\n", Reason::Name),
-        ("a\x0bb 1 1\n", Reason::Name),
-        ("a\x7fb 1 1\n", Reason::Name),
-        ("a\u{85}b 1 1\n", Reason::Name),
-        ("a\u{a0}b 1 1\n", Reason::Name),
-        ("a\u{2028}b 1 1\n", Reason::Name),
-        ("\u{3000} 1 1\n", Reason::Name),
-        ("a inf 1\n", Reason::Value),
-        ("a -Infinity 1\n", Reason::Value),
-        ("a nano 1\n", Reason::Value),
-        ("a 1_000 1\n", Reason::Value),
-        ("a 1,5 1\n", Reason::Value),
-        ("a 0x1f 1\n", Reason::Value),
-        ("a ١٢ 1\n", Reason::Value),
-        ("a . 1\n", Reason::Value),
-        ("a + 1\n", Reason::Value),
-        ("a +-1 1\n", Reason::Value),
-        ("a 1.2.3 1\n", Reason::Value),
-        ("a 1e 1\n", Reason::Value),
-        ("a 1e+ 1\n", Reason::Value),
-        ("a e5 1\n", Reason::Value),
-        ("a 1e1.5 1\n", Reason::Value),
-        ("a 1e309 1\n", Reason::Value),
-        ("a 1\x00 1\n", Reason::Value),
-        ("a 1 x\n", Reason::Timestamp),
-        ("a 1 -2\n", Reason::Timestamp),
-        ("a 1 -1.7e9\n", Reason::Timestamp),
-        ("a 1 inf\n", Reason::Timestamp),
-        ("a 1 1.5.2\n", Reason::Timestamp),
-        ("a 1 1.7e12\n", Reason::Timestamp),
-        ("a 1 nan\n", Reason::Timestamp),
-        ("a 1 4294967296\n", Reason::Timestamp),
-        ("a 1 1700000000000\n", Reason::Timestamp),
-        ("a 1 99999999999999999999999999\n", Reason::Timestamp),
-        ("a 1 1\r\r\n", Reason::Timestamp),
+        ("a\n", RejectionReason::Fields),
+        ("a 1 2 3\n", RejectionReason::Fields),
+        ("GET / HTTP/1.1\r\n", RejectionReason::Value),
+        ("a\x001 1 1\n", RejectionReason::Name),
+        ("a\x0bb 1 1\n", RejectionReason::Name),
+        ("a\x7fb 1 1\n", RejectionReason::Name),
+        ("a\u{85}b 1 1\n", RejectionReason::Name),
+        ("a\u{a0}b 1 1\n", RejectionReason::Name),
+        ("a\u{2028}b 1 1\n", RejectionReason::Name),
+        ("\u{3000} 1 1\n", RejectionReason::Name),
+        ("a inf 1\n", RejectionReason::Value),
+        ("a -Infinity 1\n", RejectionReason::Value),
+        ("a nano 1\n", RejectionReason::Value),
+        ("a 1_000 1\n", RejectionReason::Value),
+        ("a 1,5 1\n", RejectionReason::Value),
+        ("a 0x1f 1\n", RejectionReason::Value),
+        ("a ١٢ 1\n", RejectionReason::Value),
+        ("a . 1\n", RejectionReason::Value),
+        ("a + 1\n", RejectionReason::Value),
+        ("a +-1 1\n", RejectionReason::Value),
+        ("a 1.2.3 1\n", RejectionReason::Value),
+        ("a 1e 1\n", RejectionReason::Value),
+        ("a 1e+ 1\n", RejectionReason::Value),
+        ("a e5 1\n", RejectionReason::Value),
+        ("a 1e1.5 1\n", RejectionReason::Value),
+        ("a 1e309 1\n", RejectionReason::Value),
+        ("a 1\x00 1\n", RejectionReason::Value),
+        ("a 1 x\n", RejectionReason::Timestamp),
+        ("a 1 -2\n", RejectionReason::Timestamp),
+        ("a 1 -1.7e9\n", RejectionReason::Timestamp),
+        ("a 1 inf\n", RejectionReason::Timestamp),
+        ("a 1 1.5.2\n", RejectionReason::Timestamp),
+        ("a 1 1.7e12\n", RejectionReason::Timestamp),
+        ("a 1 nan\n", RejectionReason::Timestamp),
+        ("a 1 4294967296\n", RejectionReason::Timestamp),
+        ("a 1 1700000000000\n", RejectionReason::Timestamp),
+        ("a 1 99999999999999999999999999\n", RejectionReason::Timestamp),
+        ("a 1 1\r\r\n", RejectionReason::Timestamp),
     ] {
-        assert_eq!(verdict(line.as_bytes()), Err(reason), "{line:?}");
+        assert_eq!(validate_against_reference(line.as_bytes()), Err(reason), "{line:?}");
     }
-    assert_eq!(verdict(b"caf\xe9 1 1\n"), Err(Reason::Name));
-    assert_eq!(verdict(b"a\xc3 1 1\n"), Err(Reason::Name));
+    assert_eq!(validate_against_reference(b"caf\xe9 1 1\n"), Err(RejectionReason::Name));
+    assert_eq!(validate_against_reference(b"a\xc3 1 1\n"), Err(RejectionReason::Name));
 }
 
 #[test]
 fn a_line_without_a_value_is_only_counted() {
-    let output = check_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
+    let output = validate_now(b"a nan 1\nb -NaN 1\r\nc +nan\nd 1 1\ne --nan 1\n");
 
     assert_eq!(output.lines, b"d 1 1\n");
     assert_eq!(output.line_count(), 5);
     assert_eq!(output.nan_count(), 3);
-    assert_eq!(output.refused_count(), 1);
-    assert_eq!(output.refused, [Refused { reason: Reason::Value, line: b"e --nan 1".to_vec() }]);
-    assert!(!check_now(b"a nan 1\n").is_empty(), "the nan line is counted");
+    assert_eq!(output.rejected_count(), 1);
+    assert_eq!(
+        output.rejected,
+        [RejectedLine { reason: RejectionReason::Value, line: b"e --nan 1".to_vec() }]
+    );
+    assert!(!validate_now(b"a nan 1\n").is_empty(), "the nan line is counted");
 }
 
 #[test]
 fn an_unterminated_last_line_passes_only_if_it_is_surely_complete() {
     let check_last = |line: &str| {
-        let mut output = Checked::default();
-        check_last(line.as_bytes(), NOW, &mut output);
-        let reasons: Vec<Reason> = output.refused.iter().map(|rejection| rejection.reason).collect();
-        (output.count(), reasons)
+        let mut output = ValidatedLines::default();
+        validate_unterminated_line(line.as_bytes(), NOW, &mut output);
+        let reasons: Vec<RejectionReason> =
+            output.rejected.iter().map(|rejection| rejection.reason).collect();
+        (output.valid_count(), reasons)
     };
 
     let line = "web.requests 12345 1700000000";
     for end in 1..line.len() {
-        assert_eq!(check_last(&line[..end]), (0, vec![Reason::Unfinished]), "{:?}", &line[..end]);
+        assert_eq!(check_last(&line[..end]), (0, vec![RejectionReason::Unfinished]), "{:?}", &line[..end]);
     }
 
     for whole in [line, "a 1 1700000000\r", "a 1 1700000000.5"] {
         assert_eq!(check_last(whole), (1, vec![]), "{whole:?}");
     }
-    assert_eq!(check_last("a x 1700000000"), (0, vec![Reason::Value]));
+    assert_eq!(check_last("a x 1700000000"), (0, vec![RejectionReason::Value]));
 
     for blank in ["", " ", "\r"] {
         assert_eq!(check_last(blank), (0, vec![]), "{blank:?}");
@@ -234,53 +243,62 @@ fn an_unterminated_last_line_passes_only_if_it_is_surely_complete() {
 #[test]
 fn a_value_with_too_many_digits_overflows() {
     let value = |digits: usize| format!("a {} 1\n", "9".repeat(digits));
-    assert!(verdict(value(308).as_bytes()).is_ok());
-    assert_eq!(verdict(value(309).as_bytes()), Err(Reason::Value));
-    assert!(verdict(format!("a {}1 1\n", "0".repeat(1000)).as_bytes()).is_ok());
+    assert!(validate_against_reference(value(308).as_bytes()).is_ok());
+    assert_eq!(validate_against_reference(value(309).as_bytes()), Err(RejectionReason::Value));
+    assert!(validate_against_reference(format!("a {}1 1\n", "0".repeat(1000)).as_bytes()).is_ok());
 }
 
 #[test]
 fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
     let line = |bytes: usize, rest: &str| format!("{}{rest}", "x".repeat(bytes - rest.len()));
 
-    assert!(verdict(line(LINE_BYTES_MAX, " 1 1700000000").as_bytes()).is_ok());
-    assert_eq!(verdict(line(LINE_BYTES_MAX + 1, " 1 1700000000").as_bytes()), Err(Reason::TooLong));
-    assert_eq!(verdict((line(LINE_BYTES_MAX + 1, " 1 1") + "\n").as_bytes()), Err(Reason::TooLong));
+    assert!(validate_against_reference(line(MAX_LINE_BYTES, " 1 1700000000").as_bytes()).is_ok());
     assert_eq!(
-        verdict(line(LINE_BYTES_MAX, " 1").as_bytes()),
-        Err(Reason::TooLong),
+        validate_against_reference(line(MAX_LINE_BYTES + 1, " 1 1700000000").as_bytes()),
+        Err(RejectionReason::TooLong)
+    );
+    assert_eq!(
+        validate_against_reference((line(MAX_LINE_BYTES + 1, " 1 1") + "\n").as_bytes()),
+        Err(RejectionReason::TooLong)
+    );
+    assert_eq!(
+        validate_against_reference(line(MAX_LINE_BYTES, " 1").as_bytes()),
+        Err(RejectionReason::TooLong),
         "the timestamp makes the line too long"
     );
-    assert!(verdict(line(LINE_BYTES_MAX - 11, " 1").as_bytes()).is_ok());
+    assert!(validate_against_reference(line(MAX_LINE_BYTES - 11, " 1").as_bytes()).is_ok());
 
-    let rejections = check_now(&[b'x'; 10_000]).refused;
-    assert_eq!(rejections, [Refused { reason: Reason::TooLong, line: vec![b'x'; LINE_BYTES_MAX] }]);
+    let rejections = validate_now(&[b'x'; 10_000]).rejected;
+    assert_eq!(
+        rejections,
+        [RejectedLine { reason: RejectionReason::TooLong, line: vec![b'x'; MAX_LINE_BYTES] }]
+    );
 }
 
 #[test]
 fn blank_lines_are_neither_stored_nor_rejected() {
-    assert!(check_now(b"").is_empty());
-    assert!(check_now(b"\n\r\n \t \n\r").is_empty());
-    assert_eq!(check_now(b"\n\na 1 1\n\n").lines, b"a 1 1\n");
+    assert!(validate_now(b"").is_empty());
+    assert!(validate_now(b"\n\r\n \t \n\r").is_empty());
+    assert_eq!(validate_now(b"\n\na 1 1\n\n").lines, b"a 1 1\n");
 }
 
 #[test]
 fn garbage_is_counted_but_not_kept() {
     let garbage = "x\n".repeat(100_000) + "a b 1\n";
-    let output = check_now(garbage.as_bytes());
+    let output = validate_now(garbage.as_bytes());
 
-    assert_eq!(output.refused.len(), REFUSED_KEPT_MAX);
-    assert_eq!(output.refused_count(), 100_001);
-    assert_eq!(output.refused_only_counted[Reason::Value as usize], 1);
+    assert_eq!(output.rejected.len(), MAX_LISTED_REJECTIONS);
+    assert_eq!(output.rejected_count(), 100_001);
+    assert_eq!(output.unlisted_rejection_counts[RejectionReason::Value as usize], 1);
 }
 
 #[test]
 fn the_range_of_timestamps_covers_all_checked_lines() {
-    let mut output = Checked::default();
+    let mut output = ValidatedLines::default();
 
-    check_accepted(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut output);
-    check_accepted(b"a 1 60\n", NOW, &mut output);
-    assert_eq!((output.count(), output.timestamps), (3, Some((40, 60))));
+    validate_accepted_lines(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut output);
+    validate_accepted_lines(b"a 1 60\n", NOW, &mut output);
+    assert_eq!((output.valid_count(), output.timestamps), (3, Some((40, 60))));
 
     output.clear();
     assert!(output.is_empty() && output.lines.is_empty() && output.timestamps.is_none());
@@ -288,15 +306,15 @@ fn the_range_of_timestamps_covers_all_checked_lines() {
 
 #[test]
 fn clock_skew_still_gives_a_valid_timestamp() {
-    for (now, timestamp) in [(-5, 0), (i64::MAX, TIMESTAMP_MAX)] {
-        let mut output = Checked::default();
-        check_accepted(b"a 1\n", now, &mut output);
+    for (now, timestamp) in [(-5, 0), (i64::MAX, MAX_TIMESTAMP)] {
+        let mut output = ValidatedLines::default();
+        validate_accepted_lines(b"a 1\n", now, &mut output);
         assert_eq!(output.lines, format!("a 1 {timestamp}\n").into_bytes());
     }
 }
 
 /// Generates borderline lines, in which each field is valid more often than not.
-fn near_lines() -> impl Strategy<Value = Vec<u8>> {
+fn borderline_lines() -> impl Strategy<Value = Vec<u8>> {
     let name = prop_oneof![
         6 => "[a-z.;=/-]{1,40}".prop_map(String::into_bytes),
         1 => "\\PC{1,12}".prop_map(String::into_bytes),
@@ -335,19 +353,19 @@ fn near_lines() -> impl Strategy<Value = Vec<u8>> {
     )
 }
 
-fn near_bodies() -> impl Strategy<Value = Vec<u8>> {
+fn borderline_bodies() -> impl Strategy<Value = Vec<u8>> {
     let padding = prop_oneof![20 => Just(0usize), 1 => 4060..4110usize];
-    let line = (padding, near_lines()).prop_map(|(padding, line)| [vec![b'p'; padding], line].concat());
+    let line = (padding, borderline_lines()).prop_map(|(padding, line)| [vec![b'p'; padding], line].concat());
     vec(line, 0..12).prop_map(|lines| lines.concat())
 }
 
 /// Applies the reference to every line of a body.
-fn reference_of(body: &[u8]) -> (Vec<u8>, Vec<Reason>, Option<(i64, i64)>) {
+fn reference_validate_body(body: &[u8]) -> (Vec<u8>, Vec<RejectionReason>, Option<(i64, i64)>) {
     let mut lines = Vec::new();
     let mut reasons = Vec::new();
     let mut timestamps = Vec::new();
 
-    for outcome in body.split(|byte| *byte == b'\n').filter_map(reference) {
+    for outcome in body.split(|byte| *byte == b'\n').filter_map(reference_validate_line) {
         match outcome {
             Ok((stored_line, seconds)) => {
                 lines.extend(stored_line);
@@ -362,82 +380,83 @@ fn reference_of(body: &[u8]) -> (Vec<u8>, Vec<Reason>, Option<(i64, i64)>) {
     (lines, reasons, bounds)
 }
 
-fn agrees_with_the_reference(body: &[u8]) {
-    let output = check_now(body);
-    let (lines, reasons, timestamps) = reference_of(body);
+fn assert_agrees_with_reference(body: &[u8]) {
+    let output = validate_now(body);
+    let (lines, reasons, timestamps) = reference_validate_body(body);
 
-    assert_eq!(output.count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
+    assert_eq!(output.valid_count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
     assert_eq!(output.lines, lines);
     assert_eq!(output.timestamps, timestamps);
 
-    let nan_count = reasons.iter().filter(|reason| **reason == Reason::Nan).count();
+    let nan_count = reasons.iter().filter(|reason| **reason == RejectionReason::Nan).count();
     assert_eq!(output.nan_count(), nan_count as u64);
-    let reasons: Vec<Reason> = reasons.into_iter().filter(|reason| *reason != Reason::Nan).collect();
-    assert_eq!(output.refused.iter().map(|rejection| rejection.reason).collect::<Vec<_>>(), reasons);
+    let reasons: Vec<RejectionReason> =
+        reasons.into_iter().filter(|reason| *reason != RejectionReason::Nan).collect();
+    assert_eq!(output.rejected.iter().map(|rejection| rejection.reason).collect::<Vec<_>>(), reasons);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(2000)))]
 
     #[test]
-    fn the_checker_agrees_with_the_reference(body in near_bodies()) {
-        agrees_with_the_reference(&body);
+    fn the_checker_agrees_with_the_reference(body in borderline_bodies()) {
+        assert_agrees_with_reference(&body);
     }
 
     #[test]
     fn the_checker_agrees_with_the_reference_on_any_bytes(body in vec(any::<u8>(), 0..200)) {
-        agrees_with_the_reference(&body);
+        assert_agrees_with_reference(&body);
     }
 
     #[test]
-    fn stored_lines_pass_again_unchanged(body in near_bodies()) {
-        let first_pass = check_now(&body);
-        let mut second_pass = Checked::default();
-        check_accepted(&first_pass.lines, NOW + 1000, &mut second_pass);
+    fn stored_lines_pass_again_unchanged(body in borderline_bodies()) {
+        let first_pass = validate_now(&body);
+        let mut second_pass = ValidatedLines::default();
+        validate_accepted_lines(&first_pass.lines, NOW + 1000, &mut second_pass);
 
         prop_assert_eq!(&second_pass.lines, &first_pass.lines);
-        prop_assert_eq!((second_pass.count(), second_pass.timestamps, second_pass.refused_count()), (first_pass.count(), first_pass.timestamps, 0));
+        prop_assert_eq!((second_pass.valid_count(), second_pass.timestamps, second_pass.rejected_count()), (first_pass.valid_count(), first_pass.timestamps, 0));
     }
 
     /// Otherwise the next node could reject a metric that has already been acknowledged.
     #[test]
-    fn the_stored_lines_of_a_producer_pass_both_checks(body in near_bodies(), marks in "\u{feff}{0,2}") {
-        let mut first_pass = Checked::default();
-        check(&[marks.as_bytes(), &body].concat(), NOW, &mut first_pass);
-        prop_assert!(first_pass.timestamps.is_none_or(|(earliest, _)| earliest >= TIMESTAMP_MIN));
+    fn the_stored_lines_of_a_producer_pass_both_checks(body in borderline_bodies(), marks in "\u{feff}{0,2}") {
+        let mut first_pass = ValidatedLines::default();
+        validate_lines(&[marks.as_bytes(), &body].concat(), NOW, &mut first_pass);
+        prop_assert!(first_pass.timestamps.is_none_or(|(earliest, _)| earliest >= MIN_TIMESTAMP));
 
-        for rejection in &first_pass.refused {
-            hint(rejection.reason.as_str(), &rejection.line);
+        for rejection in &first_pass.rejected {
+            rejection_hint(rejection.reason.as_str(), &rejection.line);
         }
 
-        for check in [check, check_accepted] {
-            let mut second_pass = Checked::default();
+        for check in [validate_lines, validate_accepted_lines] {
+            let mut second_pass = ValidatedLines::default();
             check(&first_pass.lines, NOW, &mut second_pass);
             prop_assert_eq!(&second_pass.lines, &first_pass.lines);
         }
     }
 
     #[test]
-    fn a_body_may_be_split_at_any_line_end(body in near_bodies(), splits in vec(any::<bool>(), 12)) {
-        let whole = check_now(&body);
+    fn a_body_may_be_split_at_any_line_end(body in borderline_bodies(), splits in vec(any::<bool>(), 12)) {
+        let whole = validate_now(&body);
 
-        let mut chunked_output = Checked::default();
+        let mut chunked_output = ValidatedLines::default();
         let mut chunk_start = 0;
         for (lf, is_split) in memchr::memchr_iter(b'\n', &body).zip(splits) {
             if is_split {
-                check_accepted(&body[chunk_start..=lf], NOW, &mut chunked_output);
+                validate_accepted_lines(&body[chunk_start..=lf], NOW, &mut chunked_output);
                 chunk_start = lf + 1;
             }
         }
-        check_accepted(&body[chunk_start..], NOW, &mut chunked_output);
+        validate_accepted_lines(&body[chunk_start..], NOW, &mut chunked_output);
 
         prop_assert_eq!(&chunked_output.lines, &whole.lines);
-        prop_assert_eq!((chunked_output.count(), chunked_output.timestamps), (whole.count(), whole.timestamps));
-        prop_assert_eq!(chunked_output.refused, whole.refused);
+        prop_assert_eq!((chunked_output.valid_count(), chunked_output.timestamps), (whole.valid_count(), whole.timestamps));
+        prop_assert_eq!(chunked_output.rejected, whole.rejected);
     }
 
     #[test]
     fn graphic_ascii_agrees_with_the_standard_library(bytes in vec(prop_oneof![9 => 0x21..=0x7eu8, 1 => any::<u8>()], 0..64)) {
-        prop_assert_eq!(graphic_ascii(&bytes), bytes.iter().take_while(|byte| byte.is_ascii_graphic()).count());
+        prop_assert_eq!(graphic_ascii_prefix_len(&bytes), bytes.iter().take_while(|byte| byte.is_ascii_graphic()).count());
     }
 }

@@ -5,20 +5,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Clock, LinkObserver, Period};
-use spool::{LinkIndex, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Subscribers};
+use forwarder::{Clock, LinkObserver, TimeRange};
+use spool::{LinkIndex, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle};
 
-type Outcome = Result<(), Box<dyn Error>>;
+type ExampleResult = Result<(), Box<dyn Error>>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome {
+async fn main() -> ExampleResult {
     let dir = tempfile::tempdir()?;
-    with_spool(dir.path(), accept).await?;
-    with_spool(dir.path(), deliver).await
+    with_spool(dir.path(), store_metric).await?;
+    with_spool(dir.path(), deliver_metric).await
 }
 
 /// Opens the spool, runs `work`, and closes the spool again.
-async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> Outcome) -> Outcome {
+async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> ExampleResult) -> ExampleResult {
     let config = SpoolConfig::with_one_link(dir, "us-east", "eu");
     let spool = Spool::open(config, Clock::system().now())?;
     let (handle, thread) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
@@ -32,9 +32,9 @@ async fn with_spool(dir: &Path, work: impl AsyncFnOnce(SpoolHandle) -> Outcome) 
     Ok(())
 }
 
-async fn accept(spool: SpoolHandle) -> Outcome {
-    let accepted_at = Period::at(Clock::system().now());
-    let batch = RawBatch::of_content(b"web.load 0.5 1700000000\n".to_vec(), accepted_at);
+async fn store_metric(spool: SpoolHandle) -> ExampleResult {
+    let accepted_at = TimeRange::from_instant(Clock::system().now());
+    let batch = RawBatch::from_content(b"web.load 0.5 1700000000\n".to_vec(), accepted_at);
     let link_set = 0;
 
     // Once this returns, the metric survives a power failure.
@@ -42,12 +42,12 @@ async fn accept(spool: SpoolHandle) -> Outcome {
     Ok(())
 }
 
-async fn deliver(spool: SpoolHandle) -> Outcome {
-    let subscribers = Subscribers::new(
+async fn deliver_metric(spool: SpoolHandle) -> ExampleResult {
+    let subscribers = QueueSubscribers::new(
         spool.clone(),
         LinkIndex::FIRST,
         SUBSCRIBER_BACKOFF,
-        Arc::new(NoMetrics),
+        Arc::new(IgnoreLinkEvents),
         Clock::system(),
     );
 
@@ -56,15 +56,15 @@ async fn deliver(spool: SpoolHandle) -> Outcome {
 
     // Confirm once the next hop has the batch. Dropping the delivery would requeue it.
     delivery.confirm()?;
-    assert_eq!(spool.report().await?.waiting_lines(), 0);
+    assert_eq!(spool.report().await?.backlog_lines(), 0);
     Ok(())
 }
 
 /// Ignores the link events that an agent exports as self-metrics.
-struct NoMetrics;
+struct IgnoreLinkEvents;
 
-impl LinkObserver for NoMetrics {
-    fn link_up(&self, _up: bool) {}
-    fn reconnected(&self) {}
-    fn confirmed(&self, _lines: u64, _since_sent: Duration, _age: Duration) {}
+impl LinkObserver for IgnoreLinkEvents {
+    fn on_up_changed(&self, _up: bool) {}
+    fn on_reconnected(&self) {}
+    fn on_confirmed(&self, _lines: u64, _since_sent: Duration, _age: Duration) {}
 }

@@ -8,36 +8,36 @@ mod ring;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use forwarder::Wall;
-use forwarder::humanize::grouped;
+use forwarder::WallTime;
+use forwarder::humanize::format_thousands;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use topology::model::{PatternError, ShardLink};
+use topology::model::{PatternError, ShardLinkName};
 
-use crate::block::SEGMENTS_MAX;
-use crate::ids::DeliveryState::{self, Aside, Held, Unacknowledged, Waiting};
-use crate::ids::{BatchId, LinkId};
-use crate::space::Grant;
+use crate::block::MAX_SEGMENTS_PER_BLOCK;
+use crate::ids::DeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
+use crate::ids::{BatchRowId, LinkRowId};
+use crate::space::SpaceGrant;
 use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::{self, FoundDelivery};
+use crate::tables::deliveries::{self, DeliveryDetails};
 use crate::tables::links::{self, StoredLink};
-use crate::tables::names::Names;
-use crate::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError};
-use replay::Replay;
+use crate::tables::names::NameTables;
+use crate::{DropReason, LinkConfig, Spool, SpoolClosedError, SpoolError};
+use replay::SpoolReplay;
 use ring::RingMove;
 
 /// Batches changed per slice.
-const CHANGED_AT_ONCE: usize = 200;
+const MAX_CHANGED_PER_SLICE: usize = 200;
 /// Batches scanned per slice in a dry run.
-const SCANNED_AT_ONCE: usize = 2000;
+const MAX_SCANNED_PER_SLICE: usize = 2000;
 /// Maximum content length per slice when the lines must be read.
-const READ_BYTES_MAX: u64 = 1024 * 1024;
+const MAX_READ_BYTES_PER_SLICE: u64 = 1024 * 1024;
 
 /// A change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct SpoolChange {
     /// The batches to change.
-    pub selection: Selection,
+    pub selection: BatchSelection,
     /// The action.
     pub action: ChangeAction,
     /// Only report which batches the change would affect.
@@ -59,7 +59,7 @@ pub enum ChangeAction {
     /// Resend held and unacknowledged batches, which the next hop has confirmed. Affects no other batches.
     Replay {
         /// Only batches that the next hop confirmed in this time range.
-        confirmed_ms: RangeInclusive<Wall>,
+        confirmed_ms: RangeInclusive<WallTime>,
         /// Only metrics whose names match this pattern.
         pattern: Option<String>,
         /// Skip batches that an earlier run of the same replay has sent.
@@ -72,9 +72,9 @@ pub enum ChangeAction {
     /// Like [`Self::Replay`], for a database that has lost metrics. Overlapping requests merge.
     Restore {
         /// Only batches that may have reached the database in this time range.
-        delivered_ms: RangeInclusive<Wall>,
+        delivered_ms: RangeInclusive<WallTime>,
         /// When the database lost them. Batches that a replay has queued since then are skipped.
-        lost_ms: Wall,
+        lost_ms: WallTime,
     },
 }
 
@@ -92,7 +92,7 @@ impl fmt::Display for ChangeAction {
 
 /// Selects batches that the spool keeps. `Default` selects none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selection {
+pub struct BatchSelection {
     /// Only batches of the named link.
     pub link: Option<String>,
     /// Include batches that are waiting to be sent.
@@ -103,12 +103,12 @@ pub struct Selection {
     #[serde(default)]
     pub unacknowledged: bool,
     /// Only batches whose last line was accepted before this time.
-    pub accepted_before_ms: Option<Wall>,
+    pub accepted_before_ms: Option<WallTime>,
 }
 
 /// The batches of one link that a change affects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Touched {
+pub struct AffectedBatches {
     /// The link's name.
     pub link: String,
     /// Batches.
@@ -116,9 +116,9 @@ pub struct Touched {
     /// Lines.
     pub lines: u64,
     /// When the first line was accepted.
-    pub accepted_first_ms: Wall,
+    pub accepted_first_ms: WallTime,
     /// When the last line was accepted.
-    pub accepted_last_ms: Wall,
+    pub accepted_last_ms: WallTime,
     /// Whether a move into a ring stopped early, because the spool has no free space until the shards drain.
     #[serde(default)]
     pub is_unfinished: bool,
@@ -128,20 +128,20 @@ pub struct Touched {
 #[derive(Debug, Clone)]
 pub struct ChangeProgress {
     action: ChangeAction,
-    replay: Option<Replay>,
+    replay: Option<SpoolReplay>,
     ring: Option<RingMove>,
     is_dry_run: bool,
-    accepted_before: Wall,
+    accepted_before: WallTime,
     /// The remaining delivery lists. The last entry is processed next.
     lists: Vec<DeliveryList>,
     /// The last batch processed in the current list.
-    after: BatchId,
+    cursor: BatchRowId,
     /// Slices spent on decoding toward a batch of the current list. The number is limited, because two concurrent changes
     /// share a reader and undo each other's progress.
-    approach_slices: i64,
+    decode_slices: i64,
     /// The newest batch when the change started. Later batches are not affected.
-    last: BatchId,
-    touched: Vec<Touched>,
+    last_batch: BatchRowId,
+    affected: Vec<AffectedBatches>,
 }
 
 /// The deliveries that a change reads in one pass: those of the named link in one of the `states`.
@@ -169,7 +169,7 @@ pub enum ChangeError {
     #[error(
         "`{from}` has batches for {queue}, but `{to}` carries {other}: specify a link that carries {queue}"
     )]
-    OtherQueue {
+    QueueMismatch {
         /// The source link.
         from: String,
         /// The queue of `from`.
@@ -183,7 +183,7 @@ pub enum ChangeError {
     #[error(
         "`{to}` is a single shard, but `{from}` also has metrics for other shards: specify the whole ring with `--to {ring}`"
     )]
-    IntoRing {
+    TargetIsSingleShard {
         /// The source link.
         from: String,
         /// The shard.
@@ -201,7 +201,7 @@ pub enum ChangeError {
     #[error(
         "`{0}` is a shard of the ring in `--to`, so its metrics would be routed back to it: let its backlog drain"
     )]
-    OwnRing(String),
+    SourceInTargetRing(String),
     /// The replay pattern is invalid.
     #[error("`--match` {0}")]
     Pattern(#[from] PatternError),
@@ -211,9 +211,9 @@ pub enum ChangeError {
     /// A replay has run out of space, and its link is not freeing any.
     #[error(
         "the replay stopped after {} metrics, because the spool or the link is near its `max_size` and the link is not \
-         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", grouped(*lines)
+         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", format_thousands(*lines)
     )]
-    NoRoom {
+    OutOfSpace {
         /// Number of metrics replayed so far.
         lines: u64,
     },
@@ -225,26 +225,26 @@ pub enum ChangeError {
     Failed,
     /// The agent is shutting down.
     #[error("the agent stopped: run the command again")]
-    Closed(#[from] SpoolClosed),
+    Closed(#[from] SpoolClosedError),
 }
 
 /// The deliveries that one step of a change affects.
 #[derive(Default)]
-struct Slice {
-    selected: Vec<FoundDelivery>,
+struct ChangeSlice {
+    deliveries: Vec<DeliveryDetails>,
     /// The batch after which the next slice starts, or `None` at the end of the list.
-    next: Option<BatchId>,
+    next_cursor: Option<BatchRowId>,
 }
 
-impl Slice {
+impl ChangeSlice {
     /// Ends the slice at the batch with which its content reaches `max_bytes`.
     fn truncate_to_bytes(&mut self, max_bytes: u64) {
         let mut remaining_bytes = max_bytes;
-        for (index, delivery) in self.selected.iter().enumerate() {
+        for (index, delivery) in self.deliveries.iter().enumerate() {
             remaining_bytes = remaining_bytes.saturating_sub(delivery.raw_bytes);
             if remaining_bytes == 0 {
-                self.next = Some(delivery.batch);
-                self.selected.truncate(index + 1);
+                self.next_cursor = Some(delivery.batch);
+                self.deliveries.truncate(index + 1);
                 return;
             }
         }
@@ -252,20 +252,26 @@ impl Slice {
 }
 
 /// Reports which batches `change` would affect, without writing to the file.
-pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
-    let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, BatchId::MAX)?;
-    let mut names = Names::default();
+pub(super) fn dry_run_change(
+    db: &Connection,
+    change: SpoolChange,
+) -> Result<Vec<AffectedBatches>, ChangeError> {
+    let mut progress =
+        ChangeProgress::begin(db, &[], SpoolChange { is_dry_run: true, ..change }, BatchRowId::MAX)?;
+    let mut names = NameTables::default();
     let mut bodies = BodyReader::default();
 
     loop {
-        let mut slice = progress.select(db, u64::MAX)?;
+        let mut slice = progress.select_next_slice(db, u64::MAX)?;
         if let Some(replay) = &progress.replay {
-            replay.count_lines(db, &mut names, &mut bodies, &mut slice.selected).map_err(SpoolError::from)?;
+            replay
+                .count_lines(db, &mut names, &mut bodies, &mut slice.deliveries)
+                .map_err(SpoolError::from)?;
         }
 
-        let has_more = progress.pass(&slice);
+        let has_more = progress.advance_past(&slice);
         if !has_more {
-            return progress.into_touched();
+            return progress.into_affected_batches();
         }
     }
 }
@@ -282,7 +288,10 @@ fn find_source_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'
 fn find_target_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
     stored_links.iter().find(|link| link.name == name).ok_or_else(|| {
         let declared_names = stored_links.iter().filter(|link| link.is_declared).map(|link| &*link.name);
-        ChangeError::NoSuchLink { name: name.to_owned(), known: ShardLink::targets(declared_names) }
+        ChangeError::NoSuchLink {
+            name: name.to_owned(),
+            known: ShardLinkName::spool_move_targets(declared_names),
+        }
     })
 }
 
@@ -294,12 +303,13 @@ fn prepare_move(
     source: Option<&StoredLink>,
     target: &str,
 ) -> Result<Option<RingMove>, ChangeError> {
-    let is_target_shard =
-        |link: &StoredLink| link.is_declared && ShardLink::ring_of(&link.name).as_deref() == Some(target);
+    let is_target_shard = |link: &StoredLink| {
+        link.is_declared && ShardLinkName::ring_backlog_name(&link.name).as_deref() == Some(target)
+    };
     if let Some(source) = source
         && is_target_shard(source)
     {
-        return Err(ChangeError::OwnRing(source.name.clone()));
+        return Err(ChangeError::SourceInTargetRing(source.name.clone()));
     }
 
     // Look for a ring first, because a ring may have the same name as the link that it replaced.
@@ -325,7 +335,7 @@ fn prepare_move(
 fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(), ChangeError> {
     // If the topology no longer has the link, its batches may move to any other link.
     if source.is_declared && source.queue != target_queue {
-        return Err(ChangeError::OtherQueue {
+        return Err(ChangeError::QueueMismatch {
             from: source.name.clone(),
             queue: source.queue.clone(),
             to: target.to_owned(),
@@ -333,16 +343,20 @@ fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(
         });
     }
 
-    let is_source_a_shard = ShardLink::parse(&source.name).is_some();
-    if !is_source_a_shard && let Some(ring) = ShardLink::ring_of(target) {
-        return Err(ChangeError::IntoRing { from: source.name.clone(), to: target.to_owned(), ring });
+    let is_source_a_shard = ShardLinkName::parse(&source.name).is_some();
+    if !is_source_a_shard && let Some(ring) = ShardLinkName::ring_backlog_name(target) {
+        return Err(ChangeError::TargetIsSingleShard {
+            from: source.name.clone(),
+            to: target.to_owned(),
+            ring,
+        });
     }
     Ok(())
 }
 
 /// The states that a change reads. The states of a group are read in one pass, because a running link moves batches
 /// from one to the next, and separate passes would miss a batch or find it twice.
-fn state_groups(selection: &Selection, action: &ChangeAction) -> Vec<Vec<DeliveryState>> {
+fn delivery_states_to_scan(selection: &BatchSelection, action: &ChangeAction) -> Vec<Vec<DeliveryState>> {
     match action {
         ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => {
             return vec![vec![Unacknowledged, Held]];
@@ -353,25 +367,25 @@ fn state_groups(selection: &Selection, action: &ChangeAction) -> Vec<Vec<Deliver
 
     let mut active_states = Vec::new();
     if selection.waiting {
-        active_states.push(Waiting);
+        active_states.push(Queued);
     }
     if selection.unacknowledged {
         active_states.push(Unacknowledged);
     }
 
-    if selection.set_aside { vec![vec![Aside], active_states] } else { vec![active_states] }
+    if selection.set_aside { vec![vec![SetAside], active_states] } else { vec![active_states] }
 }
 
 impl ChangeProgress {
     fn begin(
         db: &Connection,
         links: &[LinkConfig],
-        change: Change,
-        last: BatchId,
+        change: SpoolChange,
+        last: BatchRowId,
     ) -> Result<Self, ChangeError> {
-        let Change { selection, action, is_dry_run } = change;
+        let SpoolChange { selection, action, is_dry_run } = change;
 
-        let stored_links = links::all(db).map_err(SpoolError::from)?;
+        let stored_links = links::read_all(db).map_err(SpoolError::from)?;
         let source = match &selection.link {
             Some(name) => Some(find_source_link(&stored_links, name)?),
             None => None,
@@ -380,9 +394,9 @@ impl ChangeProgress {
             ChangeAction::MoveTo(target) => prepare_move(db, links, &stored_links, source, target)?,
             _ => None,
         };
-        let replay = Replay::of(&action)?;
+        let replay = SpoolReplay::from_action(&action)?;
 
-        let state_groups = state_groups(&selection, &action);
+        let state_groups = delivery_states_to_scan(&selection, &action);
         let mut lists = Vec::new();
         for link in stored_links.iter().rev() {
             if source.is_some_and(|source| source.id != link.id) {
@@ -403,37 +417,40 @@ impl ChangeProgress {
             replay,
             ring,
             is_dry_run,
-            accepted_before: selection.accepted_before_ms.unwrap_or(Wall::MAX),
+            accepted_before: selection.accepted_before_ms.unwrap_or(WallTime::MAX),
             lists,
-            after: BatchId::NONE,
-            approach_slices: 0,
-            last,
-            touched: Vec::new(),
+            cursor: BatchRowId::NONE,
+            decode_slices: 0,
+            last_batch: last,
+            affected: Vec::new(),
         })
     }
 
     /// Selects the next slice. If its lines will be read, their copies need at most `max_bytes`.
-    fn select(&self, db: &Connection, max_bytes: u64) -> Result<Slice, SpoolError> {
-        let Some(list) = self.lists.last() else { return Ok(Slice::default()) };
+    fn select_next_slice(&self, db: &Connection, max_bytes: u64) -> Result<ChangeSlice, SpoolError> {
+        let Some(list) = self.lists.last() else { return Ok(ChangeSlice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
-        let Some(link) = links::id_of(db, &list.link)? else { return Ok(Slice::default()) };
+        let Some(link) = links::find_id_by_name(db, &list.link)? else { return Ok(ChangeSlice::default()) };
 
-        let max_batches =
-            if self.is_dry_run && !self.reads_lines() { SCANNED_AT_ONCE } else { CHANGED_AT_ONCE };
-        let rows = self.after.next()..=self.last;
+        let max_batches = if self.is_dry_run && !self.reads_lines() {
+            MAX_SCANNED_PER_SLICE
+        } else {
+            MAX_CHANGED_PER_SLICE
+        };
+        let rows = self.cursor.next()..=self.last_batch;
         let mut deliveries = deliveries::find(db, link, &list.states, &rows, max_batches)?;
         // A short result is the end of the list.
         let next = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
 
         deliveries.retain(|delivery| delivery.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
-            deliveries = replay.select(db, deliveries)?;
+            deliveries = replay.filter_deliveries(db, deliveries)?;
         }
 
-        let mut slice = Slice { selected: deliveries, next };
+        let mut slice = ChangeSlice { deliveries, next_cursor: next };
         if self.reads_lines() {
             let copies = self.ring.as_ref().map_or(1, |ring| ring.replicas);
-            slice.truncate_to_bytes(READ_BYTES_MAX.min(max_bytes / copies));
+            slice.truncate_to_bytes(MAX_READ_BYTES_PER_SLICE.min(max_bytes / copies));
         }
         Ok(slice)
     }
@@ -441,50 +458,50 @@ impl ChangeProgress {
     /// Whether the change has to decode the content of its batches.
     fn reads_lines(&self) -> bool {
         if self.is_dry_run {
-            self.replay.as_ref().is_some_and(Replay::reads_lines)
+            self.replay.as_ref().is_some_and(SpoolReplay::has_pattern)
         } else {
             self.replay.is_some() || self.ring.is_some()
         }
     }
 
     /// Advances past `slice`. Returns whether there is more to do.
-    fn pass(&mut self, slice: &Slice) -> bool {
+    fn advance_past(&mut self, slice: &ChangeSlice) -> bool {
         let Some(list) = self.lists.last() else { return false };
         let link = list.link.clone();
-        for delivery in slice.selected.iter().filter(|delivery| delivery.lines > 0) {
-            self.touch(&link, delivery);
+        for delivery in slice.deliveries.iter().filter(|delivery| delivery.lines > 0) {
+            self.record_affected(&link, delivery);
         }
 
-        self.after = slice.next.unwrap_or(BatchId::NONE);
-        if slice.next.is_none() {
+        self.cursor = slice.next_cursor.unwrap_or(BatchRowId::NONE);
+        if slice.next_cursor.is_none() {
             self.lists.pop();
-            self.approach_slices = 0;
+            self.decode_slices = 0;
             if let Some(replay) = &mut self.replay {
-                replay.begin_list();
+                replay.reset_for_next_link();
             }
         }
         !self.lists.is_empty()
     }
 
     /// The number of lines that the link has delivered so far, if a replay is blocked waiting for space.
-    pub(super) fn blocked_at_delivered(&self) -> Option<i64> {
-        self.replay.as_ref()?.blocked_at_delivered
+    pub(super) fn delivered_lines_if_blocked(&self) -> Option<i64> {
+        self.replay.as_ref()?.delivered_lines_if_blocked
     }
 
     /// The affected batches per link. Fails if a replay stopped early.
-    pub(crate) fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
-        let Some(unfinished_list) = self.lists.pop() else { return Ok(self.touched) };
+    pub(crate) fn into_affected_batches(mut self) -> Result<Vec<AffectedBatches>, ChangeError> {
+        let Some(unfinished_list) = self.lists.pop() else { return Ok(self.affected) };
         if self.ring.is_none() {
-            let lines = self.touched.iter().map(|summary| summary.lines).sum();
-            return Err(ChangeError::NoRoom { lines });
+            let lines = self.affected.iter().map(|summary| summary.lines).sum();
+            return Err(ChangeError::OutOfSpace { lines });
         }
 
-        self.touched_of(&unfinished_list.link).is_unfinished = true;
-        Ok(self.touched)
+        self.summary_for_link(&unfinished_list.link).is_unfinished = true;
+        Ok(self.affected)
     }
 
-    fn touch(&mut self, link: &str, delivery: &FoundDelivery) {
-        let summary = self.touched_of(link);
+    fn record_affected(&mut self, link: &str, delivery: &DeliveryDetails) {
+        let summary = self.summary_for_link(link);
         summary.batches += 1;
         summary.lines += delivery.lines;
         summary.accepted_first_ms = summary.accepted_first_ms.min(delivery.accepted_at.first);
@@ -492,63 +509,68 @@ impl ChangeProgress {
     }
 
     /// The summary for `link`, which is created on first use.
-    fn touched_of(&mut self, link: &str) -> &mut Touched {
-        if let Some(index) = self.touched.iter().position(|summary| summary.link == link) {
-            return &mut self.touched[index];
+    fn summary_for_link(&mut self, link: &str) -> &mut AffectedBatches {
+        if let Some(index) = self.affected.iter().position(|summary| summary.link == link) {
+            return &mut self.affected[index];
         }
 
-        let index = self.touched.len();
-        self.touched.push(Touched {
+        let index = self.affected.len();
+        self.affected.push(AffectedBatches {
             link: link.to_owned(),
             batches: 0,
             lines: 0,
-            accepted_first_ms: Wall::MAX,
-            accepted_last_ms: Wall::MIN,
+            accepted_first_ms: WallTime::MAX,
+            accepted_last_ms: WallTime::MIN,
             is_unfinished: false,
         });
-        &mut self.touched[index]
+        &mut self.affected[index]
     }
 }
 
 impl Spool {
-    /// Prepares a change. [`Self::change_slice`] then applies it slice by slice.
-    pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
+    /// Prepares a change. [`Self::apply_change_slice`] then applies it slice by slice.
+    pub fn begin_change(&mut self, change: SpoolChange) -> Result<ChangeProgress, ChangeError> {
         let progress =
             ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id.previous())?;
 
         if !progress.is_dry_run
             && let Some(replay) = &progress.replay
         {
-            self.pin(*replay.confirmed.start())?;
+            self.pin_for_replay(*replay.time_range.start())?;
         }
         Ok(progress)
     }
 
     /// Applies the next slice of a change. Returns false if the change is done or has run out of space.
-    pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
-        let mut slice = progress.select(&self.db, self.budget.limits.slice_bytes())?;
+    pub fn apply_change_slice(
+        &mut self,
+        progress: &mut ChangeProgress,
+        now: WallTime,
+    ) -> Result<bool, SpoolError> {
+        let mut slice = progress.select_next_slice(&self.db, self.budget.limits.max_slice_bytes())?;
 
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
-        if let Some(&FoundDelivery { batch, block: Some(block), .. }) = slice.selected.first()
+        if let Some(&DeliveryDetails { batch, block: Some(block), .. }) = slice.deliveries.first()
             && progress.reads_lines()
-            && progress.approach_slices < SEGMENTS_MAX
+            && progress.decode_slices < MAX_SEGMENTS_PER_BLOCK
         {
-            let has_reached_batch = self.records.readers.other.approach(&self.db, block, batch)?;
+            let has_reached_batch =
+                self.records.body_readers.general.decode_slice_toward(&self.db, block, batch)?;
             if !has_reached_batch {
-                progress.approach_slices += 1;
+                progress.decode_slices += 1;
                 return Ok(true);
             }
         }
 
-        match self.apply_to_deliveries(progress, &mut slice.selected, now)? {
-            Grant::Now => {}
-            Grant::Soon => return Ok(true),
-            Grant::AfterDelivery => return Ok(false),
+        match self.apply_to_deliveries(progress, &mut slice.deliveries, now)? {
+            SpaceGrant::Now => {}
+            SpaceGrant::Soon => return Ok(true),
+            SpaceGrant::AfterDelivery => return Ok(false),
         }
 
-        let has_more = progress.pass(&slice);
+        let has_more = progress.advance_past(&slice);
         if !has_more && progress.replay.is_some() && !progress.is_dry_run {
-            self.unpin();
+            self.remove_replay_pin();
         }
         Ok(has_more)
     }
@@ -557,14 +579,14 @@ impl Spool {
     fn apply_to_deliveries(
         &mut self,
         progress: &mut ChangeProgress,
-        deliveries: &mut Vec<FoundDelivery>,
-        now: Wall,
-    ) -> Result<Grant, SpoolError> {
+        deliveries: &mut Vec<DeliveryDetails>,
+        now: WallTime,
+    ) -> Result<SpaceGrant, SpoolError> {
         if let Some(replay) = &mut progress.replay {
-            return self.replay(replay, deliveries, progress.is_dry_run, now);
+            return self.replay_deliveries(replay, deliveries, progress.is_dry_run, now);
         }
         if progress.is_dry_run {
-            return Ok(Grant::Now);
+            return Ok(SpaceGrant::Now);
         }
 
         self.requeue_unacknowledged(deliveries)?;
@@ -572,12 +594,12 @@ impl Spool {
             return self.move_into_ring(ring, deliveries, now);
         }
 
-        self.change(&progress.action, deliveries, now)?;
-        Ok(Grant::Now)
+        self.apply_action(&progress.action, deliveries, now)?;
+        Ok(SpaceGrant::Now)
     }
 
     /// Returns the unacknowledged batches in `deliveries` to the backlog, from where they can be moved or discarded.
-    fn requeue_unacknowledged(&mut self, deliveries: &mut [FoundDelivery]) -> Result<(), SpoolError> {
+    fn requeue_unacknowledged(&mut self, deliveries: &mut [DeliveryDetails]) -> Result<(), SpoolError> {
         if deliveries.iter().all(|delivery| delivery.state != Unacknowledged) {
             return Ok(());
         }
@@ -585,18 +607,18 @@ impl Spool {
         self.transact(|transaction| {
             for delivery in deliveries.iter_mut().filter(|delivery| delivery.state == Unacknowledged) {
                 transaction.requeue_unacknowledged(delivery.link, delivery.batch)?;
-                delivery.state = Waiting;
+                delivery.state = Queued;
             }
             Ok(())
         })
     }
 
     /// Applies an `action` that needs no space.
-    fn change(
+    fn apply_action(
         &mut self,
         action: &ChangeAction,
-        deliveries: &[FoundDelivery],
-        now: Wall,
+        deliveries: &[DeliveryDetails],
+        now: WallTime,
     ) -> Result<(), SpoolError> {
         match action {
             ChangeAction::Discard => self.transact(|transaction| {
@@ -608,14 +630,14 @@ impl Spool {
             ChangeAction::Retry => {
                 // Batches that are not set aside are already queued.
                 let set_aside: Vec<_> =
-                    deliveries.iter().filter(|delivery| delivery.state == Aside).collect();
+                    deliveries.iter().filter(|delivery| delivery.state == SetAside).collect();
                 let Some(first) = set_aside.first() else { return Ok(()) };
 
                 let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
-                self.wait_again(first.link, &ids)
+                self.requeue(first.link, &ids)
             }
-            ChangeAction::MoveTo(target) => match links::id_of(&self.db, target)? {
-                Some(target) => self.move_to(target, deliveries),
+            ChangeAction::MoveTo(target) => match links::find_id_by_name(&self.db, target)? {
+                Some(target) => self.move_to_link(target, deliveries),
                 None => Ok(()),
             },
             // `apply_to_deliveries` handles these itself.
@@ -624,7 +646,7 @@ impl Spool {
     }
 
     /// Moves batches to the backlog of `target`.
-    fn move_to(&mut self, target: LinkId, deliveries: &[FoundDelivery]) -> Result<(), SpoolError> {
+    fn move_to_link(&mut self, target: LinkRowId, deliveries: &[DeliveryDetails]) -> Result<(), SpoolError> {
         let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else { return Ok(()) };
 
         self.transact(|transaction| {
@@ -634,11 +656,11 @@ impl Spool {
             Ok(())
         })?;
 
-        let first_set_aside = if first.state == Aside { Some(first.batch) } else { None };
-        self.note_requeued(first_set_aside);
+        let first_set_aside = if first.state == SetAside { Some(first.batch) } else { None };
+        self.on_batches_requeued(first_set_aside);
 
         if let Some(link) = self.links.iter().find(|link| link.id == target) {
-            link.leases.added(first.batch, last.batch);
+            link.leases.on_rows_queued(first.batch, last.batch);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::humanize::ShellWord;
-use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
+use topology::model::{HoldRetention, LinkFilter, OverflowPolicy, RingShard, ShardLinkName};
 
 use crate::ids::LinkIndex;
 
@@ -25,16 +25,16 @@ pub struct SpoolConfig {
     pub link_sets: Vec<LinkSet>,
     /// The origins that route all their batches to this node. Only for these origins does a gap in the sequence numbers
     /// mean that a batch is missing.
-    pub gathered: Vec<String>,
+    pub fully_routed_origins: Vec<String>,
     /// The agents and brokers in the topology, if known. The spool deletes the records of all other nodes.
     pub nodes: Option<Vec<String>>,
     /// Limit on pages in use plus write-ahead log. `None` means 4 GiB, but at most
     /// half of the free disk space.
     pub max_size_bytes: Option<u64>,
     /// Whether a full spool rejects new metrics or drops the oldest ones.
-    pub when_full: WhenFull,
+    pub when_full: OverflowPolicy,
     /// Whether the links were read from the spool file instead of a topology.
-    pub is_from_file: bool,
+    pub is_from_spool_file: bool,
 }
 
 impl SpoolConfig {
@@ -43,26 +43,26 @@ impl SpoolConfig {
         Self {
             dir: dir.to_owned(),
             node: node.to_owned(),
-            queues: vec![QueueConfig { name: "/queue/graphite".to_owned(), refuse_at_bytes: None }],
+            queues: vec![QueueConfig { name: "/queue/graphite".to_owned(), reject_at_bytes: None }],
             links: vec![LinkConfig { name: link.to_owned(), ..LinkConfig::default() }],
             link_sets: vec![LinkSet { queue: 0, links: vec![LinkIndex::FIRST] }],
-            gathered: Vec::new(),
+            fully_routed_origins: Vec::new(),
             nodes: None,
             max_size_bytes: Some(64 << 20),
-            when_full: WhenFull::Refuse,
-            is_from_file: false,
+            when_full: OverflowPolicy::Refuse,
+            is_from_spool_file: false,
         }
     }
 
     /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
     /// queue.
-    pub(super) fn set_of(&self, link: LinkIndex) -> usize {
+    pub(super) fn link_set_index(&self, link: LinkIndex) -> usize {
         self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
     }
 
     /// The name of the queue that `link` carries.
-    pub(super) fn queue_of(&self, link: LinkIndex) -> &str {
-        let link_set = self.link_sets.get(self.set_of(link));
+    pub(super) fn queue_name(&self, link: LinkIndex) -> &str {
+        let link_set = self.link_sets.get(self.link_set_index(link));
         let queue_index = link_set.map_or(0, |set| set.queue);
         &self.queues[queue_index].name
     }
@@ -71,19 +71,21 @@ impl SpoolConfig {
     /// exactly one link or ring. Also returns the valid values for `LINK`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
         let queue_links = LinkIndex::enumerate(&self.links)
-            .filter(|(index, _)| self.queue_of(*index) == queue)
+            .filter(|(index, _)| self.queue_name(*index) == queue)
             .map(|(_, link)| link.name.as_str());
-        let queue_targets = ShardLink::targets(queue_links);
+        let queue_targets = ShardLinkName::spool_move_targets(queue_links);
 
         let (target, choices) = match queue_targets.as_slice() {
             [target] => (target.as_str(), Vec::new()),
-            [] => ("LINK", ShardLink::targets(self.links.iter().map(|link| link.name.as_str()))),
+            [] => {
+                ("LINK", ShardLinkName::spool_move_targets(self.links.iter().map(|link| link.name.as_str())))
+            }
             targets => ("LINK", targets.to_vec()),
         };
 
-        let dir = ShellWord::path(&self.dir);
-        let from = ShellWord::of(from);
-        let to = ShellWord::of(target);
+        let dir = ShellWord::from_path(&self.dir);
+        let from = ShellWord::new(from);
+        let to = ShellWord::new(target);
         let command = format!("packetboat spool move --dir {dir} --from {from} --to {to}");
         (command, choices)
     }
@@ -95,7 +97,7 @@ pub struct QueueConfig {
     /// Its name.
     pub name: String,
     /// The spool stops accepting metrics for the queue once one of its links has a backlog of this many stored bytes.
-    pub refuse_at_bytes: Option<u64>,
+    pub reject_at_bytes: Option<u64>,
 }
 
 /// The links that a batch is routed to. They all carry the same queue.
@@ -118,7 +120,7 @@ pub enum BacklogName<'a> {
 
 impl<'a> BacklogName<'a> {
     /// Parses a stored name.
-    pub fn of(name: &'a str) -> Self {
+    pub fn parse(name: &'a str) -> Self {
         match name.strip_prefix("subscribers:") {
             Some(queue) => Self::Subscribers(queue),
             None => Self::Link(name),
@@ -141,29 +143,29 @@ pub struct LinkConfig {
     /// Its name. It identifies the backlog.
     pub name: String,
     /// The comma-separated nodes that may receive its batches. Empty for a database.
-    pub leads_to: String,
+    pub downstream_nodes: String,
     /// The sequence that numbers its batches. All links in a set use the same sequence.
     pub sequence: u8,
     /// Selects the metrics that it carries. Subscribers use the default.
-    pub takes: LinkFilter,
+    pub filter: LinkFilter,
     /// Its shard, if it belongs to a ring.
-    pub ring: Option<RingPlace>,
+    pub ring: Option<RingShard>,
     /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.
     pub max_size_bytes: Option<u64>,
     /// Whether fresh batches are sent ahead of the backlog. Otherwise all batches are sent in strict order.
     pub fresh_first: bool,
     /// Whether strict order applies only within each site.
-    pub is_by_site: bool,
+    pub is_ordered_per_site: bool,
     /// Whether the next hop rejects duplicates. If so, its receipts are committed immediately, so that few batches are
     /// resent after a crash.
-    pub refuses_repeats: bool,
+    pub rejects_duplicates: bool,
     /// Whether it sends uncompressed bodies over STOMP. The next hop may read them faster than one core can decode
     /// them.
-    pub is_plain: bool,
+    pub is_uncompressed: bool,
     /// Batches that were accepted longer ago than this are dropped.
     pub max_age: Option<Duration>,
     /// How long to keep confirmed batches. With `None` they are deleted immediately.
-    pub hold: Option<Hold>,
+    pub hold: Option<HoldRetention>,
     /// Identifies the broker and the queue that it sends to. Its send sequence numbers are recorded under this name.
     pub broker_queue: Option<Arc<str>>,
     /// Whether it retains each batch until a reader of that queue acknowledges it.

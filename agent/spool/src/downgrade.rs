@@ -1,9 +1,9 @@
 //! Converts a spool to format 4, so that releases 0.2.0 and 0.3.0 can open it after a rollback.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
 use crate::tables::migration::format_4;
-use crate::{Change, ChangeAction, ChangeError, Selection, Spool, SpoolError, stored_version};
+use crate::{BatchSelection, ChangeAction, ChangeError, Spool, SpoolChange, SpoolError, read_schema_version};
 
 /// Why a spool still has the current format. It remains usable by this release.
 #[derive(Debug, thiserror::Error)]
@@ -27,23 +27,26 @@ pub enum DowngradeError {
 impl Spool {
     /// Returns the unacknowledged batches to the backlog, converts the file to format 4 and closes it. Returns the
     /// number of requeued metrics.
-    pub fn downgrade(mut self, now: Wall) -> Result<u64, DowngradeError> {
+    pub fn downgrade(mut self, now: WallTime) -> Result<u64, DowngradeError> {
         if !self.records.salvages.is_empty() {
             return Err(DowngradeError::Salvaging);
         }
 
-        let requeue =
-            Change { selection: Selection::default(), action: ChangeAction::Requeue, is_dry_run: false };
+        let requeue = SpoolChange {
+            selection: BatchSelection::default(),
+            action: ChangeAction::Requeue,
+            is_dry_run: false,
+        };
         let mut progress = self.begin_change(requeue)?;
-        while self.change_slice(&mut progress, now)? {}
-        let requeued_lines = progress.into_touched()?.iter().map(|link| link.lines).sum();
+        while self.apply_change_slice(&mut progress, now)? {}
+        let requeued_lines = progress.into_affected_batches()?.iter().map(|link| link.lines).sum();
 
-        format_4::downgrade(&mut self.db).map_err(SpoolError::from)?;
+        format_4::downgrade_to_format_4(&mut self.db).map_err(SpoolError::from)?;
 
         // Closing the spool checkpoints the write-ahead log, unless another process has the file open.
         let dir = self.config.dir.clone();
         drop(self);
-        if stored_version(&dir) != Some(4) {
+        if read_schema_version(&dir) != Some(4) {
             return Err(DowngradeError::InUse);
         }
         Ok(requeued_lines)

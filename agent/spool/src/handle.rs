@@ -16,40 +16,40 @@ mod write_request;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
-use forwarder::{Clock, Epoch, Lane, LeaseKey, Period, Wall};
-use line::Input;
+use forwarder::batch::MAX_BATCH_RAW_BYTES;
+use forwarder::{Clock, Epoch, Lane, LeaseKey, TimeRange, WallTime};
+use line::InputKind;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::commit_policy::{GROUP_ACKS_MAX, OpenLines};
+use crate::commit_policy::{MAX_GROUP_ACKS, OpenBatchTiming};
 use crate::handle::full_queues::FullQueues;
-use crate::handle::group::Group;
-use crate::handle::pending::{Ack, LeaseRequest, Pending};
+use crate::handle::group::CommitGroup;
+use crate::handle::pending::{LeaseAck, LeaseRequest, PendingSpoolWork};
 use crate::handle::write_request::{CommitGuard, MemoryPermit, QueuedWrite};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
-use crate::retention::SharedRetention;
-use crate::space::budget::Purpose;
+use crate::retention::SharedRetentionState;
+use crate::space::budget::WritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    Acknowledgement, Commit, CommitError, DropReason, LinkConfig, LinkSet, Outage, Outstanding, Report,
-    Spool, SpoolClosed, SpoolConfig, SpoolError, SpoolReadError, Verdict,
+    Acknowledgement, CommitError, CommitStatus, DeliveryOutcome, DropReason, LinkConfig, LinkSet, Outage,
+    Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolReadError, SpoolReport, UnackedSummary,
 };
 
 pub use crate::handle::thread::SpoolThread;
-pub use crate::handle::write_request::{CommitTrigger, Entry, Slot};
+pub use crate::handle::write_request::{CommitTrigger, WritePermit, WriteRequest};
 
 /// Maximum number of full batches that are sealed but not yet committed. This bounds the memory between ingest and
 /// disk.
-const SLOTS: usize = 64;
+const MAX_UNCOMMITTED_BATCHES: usize = 64;
 /// A full batch takes this many semaphore permits, so that as many small batches fit in its place.
-const SHARES_OF_A_SLOT: usize = 16;
-const BYTES_PER_PERMIT: usize = BATCH_RAW_BYTES_MAX / SHARES_OF_A_SLOT;
+const PERMITS_PER_FULL_BATCH: usize = 16;
+const BYTES_PER_PERMIT: usize = MAX_BATCH_RAW_BYTES / PERMITS_PER_FULL_BATCH;
 
 /// A link that leases nothing for this long is probably down.
-const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often a flush checks whether the links have leased their batches.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -59,31 +59,31 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A handle uses the link indices from when it was created. It stays valid for all links that a reload leaves running.
 #[derive(Clone)]
 pub struct SpoolHandle {
-    commands: mpsc::Sender<Command>,
-    slots: Arc<Semaphore>,
-    full: watch::Receiver<FullQueues>,
+    commands: mpsc::Sender<SpoolThreadCommand>,
+    memory_permits: Arc<Semaphore>,
+    full_queues: watch::Receiver<FullQueues>,
     failures: watch::Receiver<()>,
-    pending: Arc<Pending>,
-    links: Arc<Links>,
-    retention: Arc<Mutex<SharedRetention>>,
+    pending: Arc<PendingSpoolWork>,
+    links: Arc<ConfiguredLinks>,
+    retention: Arc<Mutex<SharedRetentionState>>,
     /// Locked during a change, because the spool has only one replay pin.
-    changing: Arc<tokio::sync::Mutex<()>>,
+    change_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Counts what the spool thread commits. It must not block. `()` counts nothing.
 pub trait CommitObserver: Send + Sync + 'static {
     /// A commit took this long.
-    fn committed(&self, _seconds: f64) {}
-    /// A batch with this many lines per [`Input`] is now durable.
-    fn accepted(&self, _lines: &[u32; Input::ALL.len()]) {}
+    fn on_commit(&self, _seconds: f64) {}
+    /// A batch with this many lines per [`InputKind`] is now durable.
+    fn on_batch_accepted(&self, _lines: &[u32; InputKind::ALL.len()]) {}
     /// A batch from this node was a duplicate.
-    fn duplicate(&self, _origin: &str) {}
+    fn on_duplicate(&self, _origin: &str) {}
 }
 
 impl CommitObserver for () {}
 
 /// The links of one configuration.
-struct Links {
+struct ConfiguredLinks {
     /// Indexed by link.
     leases: Vec<Arc<LinkLeases>>,
     /// Indexed by link.
@@ -91,8 +91,8 @@ struct Links {
     sets: Vec<LinkSet>,
 }
 
-impl Links {
-    fn of(spool: &Spool) -> Arc<Self> {
+impl ConfiguredLinks {
+    fn from_spool(spool: &Spool) -> Arc<Self> {
         Arc::new(Self {
             leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
             configs: spool.config.links.clone(),
@@ -102,7 +102,7 @@ impl Links {
 }
 
 /// Work to run on the spool between transactions. Its errors are handled like transaction errors.
-type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
+type SpoolJob = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
 /// Which next-hop confirmations a read must see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,15 +114,15 @@ pub enum ReadConsistency {
 }
 
 /// A message to the spool thread.
-enum Command {
+enum SpoolThreadCommand {
     /// Adds a write to the next group commit.
     Append(QueuedWrite, MemoryPermit),
     /// Wakes the thread to write acks or serve a lease request.
-    Nudge,
+    Wake,
     /// Reports that a sender has started to wait for a batch in the group.
-    Hurry,
+    ExpediteCommit,
     /// Runs a closure between two transactions.
-    Work(Work, ReadConsistency),
+    RunJob(SpoolJob, ReadConsistency),
     /// Runs periodic maintenance.
     Tick,
     /// Stops accepting commands.
@@ -133,32 +133,34 @@ impl SpoolHandle {
     /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
     pub fn new(spool: Spool, metrics: Arc<impl CommitObserver>, clock: Clock) -> (Self, SpoolThread) {
         // Uncommitted batches must fit into the headroom below the limit.
-        let has_little_headroom = spool.budget.limits.margin_bytes() < (SLOTS * BATCH_RAW_BYTES_MAX) as u64;
-        let max_batches = if has_little_headroom { SLOTS / 2 } else { SLOTS };
+        let has_little_headroom =
+            spool.budget.limits.headroom_bytes() < (MAX_UNCOMMITTED_BATCHES * MAX_BATCH_RAW_BYTES) as u64;
+        let max_batches =
+            if has_little_headroom { MAX_UNCOMMITTED_BATCHES / 2 } else { MAX_UNCOMMITTED_BATCHES };
 
-        let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
-        let (full_queues_sender, full_queues) = watch::channel(FullQueues::of(&spool));
+        let (commands, inbox) = mpsc::channel(MAX_UNCOMMITTED_BATCHES * PERMITS_PER_FULL_BATCH);
+        let (full_queues_sender, full_queues) = watch::channel(FullQueues::from_spool(&spool));
         let (failure_sender, failures) = watch::channel(());
 
         let handle = Self {
             commands,
-            slots: Arc::new(Semaphore::new(max_batches * SHARES_OF_A_SLOT)),
-            full: full_queues,
+            memory_permits: Arc::new(Semaphore::new(max_batches * PERMITS_PER_FULL_BATCH)),
+            full_queues,
             failures,
             pending: Arc::default(),
-            links: Links::of(&spool),
+            links: ConfiguredLinks::from_spool(&spool),
             retention: Arc::clone(&spool.in_memory.retention.shared),
-            changing: Arc::default(),
+            change_lock: Arc::default(),
         };
 
         let worker = SpoolThread {
             spool,
             inbox,
             pending: Arc::clone(&handle.pending),
-            group: Group::default(),
-            has_slices: true,
+            group: CommitGroup::default(),
+            has_background_work: true,
             acked_at: None,
-            full: full_queues_sender,
+            full_queues: full_queues_sender,
             failures: failure_sender,
             metrics,
             clock,
@@ -169,17 +171,17 @@ impl SpoolHandle {
     /// Writes `request` in one transaction, and returns once it is durable.
     ///
     /// A batch that several senders share must survive the cancellation of one of them. For that, get a permit from
-    /// [`Self::slot`] first, and then call [`Self::append`].
-    pub async fn write(&self, request: impl Into<Entry>) -> Result<(), CommitError> {
-        let permit = self.slot().await;
-        let commit = Arc::<Commit>::default();
+    /// [`Self::acquire_write_permit`] first, and then call [`Self::append`].
+    pub async fn write(&self, request: impl Into<WriteRequest>) -> Result<(), CommitError> {
+        let permit = self.acquire_write_permit().await;
+        let commit = Arc::<CommitStatus>::default();
         self.append(request, Arc::clone(&commit), permit);
 
-        commit.settled().await
+        commit.wait_for_result().await
     }
 
     /// Returns the current backlogs, counters and space usage.
-    pub async fn report(&self) -> Result<Report, SpoolReadError> {
+    pub async fn report(&self) -> Result<SpoolReport, SpoolReadError> {
         self.read(|spool| spool.report()).await
     }
 
@@ -190,48 +192,48 @@ impl SpoolHandle {
         &self,
         config: SpoolConfig,
         running: Vec<String>,
-    ) -> Result<Option<Self>, SpoolClosed> {
+    ) -> Result<Option<Self>, SpoolClosedError> {
         let apply_config = move |spool: &mut Spool| {
             spool.reconfigure(config, &running)?;
-            Ok(Links::of(spool))
+            Ok(ConfiguredLinks::from_spool(spool))
         };
-        let Some(links) = self.attempt(apply_config).await? else { return Ok(None) };
+        let Some(links) = self.try_run(apply_config).await? else { return Ok(None) };
 
         // The thread publishes the new queues before it responds to the next command.
-        self.inspect(|_| ()).await?;
+        self.run_on_thread(|_| ()).await?;
         Ok(Some(Self { links, ..self.clone() }))
     }
 
     /// Waits until the spool accepts metrics for `queue`. Cancel-safe.
-    pub async fn room(&self, queue: &str) {
-        self.wait_until(|full_queues| !full_queues.has(queue)).await;
+    pub async fn wait_for_capacity(&self, queue: &str) {
+        self.wait_until(|full_queues| !full_queues.is_queue_full(queue)).await;
     }
 
     /// Waits until the spool accepts metrics for at least one queue. Cancel-safe.
-    pub async fn any_room(&self) {
-        self.wait_until(|full_queues| !full_queues.all()).await;
+    pub async fn wait_for_any_capacity(&self) {
+        self.wait_until(|full_queues| !full_queues.are_all_full()).await;
     }
 
     async fn wait_until(&self, has_capacity: impl Fn(&FullQueues) -> bool) {
         // Fast path: listeners call this on every read, and there is nearly always space.
-        if has_capacity(&self.full.borrow()) {
+        if has_capacity(&self.full_queues.borrow()) {
             return;
         }
 
         // Once the thread has exited, the spool accepts nothing more. Wait for the process to exit.
-        if self.full.clone().wait_for(has_capacity).await.is_err() {
+        if self.full_queues.clone().wait_for(has_capacity).await.is_err() {
             std::future::pending().await
         }
     }
 
     /// The queues of the spool, and which of them are full now.
-    pub fn full(&self) -> FullQueues {
-        self.full.borrow().clone()
+    pub fn full_queues(&self) -> FullQueues {
+        self.full_queues.borrow().clone()
     }
 
-    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a [`Commit`]
+    /// Signals each failure to commit lines, and closes when the spool thread exits. A task that waits for a [`CommitStatus`]
     /// gets the failure from there and does not need this channel.
-    pub fn failures(&self) -> watch::Receiver<()> {
+    pub fn watch_commit_failures(&self) -> watch::Receiver<()> {
         self.failures.clone()
     }
 
@@ -239,16 +241,16 @@ impl SpoolHandle {
     pub fn is_behind(&self, link_set: usize) -> bool {
         self.links.sets[link_set].links.iter().any(|&link| {
             let leases = &self.links.leases[link];
-            let lane = leases.newest_lane();
-            leases.has_waiting(lane) && !self.pending.has_asked(leases, lane)
+            let lane = leases.lane_for_new_batches();
+            leases.has_queued(lane) && !self.pending.has_lease_request(leases, lane)
         })
     }
 
     /// Waits until [`Self::is_behind`] is false. Cancel-safe.
-    pub async fn caught_up(&self, link_set: usize) {
+    pub async fn wait_for_links_to_catch_up(&self, link_set: usize) {
         loop {
             // Subscribe before the check, so that no notification is missed.
-            let lease_activity = self.pending.leasing.notified();
+            let lease_activity = self.pending.lease_activity.notified();
             if !self.is_behind(link_set) {
                 return;
             }
@@ -257,34 +259,34 @@ impl SpoolHandle {
     }
 
     /// Waits for a permit to append one batch. Cancel-safe.
-    pub async fn slot(&self) -> Slot {
-        self.slot_for(BATCH_RAW_BYTES_MAX).await
+    pub async fn acquire_write_permit(&self) -> WritePermit {
+        self.acquire_write_permit_for(MAX_BATCH_RAW_BYTES).await
     }
 
     /// Waits for a permit to append one batch of weight `bytes`. Cancel-safe.
-    pub async fn slot_for(&self, bytes: usize) -> Slot {
-        let permit_count = bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, SHARES_OF_A_SLOT);
+    pub async fn acquire_write_permit_for(&self, bytes: usize) -> WritePermit {
+        let permit_count = bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, PERMITS_PER_FULL_BATCH);
         let permit_count = u32::try_from(permit_count).unwrap_or(u32::MAX);
-        let Ok(permits) = Arc::clone(&self.slots).acquire_many_owned(permit_count).await else {
+        let Ok(permits) = Arc::clone(&self.memory_permits).acquire_many_owned(permit_count).await else {
             // The semaphore is never closed.
             return std::future::pending().await;
         };
 
         let inbox = self.commands.clone().reserve_owned().await.ok();
-        Slot { memory: MemoryPermit(permits), inbox }
+        WritePermit { memory: MemoryPermit(permits), inbox }
     }
 
     /// Appends `request` in one transaction. `commit` is settled once the transaction is durable or has failed.
-    pub fn append(&self, request: impl Into<Entry>, commit: Arc<Commit>, permit: Slot) {
-        let Slot { memory, inbox } = permit;
+    pub fn append(&self, request: impl Into<WriteRequest>, commit: Arc<CommitStatus>, permit: WritePermit) {
+        let WritePermit { memory, inbox } = permit;
         let request = request.into();
 
         if matches!(request.trigger, CommitTrigger::Full(_)) {
             // A sender may start to wait after its batch has filled up.
             let commands = self.commands.downgrade();
-            commit.on_hurry(move || {
+            commit.set_expedite_callback(move || {
                 if let Some(commands) = commands.upgrade() {
-                    commands.try_send(Command::Hurry).ok();
+                    commands.try_send(SpoolThreadCommand::ExpediteCommit).ok();
                 }
             });
         }
@@ -292,27 +294,27 @@ impl SpoolHandle {
         // If the thread has exited, dropping the guard reports that to the senders.
         let guard = CommitGuard(commit);
         if let Some(inbox) = inbox {
-            inbox.send(Command::Append(QueuedWrite::new(request, guard), memory));
+            inbox.send(SpoolThreadCommand::Append(QueuedWrite::new(request, guard), memory));
         }
     }
 
     /// Applies the `commit_interval` setting.
     pub fn set_commit_interval(&self, commit_interval: Option<Duration>) {
-        self.pending.policy.lock().commit_interval = commit_interval;
+        self.pending.commit_policy.lock().commit_interval = commit_interval;
     }
 
     /// When the commit policy wants an open batch to be sealed and appended.
-    pub fn seal_at(&self, lines: OpenLines) -> Instant {
-        self.pending.policy.lock().seal_at(lines, Instant::now())
+    pub fn seal_deadline(&self, lines: OpenBatchTiming) -> Instant {
+        self.pending.commit_policy.lock().schedule_seal(lines, Instant::now())
     }
 
     /// Commits all write requests, then waits briefly for links without a backlog to lease their fresh batches.
-    pub async fn flush(&self) -> Result<(), SpoolClosed> {
+    pub async fn flush(&self) -> Result<(), SpoolClosedError> {
         // The thread commits everything before it runs the closure.
-        self.inspect(|_| ()).await?;
+        self.run_on_thread(|_| ()).await?;
 
-        let deadline = Instant::now() + FLUSH_WAIT_MAX;
-        let will_lease_soon = |link: &Arc<LinkLeases>| link.has_more(Lane::Fresh) && !link.has_backlog();
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let will_lease_soon = |link: &Arc<LinkLeases>| link.has_unsent(Lane::Fresh) && !link.has_backlog();
         while self.links.leases.iter().any(will_lease_soon) && Instant::now() < deadline {
             sleep(FLUSH_POLL_INTERVAL).await;
         }
@@ -321,37 +323,41 @@ impl SpoolHandle {
 
     /// Counts `lines` that arrived at `now` and were lost without their sender knowing. The next tick adds them to the
     /// loss list.
-    pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
-        self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
+    pub fn record_loss(&self, reason: DropReason, lines: u32, now: WallTime) {
+        self.pending.add_loss(InputLoss {
+            reason,
+            lines: u64::from(lines),
+            arrived_at: TimeRange::from_instant(now),
+        });
     }
 
     /// Records that a broker lost about this many `lines` from the agent `sender`. Returns false if the caller must retry.
-    pub async fn lose_at_broker(
+    pub async fn record_broker_loss(
         &self,
         sender: Arc<str>,
         lines: u64,
-        accepted_at: Period,
-        now: Wall,
-    ) -> Result<bool, SpoolClosed> {
-        let loss = InputLoss { reason: DropReason::AtBroker, lines, came_at: accepted_at };
+        accepted_at: TimeRange,
+        now: WallTime,
+    ) -> Result<bool, SpoolClosedError> {
+        let loss = InputLoss { reason: DropReason::AtBroker, lines, arrived_at: accepted_at };
         let record_loss = move |spool: &mut Spool| {
-            if !spool.may_write(Purpose::Bookkeeping) {
+            if !spool.try_reserve_space(WritePurpose::Bookkeeping) {
                 return Ok(false);
             }
-            spool.transact(|transaction| transaction.lose_at(&loss, sender, now))?;
+            spool.transact(|transaction| transaction.record_loss_at(&loss, sender, now))?;
             Ok(true)
         };
 
-        let is_recorded = self.attempt(record_loss).await?;
+        let is_recorded = self.try_run(record_loss).await?;
         Ok(is_recorded.unwrap_or(false))
     }
 
     /// Runs `work` on the spool between two transactions.
-    pub async fn inspect<T: Send + 'static>(
+    pub async fn run_on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Spool) -> T + Send + 'static,
-    ) -> Result<T, SpoolClosed> {
-        self.attempt(|spool| Ok(work(spool))).await?.ok_or(SpoolClosed)
+    ) -> Result<T, SpoolClosedError> {
+        self.try_run(|spool| Ok(work(spool))).await?.ok_or(SpoolClosedError)
     }
 
     /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
@@ -360,18 +366,18 @@ impl SpoolHandle {
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<T, SpoolReadError> {
-        self.read_at(ReadConsistency::Exact, read).await
+        self.read_with_consistency(ReadConsistency::Exact, read).await
     }
 
     /// Like [`Self::read`], with the given `consistency`.
-    pub async fn read_at<T: Send + 'static>(
+    pub async fn read_with_consistency<T: Send + 'static>(
         &self,
         consistency: ReadConsistency,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<T, SpoolReadError> {
         loop {
             let read = read.clone();
-            let attempt = self.attempt_at(consistency, move |spool| match read(spool) {
+            let attempt = self.try_run_with_consistency(consistency, move |spool| match read(spool) {
                 // The spool thread handles corruption. All other errors go to the caller.
                 Err(error @ SpoolError::Corrupt(_)) => Err(error),
                 result => Ok(result),
@@ -386,18 +392,18 @@ impl SpoolHandle {
 
     /// Runs `work` between transactions. Returns `None` if it failed and the thread recovered, by freeing space on a
     /// full disk or replacing a corrupt file.
-    async fn attempt<T: Send + 'static>(
+    async fn try_run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
-    ) -> Result<Option<T>, SpoolClosed> {
-        self.attempt_at(ReadConsistency::Exact, work).await
+    ) -> Result<Option<T>, SpoolClosedError> {
+        self.try_run_with_consistency(ReadConsistency::Exact, work).await
     }
 
-    async fn attempt_at<T: Send + 'static>(
+    async fn try_run_with_consistency<T: Send + 'static>(
         &self,
         consistency: ReadConsistency,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
-    ) -> Result<Option<T>, SpoolClosed> {
+    ) -> Result<Option<T>, SpoolClosedError> {
         let (reply, response) = oneshot::channel();
         let job = Box::new(move |spool: &mut Spool| {
             // An error drops `reply`, which the caller sees as `None`.
@@ -406,25 +412,25 @@ impl SpoolHandle {
             Ok(())
         });
 
-        self.send(Command::Work(job, consistency)).await?;
+        self.send(SpoolThreadCommand::RunJob(job, consistency)).await?;
         Ok(response.await.ok())
     }
 
     /// Writes to the outage list. Returns false if the caller must retry.
-    pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
-        let is_written = self.attempt(move |spool| spool.write_outages(&outages)).await?;
+    pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosedError> {
+        let is_written = self.try_run(move |spool| spool.write_outages(&outages)).await?;
         Ok(is_written.unwrap_or(false))
     }
 
     /// Runs spool maintenance. Call this about once per second.
-    pub async fn tick(&self) -> Result<(), SpoolClosed> {
-        self.send(Command::Tick).await
+    pub async fn tick(&self) -> Result<(), SpoolClosedError> {
+        self.send(SpoolThreadCommand::Tick).await
     }
 
     /// Stops the thread after it has finished the work that was already sent.
     pub async fn close(&self) {
         // If this fails, the thread has already exited.
-        self.send(Command::Close).await.ok();
+        self.send(SpoolThreadCommand::Close).await.ok();
     }
 
     /// Ends a lease of `link`. The spool thread writes the outcome together with the next lines.
@@ -432,29 +438,29 @@ impl SpoolHandle {
         &self,
         link: LinkIndex,
         key: LeaseKey,
-        outcome: Verdict,
-    ) -> Result<(), SpoolClosed> {
+        outcome: DeliveryOutcome,
+    ) -> Result<(), SpoolClosedError> {
         if self.commands.is_closed() {
-            return Err(SpoolClosed);
+            return Err(SpoolClosedError);
         }
 
         // If the lease has ended already, there is nothing to write.
-        let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
-        let ack_count = self.pending.add_ack(Ack { link: self.leases(link), rows, outcome });
+        let Some(rows) = self.links.leases[link].end_lease(key) else { return Ok(()) };
+        let ack_count = self.pending.add_ack(LeaseAck { link: self.leases(link), rows, outcome });
 
-        let is_commit_urgent = ack_count >= GROUP_ACKS_MAX
-            || self.links.configs[link].refuses_repeats
-            || self.full.borrow().any();
+        let is_commit_urgent = ack_count >= MAX_GROUP_ACKS
+            || self.links.configs[link].rejects_duplicates
+            || self.full_queues.borrow().is_any_full();
         if is_commit_urgent {
-            self.nudge();
+            self.wake_thread();
         }
         Ok(())
     }
 
     /// Wakes the spool thread, so that it reads the pending acks and the lease requests.
-    pub(super) fn nudge(&self) {
+    pub(super) fn wake_thread(&self) {
         // If the inbox is full, the thread reads them anyway.
-        drop(self.commands.try_send(Command::Nudge));
+        drop(self.commands.try_send(SpoolThreadCommand::Wake));
     }
 
     /// Passes on a report from a reader of a broker queue. The next tick applies it to all links.
@@ -464,7 +470,7 @@ impl SpoolHandle {
 
     /// Records that the messages of `run` come after all earlier messages of `link`.
     pub fn start_run(&self, link: LinkIndex, run: Epoch) {
-        self.links.leases[link].outstanding.lock().run = Some(run);
+        self.links.leases[link].unacked_summary.lock().run = Some(run);
         self.retention.lock().runs.insert(run);
     }
 
@@ -475,7 +481,7 @@ impl SpoolHandle {
 
     /// Records whether a reader of `link` is not replying. If so, a missing message is not proven to be lost.
     pub fn set_silent_reader(&self, link: LinkIndex, has_silent_reader: bool) {
-        self.links.leases[link].outstanding.lock().has_silent_reader = has_silent_reader;
+        self.links.leases[link].unacked_summary.lock().has_silent_reader = has_silent_reader;
     }
 
     /// Records whether the agent has stopped accepting metrics. If so, the spool needs no space for new ones.
@@ -484,8 +490,8 @@ impl SpoolHandle {
     }
 
     /// The unacknowledged messages of `link`, as of the last tick.
-    pub fn outstanding(&self, link: LinkIndex) -> Outstanding {
-        self.links.leases[link].outstanding.lock().clone()
+    pub fn unacked_summary(&self, link: LinkIndex) -> UnackedSummary {
+        self.links.leases[link].unacked_summary.lock().clone()
     }
 
     /// Whether `link` has a backlog besides its fresh batches.
@@ -495,33 +501,33 @@ impl SpoolHandle {
 
     /// Waits until `link` may have a backlog. Each tick wakes the links that have one. Only the link's backlog lane
     /// task may call this.
-    pub async fn backlog_noticed(&self, link: LinkIndex) {
-        self.links.leases[link].given_back(Lane::Backlog).await;
+    pub async fn wait_for_backlog(&self, link: LinkIndex) {
+        self.links.leases[link].wait_for_release(Lane::Backlog).await;
     }
 
     /// Records whether the next hop of `link` refuses the backlog connection. If so, the fresh connection also carries
     /// the backlog.
-    pub fn strand_backlog(&self, link: LinkIndex, is_disconnected: bool) {
-        self.links.leases[link].strand_backlog(is_disconnected);
+    pub fn set_backlog_disconnected(&self, link: LinkIndex, is_disconnected: bool) {
+        self.links.leases[link].set_backlog_disconnected(is_disconnected);
     }
 
     /// Requests read-ahead in a lane of `link`. The receiver completes once a batch has become available in that lane,
     /// although a limit may have dropped the batch since.
-    pub(super) fn read_ahead(
+    pub(super) fn request_read_ahead(
         &self,
         link: LinkIndex,
         lane: Lane,
-    ) -> Result<oneshot::Receiver<()>, SpoolClosed> {
+    ) -> Result<oneshot::Receiver<()>, SpoolClosedError> {
         let (reply, response) = oneshot::channel();
-        self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
+        self.pending.lease_requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
-            return Err(SpoolClosed);
+            return Err(SpoolClosedError);
         }
 
-        self.pending.leasing.notify_waiters();
+        self.pending.lease_activity.notify_waiters();
         // Otherwise the next commit serves the request.
-        if self.links.leases[link].has_waiting(lane) {
-            self.nudge();
+        if self.links.leases[link].has_queued(lane) {
+            self.wake_thread();
         }
         Ok(response)
     }
@@ -530,7 +536,7 @@ impl SpoolHandle {
         Arc::clone(&self.links.leases[link])
     }
 
-    async fn send(&self, command: Command) -> Result<(), SpoolClosed> {
-        self.commands.send(command).await.map_err(|_| SpoolClosed)
+    async fn send(&self, command: SpoolThreadCommand) -> Result<(), SpoolClosedError> {
+        self.commands.send(command).await.map_err(|_| SpoolClosedError)
     }
 }

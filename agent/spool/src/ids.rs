@@ -49,9 +49,9 @@ impl<T> IndexMut<LinkIndex> for Vec<T> {
 
 /// A row of the `link` table. It identifies a backlog, even after its link is renamed or removed from the topology.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct LinkId(i64);
+pub(crate) struct LinkRowId(i64);
 
-impl LinkId {
+impl LinkRowId {
     /// Stands for the node itself in the tallies and the loss list. It precedes all links.
     pub(crate) const NODE: Self = Self(0);
 
@@ -66,9 +66,9 @@ impl LinkId {
 /// The id is local to one spool. Across nodes, a batch is identified by its [`Number`](crate::Number).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct BatchId(pub(crate) i64);
+pub struct BatchRowId(pub(crate) i64);
 
-impl BatchId {
+impl BatchRowId {
     /// Precedes all batches. Cursors start here.
     pub(crate) const NONE: Self = Self(0);
     pub(crate) const FIRST: Self = Self(1);
@@ -94,12 +94,12 @@ impl BatchId {
     }
 
     /// The ids in `range`, in ascending order.
-    pub(crate) fn each(range: &RangeInclusive<Self>) -> impl Iterator<Item = Self> + use<> {
+    pub(crate) fn iter_range(range: &RangeInclusive<Self>) -> impl Iterator<Item = Self> + use<> {
         (range.start().0..=range.end().0).map(Self)
     }
 }
 
-impl Add<i64> for BatchId {
+impl Add<i64> for BatchRowId {
     type Output = Self;
 
     fn add(self, count: i64) -> Self {
@@ -107,7 +107,7 @@ impl Add<i64> for BatchId {
     }
 }
 
-impl Sub for BatchId {
+impl Sub for BatchRowId {
     type Output = i64;
 
     fn sub(self, earlier: Self) -> i64 {
@@ -115,7 +115,7 @@ impl Sub for BatchId {
     }
 }
 
-impl fmt::Display for BatchId {
+impl fmt::Display for BatchRowId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -125,9 +125,9 @@ impl fmt::Display for BatchId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeliveryState {
     /// Queued for the link.
-    Waiting = 0,
+    Queued = 0,
     /// Set aside with a reason.
-    Aside = 1,
+    SetAside = 1,
     /// Delivered, and kept for a replay.
     Held = 2,
     /// Confirmed by a broker, but undelivered until a reader of its queue acknowledges it.
@@ -135,28 +135,28 @@ pub(crate) enum DeliveryState {
 }
 
 impl DeliveryState {
-    pub(crate) const ALL: [Self; 4] = [Self::Waiting, Self::Aside, Self::Held, Self::Unacknowledged];
+    pub(crate) const ALL: [Self; 4] = [Self::Queued, Self::SetAside, Self::Held, Self::Unacknowledged];
 }
 
-impl ToSql for LinkId {
+impl ToSql for LinkRowId {
     fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
         Ok(self.0.into())
     }
 }
 
-impl FromSql for LinkId {
+impl FromSql for LinkRowId {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         value.as_i64().map(Self)
     }
 }
 
-impl ToSql for BatchId {
+impl ToSql for BatchRowId {
     fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
         Ok(self.0.into())
     }
 }
 
-impl FromSql for BatchId {
+impl FromSql for BatchRowId {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         value.as_i64().map(Self)
     }

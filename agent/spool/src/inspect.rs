@@ -7,35 +7,35 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use topology::model::WhenFull;
+use topology::model::OverflowPolicy;
 
-use crate::change::{self, Change, ChangeError, Touched};
-use crate::file::{self, OpenError};
-use crate::ids::DeliveryState::{self, Aside, Unacknowledged, Waiting};
-use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::change::{self, AffectedBatches, ChangeError, SpoolChange};
+use crate::file::{self, SpoolOpenError};
+use crate::ids::DeliveryState::{self, Queued, SetAside, Unacknowledged};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::report::{self, LinkReport};
-use crate::space::limits::Usage;
-use crate::space::usage_of;
+use crate::space::limits::SpoolUsage;
+use crate::space::read_file_usage;
 use crate::tables::bodies::BodyReader;
 use crate::tables::links::{self, ReplayHorizon, StoredLink};
-use crate::tables::seen::SeenBatches;
+use crate::tables::seen::SeqRecordStore;
 use crate::tables::{
-    dead_letters, deliveries, evicted, held, inspection, losses, migration, names, numbers, outages, owner,
-    segments,
+    audit_records, dead_letters, deliveries, evicted, held, inspection, losses, migration, names, outages,
+    owner, segments,
 };
 use crate::{
-    DeadLetter, HeldTime, LinkConfig, LinkSet, Loss, NumberAccount, Outage, QueueConfig, Spool, SpoolConfig,
-    SpoolError, StoredBatch, sqlite,
+    AuditRecords, DeadLetter, HeldTimeRange, LinkConfig, LinkSet, LossEntry, Outage, QueueConfig, Spool,
+    SpoolConfig, SpoolError, StoredBatch, sqlite,
 };
 
 /// Rows fetched per read.
-const SLICE: usize = 1000;
+const ROWS_PER_READ: usize = 1000;
 
 /// A spool that another process may own, opened for reading.
-pub struct Inspection {
+pub struct ReadOnlySpool {
     db: Connection,
     path: PathBuf,
 }
@@ -46,40 +46,40 @@ pub struct BatchFilter<'a> {
     /// Only batches of the named link.
     pub link: Option<&'a str>,
     /// Include batches that are waiting to be sent.
-    pub waiting: bool,
+    pub queued: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
     /// Include batches that are waiting for an end-to-end acknowledgement.
     pub unacknowledged: bool,
     /// Include these batches in retry backoff, if they are still queued.
-    pub resting: &'a [RestingBatch],
+    pub in_backoff: &'a [BatchInBackoff],
 }
 
 /// A batch in retry backoff. This state exists only in the running agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestingBatch {
+pub struct BatchInBackoff {
     /// The name of its link.
     pub link: String,
     /// Its first row. The batch may span several rows, because adjacent rows are sent as one batch.
-    pub first_row: BatchId,
+    pub first_row: BatchRowId,
     /// Its last row.
-    pub last_row: BatchId,
+    pub last_row: BatchRowId,
 }
 
 /// Deliveries of one link in one state.
 struct DeliveryRange {
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: RangeInclusive<BatchId>,
+    rows: RangeInclusive<BatchRowId>,
 }
 
 impl Spool {
     /// The batches in retry backoff.
-    pub fn resting_batches(&self) -> Vec<RestingBatch> {
+    pub fn batches_in_backoff(&self) -> Vec<BatchInBackoff> {
         let mut batches = Vec::new();
         for (config, link) in self.config.links.iter().zip(&self.links) {
-            for rows in link.leases.resting() {
-                batches.push(RestingBatch {
+            for rows in link.leases.rows_in_backoff() {
+                batches.push(BatchInBackoff {
                     link: config.name.clone(),
                     first_row: *rows.start(),
                     last_row: *rows.end(),
@@ -91,101 +91,103 @@ impl Spool {
 
     /// The latest dead letters, newest first, with at most `max_bytes` bytes of each line.
     pub fn latest_dead_letters(&self, count: usize, max_bytes: usize) -> Result<Vec<DeadLetter>, SpoolError> {
-        Ok(dead_letters::latest(&self.db, count, max_bytes)?)
+        Ok(dead_letters::read_latest(&self.db, count, max_bytes)?)
     }
 }
 
-impl Inspection {
+impl ReadOnlySpool {
     /// Opens the spool in `dir` for reading.
-    pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        Self::read(file::existing_database(dir)?)
+    pub fn open(dir: &Path) -> Result<Self, SpoolOpenError> {
+        Self::open_database(file::existing_database_path(dir)?)
     }
 
     /// Opens the spool that this process owns. Only SQLite may open the file here, because closing any descriptor of a
     /// file releases all of the process's locks on it.
-    pub fn open_own(dir: &Path) -> Result<Self, OpenError> {
-        Self::read(file::database(dir))
+    pub fn open_in_owner_process(dir: &Path) -> Result<Self, SpoolOpenError> {
+        Self::open_database(file::database_path(dir))
     }
 
-    fn read(path: PathBuf) -> Result<Self, OpenError> {
-        match sqlite::open_to_read(&path) {
+    fn open_database(path: PathBuf) -> Result<Self, SpoolOpenError> {
+        match sqlite::open_read_only(&path) {
             Ok(db) => {
                 // This may fail on a corrupt file. Each later read then reports its own error.
-                drop(migration::read_as_present(&db));
+                drop(migration::create_compatibility_views(&db));
                 Ok(Self { db, path })
             }
-            Err(cause) => Err(OpenError::Sqlite { path, cause }),
+            Err(cause) => Err(SpoolOpenError::Sqlite { path, cause }),
         }
     }
 
     /// The node that owns the spool.
-    pub fn owner(&self) -> Result<String, OpenError> {
-        owner::node(&self.db).map_err(|cause| self.failed(cause))
+    pub fn owner(&self) -> Result<String, SpoolOpenError> {
+        owner::node_name(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// The tallies of every link.
-    pub fn links(&self) -> Result<Vec<LinkReport>, OpenError> {
-        report::links(&self.db, None).map_err(|cause| self.failed(cause))
+    pub fn link_reports(&self) -> Result<Vec<LinkReport>, SpoolOpenError> {
+        report::read_link_reports(&self.db, None).map_err(|cause| self.to_open_error(cause))
     }
 
     /// Measures the file as the running spool does, for comparison with [`crate::SpoolLimits`].
-    pub fn usage(&self) -> Result<Usage, OpenError> {
-        let dead_block_bytes =
-            segments::spent(&self.db).unwrap_or_default().into_iter().map(|(_, bytes)| bytes);
+    pub fn usage(&self) -> Result<SpoolUsage, SpoolOpenError> {
+        let dead_block_bytes = segments::dead_bytes_in_head_blocks(&self.db)
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(_, bytes)| bytes);
         // The records and blocks of an older format cannot be read, so they count as backlog.
-        let records_bytes = SeenBatches::count(&self.db, 0).map_or(0, |records| records.file_bytes());
-        usage_of(&self.db, records_bytes, dead_block_bytes).map_err(|cause| self.failed(cause))
+        let records_bytes = SeqRecordStore::load(&self.db, 0).map_or(0, |records| records.file_bytes());
+        read_file_usage(&self.db, records_bytes, dead_block_bytes).map_err(|cause| self.to_open_error(cause))
     }
 
     /// When the next hops confirmed the held batches, for each link that holds any.
-    pub fn held(&self) -> Result<Vec<HeldTime>, OpenError> {
-        held::confirmation_times(&self.db).map_err(|cause| self.failed(cause))
+    pub fn held_time_ranges(&self) -> Result<Vec<HeldTimeRange>, SpoolOpenError> {
+        held::confirmation_times(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// How far back each link can replay.
-    pub fn replay_horizons(&self) -> Result<Vec<ReplayHorizon>, OpenError> {
-        links::replay_horizons(&self.db).map_err(|cause| self.failed(cause))
+    pub fn replay_horizons(&self) -> Result<Vec<ReplayHorizon>, SpoolOpenError> {
+        links::replay_horizons(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// The batches that `change` would affect.
-    pub fn dry_run(&self, change: Change) -> Result<Vec<Touched>, ChangeError> {
-        change::dry_run(&self.db, change)
+    pub fn dry_run(&self, change: SpoolChange) -> Result<Vec<AffectedBatches>, ChangeError> {
+        change::dry_run_change(&self.db, change)
     }
 
     /// Reads all records in one transaction, for a consistent snapshot.
-    pub fn numbers(&self) -> Result<NumberAccount, OpenError> {
-        numbers::read(&self.db).map_err(|cause| self.failed(cause))
+    pub fn audit_records(&self) -> Result<AuditRecords, SpoolOpenError> {
+        audit_records::read(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// All stored losses, newest first.
-    pub fn losses(&self) -> Result<Vec<Loss>, OpenError> {
-        losses::since(&self.db, Wall::MIN).map_err(|cause| self.failed(cause))
+    pub fn losses(&self) -> Result<Vec<LossEntry>, SpoolOpenError> {
+        losses::read_since(&self.db, WallTime::MIN).map_err(|cause| self.to_open_error(cause))
     }
 
     /// The metrics that were deleted without an end-to-end acknowledgement, newest first.
-    pub fn unverified(&self) -> Result<Vec<losses::UnverifiedMetrics>, OpenError> {
-        let mut metrics = evicted::totals(&self.db).map_err(|cause| self.failed(cause))?;
-        metrics.extend(losses::unverified(&self.db).map_err(|cause| self.failed(cause))?);
+    pub fn unverified_metrics(&self) -> Result<Vec<losses::UnverifiedMetrics>, SpoolOpenError> {
+        let mut metrics = evicted::totals_per_link(&self.db).map_err(|cause| self.to_open_error(cause))?;
+        metrics.extend(losses::read_unverified(&self.db).map_err(|cause| self.to_open_error(cause))?);
         Ok(metrics)
     }
 
     /// All stored outages, newest first.
-    pub fn outages(&self) -> Result<Vec<Outage>, OpenError> {
-        outages::all(&self.db).map_err(|cause| self.failed(cause))
+    pub fn outages(&self) -> Result<Vec<Outage>, SpoolOpenError> {
+        outages::read_all(&self.db).map_err(|cause| self.to_open_error(cause))
     }
 
     /// A configuration for opening the spool while its agent is stopped, with the links and queues stored in the file.
-    pub fn config(&self) -> Result<SpoolConfig, OpenError> {
-        self.read_config().map_err(|cause| self.failed(cause))
+    pub fn config(&self) -> Result<SpoolConfig, SpoolOpenError> {
+        self.read_config().map_err(|cause| self.to_open_error(cause))
     }
 
     fn read_config(&self) -> Result<SpoolConfig, rusqlite::Error> {
-        let queues = names::queues(&self.db)?;
+        let queues = names::queue_names(&self.db)?;
 
         // Each link gets a link set of its own.
         let mut links = Vec::new();
         let mut link_sets = Vec::new();
-        for StoredLink { name, queue, .. } in links::all(&self.db)? {
+        for StoredLink { name, queue, .. } in links::read_all(&self.db)? {
             let queue_index = queues.iter().position(|queue_name| *queue_name == queue).unwrap_or(0);
             link_sets.push(LinkSet { queue: queue_index, links: vec![LinkIndex(links.len())] });
             links.push(LinkConfig { name, ..LinkConfig::default() });
@@ -196,22 +198,22 @@ impl Inspection {
 
         Ok(SpoolConfig {
             dir,
-            node: owner::node(&self.db)?,
-            queues: queues.into_iter().map(|name| QueueConfig { name, refuse_at_bytes: None }).collect(),
+            node: owner::node_name(&self.db)?,
+            queues: queues.into_iter().map(|name| QueueConfig { name, reject_at_bytes: None }).collect(),
             links,
             link_sets,
-            gathered: Vec::new(),
+            fully_routed_origins: Vec::new(),
             nodes: None,
             max_size_bytes,
-            when_full: WhenFull::Refuse,
-            is_from_file: true,
+            when_full: OverflowPolicy::Refuse,
+            is_from_spool_file: true,
         })
     }
 
     /// Estimates the limit that the agent ran with. `None` if `dir` has no reserve file.
     fn estimate_size_limit(&self, dir: &Path) -> Result<Option<u64>, rusqlite::Error> {
         let (total_pages, free_pages) = sqlite::page_counts(&self.db)?;
-        let Ok(reserve) = fs::metadata(dir.join(file::RESERVE)) else { return Ok(None) };
+        let Ok(reserve) = fs::metadata(dir.join(file::RESERVE_FILE)) else { return Ok(None) };
 
         // The reserve is a quarter of the limit, so this limit keeps the reserve at its current size.
         let limit_from_reserve = reserve.len() * 4;
@@ -225,37 +227,38 @@ impl Inspection {
     }
 
     /// Calls `visit` with each dead letter from `since` onward, oldest first.
-    pub fn dead_letters(
+    pub fn visit_dead_letters(
         &self,
-        since: Wall,
+        since: WallTime,
         mut visit: impl FnMut(DeadLetter) -> std::io::Result<()>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), SpoolOpenError> {
         let mut cursor = 0;
         loop {
-            let letters =
-                dead_letters::find(&self.db, cursor, since, SLICE).map_err(|cause| self.failed(cause))?;
+            let letters = dead_letters::find_since(&self.db, cursor, since, ROWS_PER_READ)
+                .map_err(|cause| self.to_open_error(cause))?;
             let Some(last_letter) = letters.last() else { return Ok(()) };
             cursor = last_letter.id;
 
             for letter in letters {
-                visit(letter).map_err(OpenError::Output)?;
+                visit(letter).map_err(SpoolOpenError::Output)?;
             }
         }
     }
 
     /// Recounts all rows against the tallies, checks that the tallies balance, and verifies every batch's checksum.
     /// Returns one message per error.
-    pub fn verify(&self) -> Result<Vec<String>, OpenError> {
-        self.find_inconsistencies().map_err(|cause| self.failed(cause))
+    pub fn verify(&self) -> Result<Vec<String>, SpoolOpenError> {
+        self.find_inconsistencies().map_err(|cause| self.to_open_error(cause))
     }
 
     fn find_inconsistencies(&self) -> Result<Vec<String>, rusqlite::Error> {
-        let mut errors = inspection::recount(&self.db)?;
-        errors.extend(inspection::unbalanced(&self.db)?);
+        let mut errors = inspection::find_tally_mismatches(&self.db)?;
+        errors.extend(inspection::find_unbalanced_links(&self.db)?);
 
-        let mut cursor = BatchId::NONE;
+        let mut cursor = BatchRowId::NONE;
         let mut bodies = BodyReader::default();
-        while let Some(last_id) = inspection::check_bytes(&self.db, cursor, SLICE, &mut bodies, &mut errors)?
+        while let Some(last_id) =
+            inspection::verify_bodies(&self.db, cursor, ROWS_PER_READ, &mut bodies, &mut errors)?
         {
             cursor = last_id;
         }
@@ -264,61 +267,67 @@ impl Inspection {
     }
 
     /// Calls `visit` with every batch that matches `filter`, oldest first.
-    pub fn batches(
+    pub fn visit_batches(
         &self,
         filter: &BatchFilter<'_>,
         mut visit: impl FnMut(StoredBatch) -> std::io::Result<()>,
-    ) -> Result<(), OpenError> {
-        let ranges = self.ranges(filter).map_err(|cause| self.failed(cause))?;
-        let mut cursor = BatchId::NONE;
+    ) -> Result<(), SpoolOpenError> {
+        let ranges = self.matching_ranges(filter).map_err(|cause| self.to_open_error(cause))?;
+        let mut cursor = BatchRowId::NONE;
         let mut bodies = BodyReader::default();
 
         // Read one batch at a time, so that each read is short regardless of batch size.
-        while let Some(id) = self.next_of(&ranges, cursor).map_err(|cause| self.failed(cause))? {
+        while let Some(id) = self.next_batch_in(&ranges, cursor).map_err(|cause| self.to_open_error(cause))? {
             cursor = id;
 
-            let batch =
-                inspection::stored_batch(&self.db, id, &mut bodies).map_err(|cause| self.failed(cause))?;
+            let batch = inspection::read_stored_batch(&self.db, id, &mut bodies)
+                .map_err(|cause| self.to_open_error(cause))?;
             if let Some(batch) = batch {
-                visit(batch).map_err(OpenError::Output)?;
+                visit(batch).map_err(SpoolOpenError::Output)?;
             }
         }
         Ok(())
     }
 
-    fn ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
-        const ALL_ROWS: RangeInclusive<BatchId> = BatchId::NONE..=BatchId::MAX;
+    fn matching_ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
+        const ALL_ROWS: RangeInclusive<BatchRowId> = BatchRowId::NONE..=BatchRowId::MAX;
 
         let mut ranges = Vec::new();
-        for (link, name) in links::names(&self.db)? {
+        for (link, name) in links::link_names(&self.db)? {
             if filter.link.is_some_and(|wanted_name| wanted_name != name) {
                 continue;
             }
 
-            if filter.waiting {
-                ranges.push(DeliveryRange { link, state: Waiting, rows: ALL_ROWS });
+            if filter.queued {
+                ranges.push(DeliveryRange { link, state: Queued, rows: ALL_ROWS });
             }
             if filter.set_aside {
-                ranges.push(DeliveryRange { link, state: Aside, rows: ALL_ROWS });
+                ranges.push(DeliveryRange { link, state: SetAside, rows: ALL_ROWS });
             }
             if filter.unacknowledged {
                 ranges.push(DeliveryRange { link, state: Unacknowledged, rows: ALL_ROWS });
             }
 
-            for batch in filter.resting.iter().filter(|batch| batch.link == name) {
-                ranges.push(DeliveryRange { link, state: Waiting, rows: batch.first_row..=batch.last_row });
+            for batch in filter.in_backoff.iter().filter(|batch| batch.link == name) {
+                ranges.push(DeliveryRange { link, state: Queued, rows: batch.first_row..=batch.last_row });
             }
         }
         Ok(ranges)
     }
 
     /// The first batch after `cursor` that is in one of `ranges`.
-    fn next_of(&self, ranges: &[DeliveryRange], cursor: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+    fn next_batch_in(
+        &self,
+        ranges: &[DeliveryRange],
+        cursor: BatchRowId,
+    ) -> Result<Option<BatchRowId>, rusqlite::Error> {
         let mut lowest_id = None;
 
         for DeliveryRange { link, state, rows } in ranges {
             let unread_rows = cursor.next().max(*rows.start())..=*rows.end();
-            let Some(id) = deliveries::first_in(&self.db, *link, *state, &unread_rows)? else { continue };
+            let Some(id) = deliveries::first_batch_in_state(&self.db, *link, *state, &unread_rows)? else {
+                continue;
+            };
             if lowest_id.is_none_or(|lowest_id| id < lowest_id) {
                 lowest_id = Some(id);
             }
@@ -327,7 +336,7 @@ impl Inspection {
         Ok(lowest_id)
     }
 
-    fn failed(&self, cause: rusqlite::Error) -> OpenError {
-        OpenError::Sqlite { path: self.path.clone(), cause }
+    fn to_open_error(&self, cause: rusqlite::Error) -> SpoolOpenError {
+        SpoolOpenError::Sqlite { path: self.path.clone(), cause }
     }
 }

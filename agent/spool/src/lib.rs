@@ -5,10 +5,10 @@
 //! | to | use |
 //! |---|---|
 //! | open a spool and run it | [`SpoolConfig`], [`Spool::open`], [`SpoolHandle::new`] |
-//! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`Commit`] |
-//! | deliver | [`SpoolSource`] for an outbound link, [`Subscribers`] for competing readers |
-//! | operate | [`Spool::report`], [`SpoolHandle::change`] |
-//! | read the spool of another process | [`Inspection`] |
+//! | write | [`RawBatch::seal`], [`SpoolHandle::append`], [`CommitStatus`] |
+//! | deliver | [`SpoolSource`] for an outbound link, [`QueueSubscribers`] for competing readers |
+//! | operate | [`Spool::report`], [`SpoolHandle::apply_change`] |
+//! | read the spool of another process | [`ReadOnlySpool`] |
 //!
 //! This is `examples/outage.rs`:
 //!
@@ -50,7 +50,7 @@
 //!
 //! Only this crate uses rusqlite, and its SQL is in `tables` and `sqlite`. It contains no socket or protocol code.
 
-mod amount;
+mod batch_totals;
 mod block;
 #[cfg(test)]
 #[path = "../../../tests/tools/cases.rs"]
@@ -60,22 +60,22 @@ mod commit_policy;
 mod config;
 mod downgrade;
 mod file;
+mod global_batch_id;
 mod handle;
 mod ids;
 mod inspect;
 mod leases;
 mod maintenance;
-mod number;
-mod number_set;
-mod opened;
 mod peer_batch;
 mod report;
 mod retention;
 mod salvage;
 mod seal;
+mod seq_range_set;
+mod skew_correction;
 mod space;
 mod sqlite;
-mod stamps;
+mod startup;
 mod tables;
 mod transaction;
 mod unsent;
@@ -88,82 +88,84 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::batch::count_metrics;
-use forwarder::remote_write::Piece;
+use forwarder::remote_write::RemoteWriteChunk;
 use forwarder::source::subscription;
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, Lane, LogThrottle, Period, Wall};
-use line::{Checked, Input, Sender};
+use forwarder::{Epoch, Lane, LogThrottle, TimeRange, WallTime};
+use line::{InputKind, SenderIdentity, ValidatedLines};
 use rusqlite::{Connection, TransactionBehavior};
 
-pub use amount::Amount;
-use change::pin::Pin;
-pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
-pub use commit_policy::OpenLines;
+pub use batch_totals::BatchTotals;
+use change::pin::ReplayPin;
+pub use change::{AffectedBatches, BatchSelection, ChangeAction, ChangeError, ChangeProgress, SpoolChange};
+pub use commit_policy::OpenBatchTiming;
 pub use config::{BacklogName, LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use downgrade::DowngradeError;
-pub use file::OpenError;
-use file::SpoolFile;
+use file::SpoolDirectory;
+pub use file::SpoolOpenError;
 pub use file::durable::fsync;
-pub use file::header::stored_version;
-use file::reserve::Reserve;
+pub use file::header::read_schema_version;
+use file::reserve::DiskReserve;
 pub use file::reserve::disk_free_bytes;
-pub use file::{CONTROL_SOCKET, has_database, is_owned};
-pub use handle::commit::{Commit, CommitChain, CommitError};
+pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};
+pub use global_batch_id::GlobalBatchId;
+pub use handle::commit::{CommitChain, CommitError, CommitStatus};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
-pub use handle::prefetch::{Prefetch, PrefetchWindow, Prefetched};
+pub use handle::prefetch::{PrefetchLimit, PrefetchPermit, PrefetchWindow};
 pub use handle::source::SpoolSource;
-pub use handle::subscribers::{Delivery, SUBSCRIBER_BACKOFF, SubscriberGuard, Subscribers};
-pub use handle::{CommitObserver, CommitTrigger, Entry, ReadConsistency, Slot, SpoolHandle, SpoolThread};
-use ids::LinkId;
-pub use ids::{BatchId, LinkIndex};
-pub use inspect::siblings::warn_of_siblings;
-pub use inspect::{BatchFilter, Inspection, RestingBatch};
+pub use handle::subscribers::{QueueSubscribers, SUBSCRIBER_BACKOFF, SubscriberDelivery, SubscriberGuard};
+pub use handle::{
+    CommitObserver, CommitTrigger, ReadConsistency, SpoolHandle, SpoolThread, WritePermit, WriteRequest,
+};
+use ids::LinkRowId;
+pub use ids::{BatchRowId, LinkIndex};
+pub use inspect::siblings::warn_about_sibling_spools;
+pub use inspect::{BatchFilter, BatchInBackoff, ReadOnlySpool};
 use leases::LinkLeases;
-pub use leases::outstanding::Outstanding;
-use leases::recent::RecentBatches;
-use maintenance::Maintenance;
-use maintenance::aside::AsideRetries;
+use leases::recent::RecentBatchCache;
+pub use leases::unacked_summary::UnackedSummary;
+use maintenance::MaintenanceState;
+use maintenance::aside::SetAsideRetrySchedule;
 use maintenance::compaction::Compactor;
-pub use number::Number;
-pub use number_set::NumberSet;
-use opened::OpenedSpool;
-pub use opened::draw_epoch;
-pub use peer_batch::{PeerBatch, StoredAs};
-pub use report::{LinkReport, Report};
-pub use retention::Resends;
-use retention::Retention;
+pub use peer_batch::{PeerBatch, PeerBatchStorage};
+pub use report::{LinkReport, SpoolReport};
+pub use retention::ResendStats;
+use retention::RetentionTracker;
 pub use retention::ledger::Acknowledgement;
-use salvage::Salvage;
-pub use seal::Sealed;
-use space::budget::{Purpose, SpaceBudget};
+use salvage::SalvageJob;
+pub use seal::SealedBatch;
+pub use seq_range_set::SeqRangeSet;
+pub use skew_correction::ReportSkewCorrector;
+use space::budget::{SpaceBudget, WritePurpose};
 use space::disk::log_full_disk;
-pub use space::limits::{SpoolLimits, Usage};
+pub use space::limits::{SpoolLimits, SpoolUsage};
 use sqlite::PAGE_BYTES;
-pub use stamps::Stamps;
-use tables::bodies::BodyReaders;
+use startup::InitializedDatabase;
+pub use startup::generate_epoch;
+pub use tables::audit_records::{AuditRecords, EpochTimes, SeqsByEpoch};
+use tables::bodies::BodyReaderPool;
 pub use tables::dead_letters::DeadLetter;
-use tables::dead_letters::DeadLetters;
-pub use tables::held::HeldTime;
+use tables::dead_letters::DeadLetterStore;
+pub use tables::held::HeldTimeRange;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::links::ReplayHorizon;
-pub use tables::losses::{DropReason, Loss, UnverifiedMetrics};
-use tables::names::Names;
-pub use tables::numbers::{EpochNumbers, EpochTimes, NumberAccount};
-pub use tables::outages::KEPT_MAX as OUTAGES_MAX;
+pub use tables::losses::{DropReason, LossEntry, UnverifiedMetrics};
+use tables::names::NameTables;
+pub use tables::outages::MAX_OUTAGES as OUTAGES_MAX;
 pub use tables::outages::Outage;
-pub use tables::refusals::Refusal;
-pub use tables::seen::Chunks;
-pub use tables::seen::Record;
-use tables::seen::SeenBatches;
+pub use tables::rejections::RejectionSummary;
+pub use tables::seen::SeqChunks;
+pub use tables::seen::SeqRecordKind;
+use tables::seen::SeqRecordStore;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
-use transaction::{DroppedWhileLeased, InsertOutcome, Postponed, Written};
-pub use unsent::{Unsent, Waiting};
+use transaction::{CommitEffects, DroppedWhileLeased, InsertOutcome, PostponedOutcome};
+pub use unsent::{BacklogAcceptTimes, BacklogScan};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
 /// database.
-const TRANSACTION_BYTES: u64 = 2 * 4 * PAGE_BYTES;
+const TRANSACTION_OVERHEAD_BYTES: u64 = 2 * 4 * PAGE_BYTES;
 
 /// A second corruption within this time is fatal. A disk that corrupts each new file would otherwise fill up with
 /// corrupt files.
@@ -177,13 +179,13 @@ pub struct RawBatch {
     /// Number of lines.
     pub lines: u32,
     /// When the first and the last line were accepted.
-    pub accepted_at: Period,
+    pub accepted_at: TimeRange,
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
     /// Number of lines that are counted as accepted in another batch, such as ring replicas.
     pub copies: u32,
-    /// Number of remaining lines per [`Input`], for the counters.
-    pub inputs: [u32; Input::ALL.len()],
+    /// Number of remaining lines per [`InputKind`], for the counters.
+    pub lines_by_input: [u32; InputKind::ALL.len()],
     /// Rejected lines that arrived with the batch.
     pub dead_letters: Vec<NewDeadLetter>,
 }
@@ -192,9 +194,9 @@ pub struct RawBatch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewDeadLetter {
     /// When it was rejected.
-    pub at: Wall,
+    pub rejected_at: WallTime,
     /// The sender.
-    pub from: Sender,
+    pub sender: SenderIdentity,
     /// The reason.
     pub reason: Cow<'static, str>,
     /// The line, or the whole body.
@@ -216,7 +218,7 @@ pub enum SpoolError {
     /// A new file could not be opened, either to replace a corrupt file or after space was freed on a full disk. The
     /// owner exits the process.
     #[error("the spool could not be reopened")]
-    Open(#[from] OpenError),
+    Open(#[from] SpoolOpenError),
 }
 
 impl From<rusqlite::Error> for SpoolError {
@@ -234,14 +236,14 @@ impl From<rusqlite::Error> for SpoolError {
 /// The spool thread has exited, and the process is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the spool is closed")]
-pub struct SpoolClosed;
+pub struct SpoolClosedError;
 
 /// Why a read through a [`SpoolHandle`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SpoolReadError {
     /// The spool thread has exited.
     #[error(transparent)]
-    Closed(#[from] SpoolClosed),
+    Closed(#[from] SpoolClosedError),
     /// The query failed. A later one may succeed.
     #[error(transparent)]
     Failed(#[from] SpoolError),
@@ -251,85 +253,85 @@ pub enum SpoolReadError {
 pub struct Spool {
     config: SpoolConfig,
     db: Connection,
-    disk: Disk,
+    disk: SpoolDiskState,
     budget: SpaceBudget,
     /// In configuration order.
     links: Vec<SpoolLink>,
-    records: Records,
-    in_memory: InMemory,
-    maintenance: Maintenance,
+    records: CachedTableState,
+    in_memory: VolatileSpoolState,
+    maintenance: MaintenanceState,
 }
 
 /// The files of the spool.
-struct Disk {
-    file: SpoolFile,
-    reserve: Reserve,
+struct SpoolDiskState {
+    file: SpoolDirectory,
+    reserve: DiskReserve,
     /// When a corrupt file was last replaced.
-    replaced_at: Option<Wall>,
+    replaced_at: Option<WallTime>,
     /// Throttles warnings about another process reading the file.
     reader_warnings: LogThrottle,
     /// Throttles errors about a deleted file that cannot be recreated.
-    copy_warnings: LogThrottle,
+    recreate_warnings: LogThrottle,
 }
 
 /// Cached sequence numbers, names and blocks from the file. They are reloaded when the file is replaced or the topology
 /// changes.
-struct Records {
+struct CachedTableState {
     /// The current epoch of sequence 0.
     epoch: Epoch,
-    next_id: BatchId,
+    next_id: BatchRowId,
     /// The next number in each sequence.
     next_seqs: Vec<u64>,
-    names: Names,
-    seen: SeenBatches,
-    dead_letters: DeadLetters,
+    names: NameTables,
+    seq_records: SeqRecordStore,
+    dead_letters: DeadLetterStore,
     /// Corrupt files that are not fully copied yet.
-    salvages: Vec<Salvage>,
+    salvages: Vec<SalvageJob>,
     compactor: Compactor,
-    readers: BodyReaders,
+    body_readers: BodyReaderPool,
 }
 
 /// State that is not stored in the database.
 #[derive(Default)]
-struct InMemory {
-    recent: RecentBatches,
-    postponed: Vec<Postponed>,
+struct VolatileSpoolState {
+    batch_cache: RecentBatchCache,
+    postponed_outcomes: Vec<PostponedOutcome>,
     dropped_while_leased: DroppedWhileLeased,
     /// Rows with a corrupt body that have not been dropped yet.
-    damaged: BTreeSet<BatchId>,
-    pin: Option<Pin>,
-    retention: Retention,
+    corrupt_batches: BTreeSet<BatchRowId>,
+    replay_pin: Option<ReplayPin>,
+    retention: RetentionTracker,
 }
 
 /// A configured link: its id, its leases, and the retries of its set-aside batches.
 struct SpoolLink {
-    id: LinkId,
+    id: LinkRowId,
     leases: Arc<LinkLeases>,
-    retries: AsideRetries,
+    retries: SetAsideRetrySchedule,
 }
 
 impl SpoolLink {
     /// The position of link `id` in `links`. `None` if the link is not configured.
-    fn index_of(links: &[Self], id: LinkId) -> Option<LinkIndex> {
+    fn index_of(links: &[Self], id: LinkRowId) -> Option<LinkIndex> {
         links.iter().position(|link| link.id == id).map(LinkIndex)
     }
 }
 
-impl Disk {
-    fn new(file: SpoolFile, reserve: Reserve) -> Self {
+impl SpoolDiskState {
+    fn new(file: SpoolDirectory, reserve: DiskReserve) -> Self {
         Self {
             file,
             reserve,
             replaced_at: None,
             reader_warnings: LogThrottle::default(),
-            copy_warnings: LogThrottle::default(),
+            recreate_warnings: LogThrottle::default(),
         }
     }
 }
 
 /// The next hop's response to a leased batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DeliveryOutcome {
     /// The next hop accepted the batch.
     Delivered,
     /// A broker confirmed the batch in this message and lane. The spool keeps it until a reader acknowledges it.
@@ -337,9 +339,9 @@ pub enum Verdict {
     /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
     /// The next hop accepted the batch except for some lines, which the spool keeps with the reason.
-    TakenInPart {
+    PartiallyAccepted {
         /// Complete LF-terminated lines, or a chunk of a remote write request.
-        left: Bytes,
+        rejected_lines: Bytes,
         /// Why the next hop rejected them.
         reason: String,
     },
@@ -348,32 +350,32 @@ pub enum Verdict {
 impl RawBatch {
     /// Attributes `lines` of the batch to `input`. Up to `copies` of them count as copies instead, and are subtracted
     /// from `copies`.
-    pub fn count(&mut self, lines: u32, input: Input, copies: &mut u32) {
+    pub fn attribute_lines(&mut self, lines: u32, input: InputKind, copies: &mut u32) {
         let copy_count = lines.min(*copies);
         *copies -= copy_count;
         self.copies += copy_count;
-        self.inputs[input as usize] += lines - copy_count;
+        self.lines_by_input[input as usize] += lines - copy_count;
     }
 
     /// Creates a batch from a chunk of a remote write request. A chunk without samples uses its acceptance time as its
     /// timestamp.
-    pub fn of_piece(chunk: Piece, accepted_at: Period) -> Self {
+    pub fn from_chunk(chunk: RemoteWriteChunk, accepted_at: TimeRange) -> Self {
         let accepted_seconds = (accepted_at.first.seconds(), accepted_at.last.seconds());
-        let timestamps = chunk.timestamps().unwrap_or(accepted_seconds);
+        let timestamps = chunk.time_range_seconds().unwrap_or(accepted_seconds);
 
-        Self { lines: chunk.metrics(), raw: chunk.content, accepted_at, timestamps, ..Self::default() }
+        Self { lines: chunk.metric_count(), raw: chunk.content, accepted_at, timestamps, ..Self::default() }
     }
 
     /// Creates a batch from stored content: lines, or a chunk of a remote write request.
-    pub fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
-        if let Ok(mut chunk) = Piece::read(&content) {
+    pub fn from_content(content: Vec<u8>, accepted_at: TimeRange) -> Self {
+        if let Ok(mut chunk) = RemoteWriteChunk::parse_summary(&content) {
             chunk.content = content;
-            return Self::of_piece(chunk, accepted_at);
+            return Self::from_chunk(chunk, accepted_at);
         }
 
         // The lines are validated only to find their timestamps.
-        let mut validated_lines = Checked::default();
-        line::check_accepted(&content, 0, &mut validated_lines);
+        let mut validated_lines = ValidatedLines::default();
+        line::validate_accepted_lines(&content, 0, &mut validated_lines);
         let timestamps = validated_lines.timestamps.unwrap_or_default();
 
         let lines = count_metrics(&content);
@@ -383,55 +385,61 @@ impl RawBatch {
 
 impl Spool {
     /// Opens or creates the spool. The caller must have validated the whole topology.
-    pub fn open(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
-        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+    pub fn open(config: SpoolConfig, now: WallTime) -> Result<Self, SpoolOpenError> {
+        let epoch = generate_epoch().map_err(|cause| SpoolOpenError::from_io(&config.dir, cause))?;
         Self::open_with_epoch(config, now, epoch)
     }
 
     /// Like [`Self::open`], for simulations that must be reproducible. The `epoch` must never have been used before.
-    pub fn open_with_epoch(config: SpoolConfig, now: Wall, epoch: Epoch) -> Result<Self, OpenError> {
-        let mut file = SpoolFile::lock(&config.dir)?;
+    pub fn open_with_epoch(config: SpoolConfig, now: WallTime, epoch: Epoch) -> Result<Self, SpoolOpenError> {
+        let mut file = SpoolDirectory::lock(&config.dir)?;
 
         let free_bytes = disk_free_bytes(&config.dir)
-            .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
+            .map_err(|cause| SpoolOpenError::Io { path: config.dir.clone(), cause })?;
         // Space that the spool already uses counts as free. Otherwise every restart would compute a lower limit.
         let available_bytes = free_bytes + file.disk_bytes();
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, available_bytes, file.database_bytes());
-        let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
+        let mut reserve = DiskReserve::create(file.reserve_path(), limits.reserve_bytes);
 
-        let was_wal_corrupt = salvage::damaged_log::hides_commits(&file.database());
-        let mut open_result = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+        let was_wal_corrupt = salvage::corrupt_wal::has_commits_after_corruption(&file.database_path());
+        let mut open_result = InitializedDatabase::open(&mut file, &config, &limits, epoch, now);
 
         // On a full disk, try again with the space of the reserve.
-        let is_disk_full = open_result.as_ref().is_err_and(OpenError::is_disk_full);
+        let is_disk_full = open_result.as_ref().is_err_and(SpoolOpenError::is_disk_full);
         if is_disk_full {
-            file.free_an_inode();
+            file.free_inode_if_needed();
             let release_result = reserve.release();
-            open_result = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
+            open_result = InitializedDatabase::open(&mut file, &config, &limits, epoch, now);
             if open_result.is_ok() {
                 log_full_disk(release_result, &config);
             }
         }
 
-        let disk = Disk::new(file, reserve);
+        let disk = SpoolDiskState::new(file, reserve);
         let budget = SpaceBudget::new(limits, is_disk_full);
         let mut spool = Self::new(config, disk, budget, open_result?);
 
         if was_wal_corrupt {
-            spool.note_damaged_log(now);
+            spool.record_wal_corruption(now);
         }
-        spool.measure();
-        spool.claim_log();
+        spool.measure_usage();
+        spool.preallocate_wal();
         Ok(spool)
     }
 
-    fn new(config: SpoolConfig, disk: Disk, budget: SpaceBudget, database: OpenedSpool) -> Self {
-        let OpenedSpool { db, links, records } = database;
-        let mut in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
+    fn new(
+        config: SpoolConfig,
+        disk: SpoolDiskState,
+        budget: SpaceBudget,
+        database: InitializedDatabase,
+    ) -> Self {
+        let InitializedDatabase { db, links, records } = database;
+        let mut in_memory =
+            VolatileSpoolState { replay_pin: ReplayPin::load(&config.dir), ..VolatileSpoolState::default() };
         in_memory.retention.reload(&db);
 
-        Self { config, db, disk, budget, links, records, in_memory, maintenance: Maintenance::default() }
+        Self { config, db, disk, budget, links, records, in_memory, maintenance: MaintenanceState::default() }
     }
 
     /// Runs `work` in one transaction and fsyncs it. On error, nothing changes.
@@ -439,10 +447,11 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
     ) -> Result<T, SpoolError> {
-        let pinned_ids = self.pinned();
+        let pinned_ids = self.pinned_ids();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
 
-        let is_cache_needed = self.in_memory.recent.prepare(&self.links, self.records.next_id);
+        let is_cache_needed =
+            self.in_memory.batch_cache.prepare_for_append(&self.links, self.records.next_id);
         let batches_to_cache = if is_cache_needed { Some(Vec::new()) } else { None };
         let mut transaction = SpoolTransaction::new(
             &tx,
@@ -465,51 +474,51 @@ impl Spool {
     }
 
     /// Updates the in-memory state after a transaction has become durable.
-    fn apply_commit_effects(&mut self, mut effects: Written) {
-        self.maintenance.was_used = true;
+    fn apply_commit_effects(&mut self, mut effects: CommitEffects) {
+        self.maintenance.has_committed = true;
         self.records.next_id = effects.next_id;
         self.records.next_seqs.clone_from(&effects.next_seqs);
-        self.in_memory.recent.committed(effects.recent.take());
-        self.records.dead_letters.committed(effects.dead_letters, &self.config.dir);
-        effects.remember_dropped(&mut self.in_memory.dropped_while_leased);
+        self.in_memory.batch_cache.on_commit(effects.batches_to_cache.take());
+        self.records.dead_letters.on_commit(effects.dead_letters, &self.config.dir);
+        effects.update_dropped_while_leased(&mut self.in_memory.dropped_while_leased);
 
         // Offer the new batches to the links.
-        for (link, row, site) in effects.by_site {
-            let overtakes_backlog = self.links[link].leases.came_from(row, &site);
+        for (link, row, site) in effects.site_ordered_rows {
+            let overtakes_backlog = self.links[link].leases.register_site_row(row, &site);
             if overtakes_backlog {
                 // The cache would still contain this row after it has been sent.
-                self.forget_recent();
+                self.clear_batch_cache();
             }
         }
         for (link, last_id) in self.links.iter().zip(effects.last_appended) {
-            for rows in effects.late.iter().filter(|rows| *rows.start() <= last_id) {
-                link.leases.came_late(rows);
+            for rows in effects.late_rows.iter().filter(|rows| *rows.start() <= last_id) {
+                link.leases.assign_to_backlog_lane(rows);
             }
-            link.leases.committed(last_id);
+            link.leases.on_commit(last_id);
         }
 
         // Apply the outcomes of the leases.
-        self.in_memory.postponed.extend(effects.postponed);
-        for (link, rows) in effects.settled {
-            self.links[link].leases.settled(&rows);
+        self.in_memory.postponed_outcomes.extend(effects.postponed_outcomes);
+        for (link, rows) in effects.settled_leases {
+            self.links[link].leases.on_outcomes_committed(&rows);
         }
-        self.in_memory.retention.committed(effects.retention, &self.links);
-        let has_set_aside_changes = !effects.asides.is_empty();
-        self.note_asides(effects.asides);
+        self.in_memory.retention.on_commit(effects.retention, &self.links);
+        let has_set_aside_changes = !effects.set_aside_changes.is_empty();
+        self.apply_set_aside_changes(effects.set_aside_changes);
 
         // Account for the space. A batch is written to both the WAL and the database.
-        self.budget.unmeasured_bytes += TRANSACTION_BYTES + 2 * effects.appended_bytes;
-        for (link, bytes) in effects.ingested {
-            self.budget.ingested(link, bytes);
+        self.budget.unmeasured_bytes += TRANSACTION_OVERHEAD_BYTES + 2 * effects.appended_bytes;
+        for (link, bytes) in effects.ingested_bytes {
+            self.budget.record_ingested(link, bytes);
         }
         if has_set_aside_changes || self.budget.needs_measurement() {
-            self.measure();
+            self.measure_usage();
         }
     }
 
-    /// Switches to a new file. [`Spool::salvage`] then copies the readable batches from the corrupt file. Leases stay
+    /// Switches to a new file. [`Spool::run_salvage_step`] then copies the readable batches from the corrupt file. Leases stay
     /// valid.
-    fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
+    fn replace_corrupt_file(&mut self, now: WallTime, cause: rusqlite::Error) -> Result<(), SpoolError> {
         if self.disk.replaced_at.is_some_and(|time| now < time + MIN_REPLACEMENT_INTERVAL) {
             return Err(SpoolError::Fatal(cause));
         }
@@ -519,26 +528,27 @@ impl Spool {
         self.db = Connection::open_in_memory()?;
 
         let last_id = self.records.next_id.previous();
-        let db = match self.disk.file.replace_corrupt(now, last_id) {
+        let db = match self.disk.file.replace_corrupt_database(now, last_id) {
             Err(error) if error.is_disk_full() => {
-                self.give_up_reserve();
-                self.disk.file.replace_corrupt(now, last_id)?
+                self.release_disk_reserve();
+                self.disk.file.replace_corrupt_database(now, last_id)?
             }
             result => result?,
         };
-        self.switch_to(db)
+        self.switch_database(db)
     }
 
     /// Switches to the file that `db` has opened.
-    fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
-        let database = OpenedSpool::enter(db, &self.config, &self.budget.limits, self.records.epoch)?;
-        self.forget_recent();
+    fn switch_database(&mut self, db: Connection) -> Result<(), SpoolError> {
+        let database =
+            InitializedDatabase::from_connection(db, &self.config, &self.budget.limits, self.records.epoch)?;
+        self.clear_batch_cache();
 
         // The epoch stays the same, so ids and sequence numbers continue.
         let next_id = self.records.next_id;
         let next_seqs = self.records.next_seqs.clone();
         self.db = database.db;
-        self.records = Records { next_id, next_seqs, ..database.records };
+        self.records = CachedTableState { next_id, next_seqs, ..database.records };
 
         for (link, new_link) in self.links.iter_mut().zip(database.links) {
             link.id = new_link.id;
@@ -546,16 +556,16 @@ impl Spool {
         }
 
         self.in_memory.retention.reload(&self.db);
-        self.measure();
+        self.measure_usage();
         Ok(())
     }
 
     /// Calls `visit` with the recorded batches from other nodes and their origin, oldest first.
-    pub fn each_recorded_batch(
+    pub fn visit_recorded_batches(
         &self,
-        visit: impl FnMut(&str, &[subscription::BatchId]),
+        visit: impl FnMut(&str, &[subscription::DedupKey]),
     ) -> Result<(), SpoolError> {
-        Ok(tables::seen::each_batch(&self.db, visit)?)
+        Ok(tables::seen::visit_dedup_keys(&self.db, visit)?)
     }
 
     /// The directory of the spool.
@@ -564,25 +574,25 @@ impl Spool {
     }
 
     /// The losses that ended at `since` or later, newest first.
-    pub fn losses(&self, since: Wall) -> Result<Vec<Loss>, SpoolError> {
-        Ok(losses::since(&self.db, since)?)
+    pub fn losses(&self, since: WallTime) -> Result<Vec<LossEntry>, SpoolError> {
+        Ok(losses::read_since(&self.db, since)?)
     }
 
     /// Inserts or updates entries in the outage list. Returns false if the disk is full.
     pub(crate) fn write_outages(&mut self, outages: &[Outage]) -> Result<bool, SpoolError> {
-        if !self.may_write(Purpose::Bookkeeping) {
+        if !self.try_reserve_space(WritePurpose::Bookkeeping) {
             return Ok(false);
         }
 
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        outages::write(&tx, outages)?;
+        outages::upsert(&tx, outages)?;
         tx.commit()?;
         Ok(true)
     }
 
     /// All stored outages, newest first.
     pub fn outages(&self) -> Result<Vec<Outage>, SpoolError> {
-        Ok(outages::all(&self.db)?)
+        Ok(outages::read_all(&self.db)?)
     }
 
     /// Applies `config`, which must have the same directory, and starts a new epoch. The links named in `running` keep
@@ -592,31 +602,32 @@ impl Spool {
     /// change, but an existing [`SpoolHandle`] stays valid: it refers to a link through its leases, which track the
     /// current index.
     fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
-        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+        let epoch = generate_epoch().map_err(|cause| SpoolOpenError::from_io(&config.dir, cause))?;
         let limits = self.limits_for(&config);
-        let (mut links, mut records) = OpenedSpool::record(&mut self.db, &config, &limits, epoch)?;
+        let (mut links, mut records) =
+            InitializedDatabase::record_epoch_and_links(&mut self.db, &config, &limits, epoch)?;
 
         // Postponed outcomes move to their link's new index, or are discarded with the link.
         let old_ids = self.replace_links(&mut links, &config, running);
-        self.in_memory.postponed.retain_mut(|(link, ..)| {
+        self.in_memory.postponed_outcomes.retain_mut(|(link, ..)| {
             let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else { return false };
             *link = new_index;
             true
         });
 
-        records.dead_letters.trimmed += self.records.dead_letters.trimmed;
+        records.dead_letters.evicted_count += self.records.dead_letters.evicted_count;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
-        self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
+        self.records = CachedTableState { next_id: records.next_id.max(self.records.next_id), ..records };
 
         self.config = config;
         self.links = links;
         self.budget.limits = limits;
-        self.disk.reserve.resize(limits.reserve_bytes);
+        self.disk.reserve.set_target_bytes(limits.reserve_bytes);
 
-        self.maintenance.forget_links();
-        self.budget.forget_links();
-        self.forget_recent();
-        self.measure();
+        self.maintenance.reset_link_state();
+        self.budget.reset_link_state();
+        self.clear_batch_cache();
+        self.measure_usage();
         Ok(())
     }
 
@@ -637,14 +648,14 @@ impl Spool {
         links: &mut [SpoolLink],
         config: &SpoolConfig,
         running: &[String],
-    ) -> Vec<LinkId> {
+    ) -> Vec<LinkRowId> {
         let old_ids = self.links.iter().map(|link| link.id).collect();
-        let mut old_links: HashMap<LinkId, SpoolLink> =
+        let mut old_links: HashMap<LinkRowId, SpoolLink> =
             std::mem::take(&mut self.links).into_iter().map(|link| (link.id, link)).collect();
 
         for (index, link) in LinkIndex::enumerate(links) {
             let Some(old_link) = old_links.get_mut(&link.id) else { continue };
-            link.retries.keep_earlier(&old_link.retries);
+            link.retries.keep_earlier_due_times(&old_link.retries);
 
             if running.contains(&config.links[index].name) {
                 std::mem::swap(&mut link.leases, &mut old_link.leases);

@@ -10,100 +10,104 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forwarder::{Offset, Reading, Steady, Wall};
+use forwarder::{ClockOffset, ClockReading, SteadyTime, WallTime};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
 use crate::file::reserve::disk_free_bytes;
-use crate::ids::{BatchId, LinkId, LinkIndex};
-use crate::leases::freshness::Freshness;
-use crate::maintenance::aside::ReturningBatches;
-use crate::maintenance::expiry::young_timestamps;
-use crate::salvage::SLICE_BYTES;
-use crate::space::Grant;
-use crate::space::budget::Purpose;
-use crate::sqlite::{self, BUSY_TIMEOUT, FREE_PAGES_KEPT, PAGE_BYTES, checkpoint};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::leases::freshness::FreshnessTracker;
+use crate::maintenance::aside::SetAsideRequeue;
+use crate::maintenance::expiry::unexpired_timestamps;
+use crate::salvage::MAX_SLICE_BYTES;
+use crate::space::SpaceGrant;
+use crate::space::budget::WritePurpose;
+use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, RETAINED_FREE_PAGES, checkpoint};
 use crate::tables::held::{self, HeldBatch};
-use crate::tables::refusals::KnownRefusals;
-use crate::tables::salvage::progress::Salvaged;
-use crate::tables::tally::{self, Account};
+use crate::tables::rejections::RejectionCache;
+use crate::tables::salvage::progress::SalvageTotals;
+use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{links, set_aside};
-use crate::{OpenError, Spool, SpoolError};
+use crate::{Spool, SpoolError, SpoolOpenError};
 
 /// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
-const REWRITE_PAGES_MAX: u64 = 512;
+const MAX_VACUUM_USED_PAGES: u64 = 512;
 /// VACUUM does not run on a file with more pages than this. Truncating a file in one step takes a quarter of a second
 /// per GiB.
-pub(crate) const REWRITE_FILE_PAGES_MAX: u64 = 64 * 1024 * 1024 / PAGE_BYTES;
+pub(crate) const MAX_VACUUM_FILE_PAGES: u64 = 64 * 1024 * 1024 / PAGE_BYTES;
 /// SQLite keeps one pointer map page for this many other pages.
-const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
+const PAGES_PER_POINTER_MAP: u64 = PAGE_BYTES / 5;
 /// Approximate maximum time that commands wait for an incremental vacuum.
-const SHRINK_SLICE: Duration = Duration::from_millis(5);
+const MAX_SHRINK_STEP_TIME: Duration = Duration::from_millis(5);
 /// Time budget for shrinking the file per idle second.
-const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
+const SHRINK_TIME_PER_TICK: Duration = Duration::from_millis(100);
 /// The reason under which earlier releases set a corrupt batch aside.
-const RELEASED_REASON: &str = "checksum";
+const LEGACY_CORRUPTION_REASON: &str = "checksum";
 /// Time budget per second for evicting held batches.
-const DELETES_FOR: Duration = Duration::from_millis(20);
+const EVICTION_TIME_PER_TICK: Duration = Duration::from_millis(20);
 
 /// Retention of a removed link's held batches, if its `hold` is not stored in the file.
-const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
+const FALLBACK_HOLD_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// State carried over to the next [`Spool::tick`].
 #[derive(Default)]
-pub(super) struct Maintenance {
-    pub(super) freshness: Freshness,
+pub(super) struct MaintenanceState {
+    pub(super) freshness: FreshnessTracker,
     /// The sum of the clock steps seen so far.
-    stepped: Offset,
+    total_clock_step: ClockOffset,
     /// The time of the last clock step that counted as a jump.
-    jumped_at: Option<Steady>,
+    clock_jumped_at: Option<SteadyTime>,
     /// The row after which each link's expiry sweep resumes.
-    pub(super) swept_for_expired: HashMap<LinkIndex, BatchId>,
-    pub(super) returning: Vec<ReturningBatches>,
-    pub(super) refusals: RefCell<KnownRefusals>,
-    removed_nodes: records::RemovedNodes,
+    pub(super) expiry_cursors: HashMap<LinkIndex, BatchRowId>,
+    pub(super) pending_requeues: Vec<SetAsideRequeue>,
+    pub(super) rejections: RefCell<RejectionCache>,
+    removed_nodes: records::RemovedNodePurge,
     /// Whether the set-aside batches have been checked for corruption since startup.
     has_checked_set_aside: bool,
     /// Whether a transaction was committed since the last tick.
-    pub(super) was_used: bool,
+    pub(super) has_committed: bool,
     /// A lower bound on the file's count of accepted lines.
     pub(super) accepted_lines: i64,
     /// Whether the WAL was corrupt at startup and this is not in the loss list yet.
-    pub(super) was_log_damaged: bool,
+    pub(super) was_wal_corrupt: bool,
     pub(super) overflow_updated_at: Option<Instant>,
 }
 
-impl Maintenance {
+impl MaintenanceState {
     /// Resets the state that depends on the topology.
-    pub(super) fn forget_links(&mut self) {
-        self.swept_for_expired.clear();
-        self.returning.clear();
-        self.removed_nodes = records::RemovedNodes::default();
+    pub(super) fn reset_link_state(&mut self) {
+        self.expiry_cursors.clear();
+        self.pending_requeues.clear();
+        self.removed_nodes = records::RemovedNodePurge::default();
     }
 }
 
 impl Spool {
     /// Runs one slice of background work between commands: acknowledgements, reclaiming space, salvage, or compaction.
     /// Returns whether more work is ready.
-    pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
+    pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
         if self.budget.is_low(0) {
             self.update_overflow(now)?;
         }
 
-        if self.work_on_retention(now)? {
+        if self.run_retention_step(now)? {
             return Ok(true);
         }
-        if self.reclaim(0, now)? {
+        if self.reclaim_space(0, now)? {
             return Ok(true);
         }
 
-        if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
+        if self.records.salvages.is_empty() {
+            self.compact_within_rate_limit()
+        } else {
+            self.run_salvage_step(now)
+        }
     }
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied immediately. If space is short, the
     /// next slice waits until the links have drained the copied batches.
-    pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
+    pub(crate) fn run_salvage_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
         if salvage.open_file().is_err() {
             return Ok(false);
@@ -112,61 +116,61 @@ impl Spool {
         // Drained batches leave free pages. A small file may also grow, so that the copying gets started.
         let (pages, free_pages) = sqlite::page_counts(&self.db)?;
         let is_small = pages * PAGE_BYTES <= self.budget.limits.reserve_bytes / 4;
-        let has_free_pages = free_pages * PAGE_BYTES >= 2 * SLICE_BYTES;
+        let has_free_pages = free_pages * PAGE_BYTES >= 2 * MAX_SLICE_BYTES;
         let is_drained = self.budget.excess_bytes() == 0 && (is_small || has_free_pages);
 
-        match self.make_space(Purpose::Transfer { is_drained }, now)? {
-            Grant::Now => {}
-            Grant::Soon => return Ok(true),
-            Grant::AfterDelivery => return Ok(false),
+        match self.make_space(WritePurpose::Transfer { is_drained }, now)? {
+            SpaceGrant::Now => {}
+            SpaceGrant::Soon => return Ok(true),
+            SpaceGrant::AfterDelivery => return Ok(false),
         }
 
-        match self.copy_slice(now) {
+        match self.copy_salvage_slice(now) {
             Ok(()) => Ok(true),
             Err(SpoolError::Full(_)) => {
-                self.give_up_reserve();
+                self.release_disk_reserve();
                 Ok(false)
             }
             Err(error) => Err(error),
         }
     }
 
-    fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
+    fn copy_salvage_slice(&mut self, now: WallTime) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
         let links: Vec<_> = self.links.iter().map(|link| link.id).zip(&self.config.links).collect();
 
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;
-        salvage.committed(&slice);
+        salvage.on_slice_committed(&slice);
 
-        if !slice.waiting.is_empty() {
+        if !slice.queued_ranges.is_empty() {
             // The links rewind to the salvaged rows, and some of the later cached rows are already delivered.
-            self.forget_recent();
+            self.clear_batch_cache();
         }
 
-        for (link_id, batches) in &slice.waiting {
+        for (link_id, batches) in &slice.queued_ranges {
             for link in self.links.iter().filter(|link| link.id == *link_id) {
-                link.leases.added(*batches.start(), *batches.end());
+                link.leases.on_rows_queued(*batches.start(), *batches.end());
             }
         }
         for (link_id, reason) in &slice.set_aside {
             for link in self.links.iter_mut().filter(|link| link.id == *link_id) {
-                link.retries.set_aside(reason, Instant::now());
+                link.retries.on_rejection(reason, Instant::now());
             }
         }
 
-        if let Some(totals) = slice.end {
+        if let Some(totals) = slice.final_totals {
             self.end_salvage(totals);
         }
-        self.measure();
+        self.measure_usage();
         self.apply_postponed_outcomes()
     }
 
     /// Applies the outcomes that arrived while their batches were still in the corrupt file. On error they are kept
     /// for the next call.
     fn apply_postponed_outcomes(&mut self) -> Result<(), SpoolError> {
-        let outcomes = std::mem::take(&mut self.in_memory.postponed);
+        let outcomes = std::mem::take(&mut self.in_memory.postponed_outcomes);
         if outcomes.is_empty() {
             return Ok(());
         }
@@ -178,17 +182,17 @@ impl Spool {
             Ok(())
         });
         if result.is_err() {
-            self.in_memory.postponed = outcomes;
+            self.in_memory.postponed_outcomes = outcomes;
         }
         result
     }
 
-    fn end_salvage(&mut self, totals: Salvaged) {
+    fn end_salvage(&mut self, totals: SalvageTotals) {
         let salvage = self.records.salvages.remove(0);
-        self.records.compactor.rescan_from(BatchId::FIRST);
+        self.records.compactor.rescan_from(BatchRowId::FIRST);
 
         let are_losses_counted =
-            self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+            self.losses(WallTime::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_complete = are_losses_counted && totals.unreadable_batches == 0 && totals.lost_lines == 0;
         let advice = if self.budget.is_disk_full {
             "the disk is full, so the old file is deleted"
@@ -212,13 +216,13 @@ impl Spool {
 
     /// Recreates the file if it was deleted or replaced while the agent is running. Until then the spool keeps using
     /// the unlinked file, which exists as long as it is open.
-    pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
-        let lock_result = self.disk.file.keep_lock();
-        if !self.disk.file.is_gone() {
+    pub(super) fn recreate_file_if_deleted(&mut self, now: WallTime) -> Result<(), SpoolError> {
+        let lock_result = self.disk.file.ensure_locked();
+        if !self.disk.file.is_database_unlinked() {
             return Ok(());
         }
 
-        let path = self.disk.file.database();
+        let path = self.disk.file.database_path();
         let copy = match lock_result.and_then(|()| self.copy_file_if_it_fits()) {
             Ok(Some(copy)) => copy,
             Ok(None) => {
@@ -233,8 +237,8 @@ impl Spool {
 
         // SQLite must not have the old file open any more.
         self.db = Connection::open_in_memory()?;
-        let db = self.disk.file.put_back(&copy, now)?;
-        self.switch_to(db)?;
+        let db = self.disk.file.restore_database(&copy, now)?;
+        self.switch_database(db)?;
 
         tracing::error!(
             file = %path.display(),
@@ -244,18 +248,18 @@ impl Spool {
     }
 
     /// Copies the open database to a new file. Returns `None` if the disk has too little free space.
-    fn copy_file_if_it_fits(&self) -> Result<Option<PathBuf>, OpenError> {
+    fn copy_file_if_it_fits(&self) -> Result<Option<PathBuf>, SpoolOpenError> {
         // A copy that does not fit would take a long time and then fail.
         let has_space = disk_free_bytes(&self.config.dir)
             .is_ok_and(|free_bytes| free_bytes > self.budget.usage.pages_bytes);
         if !has_space {
             return Ok(None);
         }
-        Ok(Some(self.disk.file.copy(&self.db)?))
+        Ok(Some(self.disk.file.copy_database(&self.db)?))
     }
 
     fn log_recreate_failure(&mut self, path: &Path, error: &str) {
-        if self.disk.copy_warnings.failed(Instant::now(), error).is_none() {
+        if self.disk.recreate_warnings.record_failure(Instant::now(), error).is_none() {
             return;
         }
 
@@ -273,23 +277,23 @@ impl Spool {
     /// an idle second, when an oversized WAL is also truncated. `should_yield` returns true if other work is waiting.
     pub(crate) fn tick(
         &mut self,
-        reading: Reading,
+        reading: ClockReading,
         should_yield: impl Fn() -> bool,
     ) -> Result<(), SpoolError> {
         let now = reading.wall;
         if self.is_without_file() {
-            return self.make_file(now);
+            return self.try_create_file(now);
         }
 
         self.regain_disk_space()?;
-        self.move_borders();
+        self.advance_lane_borders();
 
         // Detect and repair damage.
-        self.put_back_if_gone(now)?;
-        self.find_damaged_set_aside()?;
-        self.drop_damaged(now)?;
-        self.find_hidden_batches()?;
-        self.detect_setback(now)?;
+        self.recreate_file_if_deleted(now)?;
+        self.find_corrupt_set_aside()?;
+        self.drop_corrupt_batches(now)?;
+        self.check_for_hidden_batches()?;
+        self.detect_lost_commits(now)?;
 
         // Retry, expire and compact.
         self.tick_set_aside()?;
@@ -299,37 +303,37 @@ impl Spool {
         self.trim_records()?;
         self.tick_compaction()?;
 
-        let is_idle = !std::mem::take(&mut self.maintenance.was_used);
+        let is_idle = !std::mem::take(&mut self.maintenance.has_committed);
         if is_idle {
-            self.forget_recent();
-            self.shrink(should_yield)?;
+            self.clear_batch_cache();
+            self.shrink_file(should_yield)?;
         } else {
             // A spool with a live stream is never idle, so shrink a large file by a few pages every second.
-            self.shrink_large()?;
+            self.shrink_file_if_large()?;
         }
 
-        self.measure();
+        self.measure_usage();
         self.tick_limits()?;
 
-        let has_idle_oversized_wal = is_idle && self.budget.is_log_long();
-        if has_idle_oversized_wal || self.budget.limits.is_full_of_log(self.budget.usage) {
-            self.cut_log()?;
+        let has_idle_oversized_wal = is_idle && self.budget.is_wal_oversized();
+        if has_idle_oversized_wal || self.budget.limits.is_filled_by_wal(self.budget.usage) {
+            self.truncate_wal()?;
         }
         Ok(())
     }
 
     /// Detects corruption that SQLite misses. A corrupt `delivery` row can hide the rows after it. The link has then
     /// sent everything that it can find, but the counters still show a backlog.
-    fn find_hidden_batches(&self) -> Result<(), SpoolError> {
+    fn check_for_hidden_batches(&self) -> Result<(), SpoolError> {
         if !self.records.salvages.is_empty() {
             return Ok(());
         }
 
         for link in &self.links {
-            let Some(known_rows) = link.leases.known_rows() else { continue };
-            let backlog = tally::amount(&self.db, link.id, Account::Backlog)?;
+            let Some(known_rows) = link.leases.tracked_row_count() else { continue };
+            let backlog = tally::link_total(&self.db, link.id, TallyAccount::Backlog)?;
             if backlog.batches > known_rows.cast_signed() {
-                return Err(sqlite::corrupt("some batches in the backlog cannot be found").into());
+                return Err(sqlite::corruption_error("some batches in the backlog cannot be found").into());
             }
         }
         Ok(())
@@ -338,28 +342,33 @@ impl Spool {
     /// Truncates a WAL that grew beyond its normal size while another process was reading the file. The WAL counts as
     /// used space. Usually the next commit truncates it, but there is no next commit if the WAL fills the spool and
     /// there is nothing to confirm.
-    pub(crate) fn cut_log(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn truncate_wal(&mut self) -> Result<(), SpoolError> {
         // Do not wait for a reader. The next tick retries.
         self.db.busy_timeout(Duration::ZERO)?;
         let checkpoint_result = checkpoint(&self.db, "TRUNCATE");
         self.db.busy_timeout(BUSY_TIMEOUT)?;
 
-        self.claim_log();
+        self.preallocate_wal();
         checkpoint_result?;
 
-        self.measure();
-        if self.budget.limits.is_full_of_log(self.budget.usage) {
-            self.warn_of_reader();
+        self.measure_usage();
+        if self.budget.limits.is_filled_by_wal(self.budget.usage) {
+            self.warn_about_blocking_reader();
         }
         Ok(())
     }
 
-    fn warn_of_reader(&mut self) {
-        if self.disk.reader_warnings.failed(Instant::now(), "another process reads the file").is_none() {
+    fn warn_about_blocking_reader(&mut self) {
+        if self
+            .disk
+            .reader_warnings
+            .record_failure(Instant::now(), "another process reads the file")
+            .is_none()
+        {
             return;
         }
 
-        let path = self.disk.file.database();
+        let path = self.disk.file.database_path();
         tracing::warn!(
             log_bytes = self.budget.usage.wal_bytes,
             "the spool is rejecting metrics: another process is reading {0}, so the write-ahead log cannot shrink; \
@@ -369,10 +378,10 @@ impl Spool {
     }
 
     /// Returns free pages to the file system until other work is waiting.
-    fn shrink(&self, should_yield: impl Fn() -> bool) -> Result<(), SpoolError> {
-        let deadline = Instant::now() + SHRINK_IN_A_SECOND;
+    fn shrink_file(&self, should_yield: impl Fn() -> bool) -> Result<(), SpoolError> {
+        let deadline = Instant::now() + SHRINK_TIME_PER_TICK;
         loop {
-            let can_shrink_more = self.shrink_a_little()?;
+            let can_shrink_more = self.run_shrink_step()?;
             if !can_shrink_more || should_yield() || Instant::now() >= deadline {
                 return Ok(());
             }
@@ -380,24 +389,24 @@ impl Spool {
     }
 
     /// Shrinks a large file a little. A small file would only grow again.
-    fn shrink_large(&self) -> Result<(), SpoolError> {
+    fn shrink_file_if_large(&self) -> Result<(), SpoolError> {
         let (pages, _) = sqlite::page_counts(&self.db)?;
-        if pages > REWRITE_FILE_PAGES_MAX {
-            self.shrink_a_little()?;
+        if pages > MAX_VACUUM_FILE_PAGES {
+            self.run_shrink_step()?;
         }
         Ok(())
     }
 
     /// Shrinks the file a little if more than a quarter of it is free. Returns whether it may shrink further.
-    fn shrink_a_little(&self) -> Result<bool, SpoolError> {
+    fn run_shrink_step(&self) -> Result<bool, SpoolError> {
         let (pages, free_pages) = sqlite::page_counts(&self.db)?;
-        if free_pages <= FREE_PAGES_KEPT || free_pages * 4 <= pages {
+        if free_pages <= RETAINED_FREE_PAGES || free_pages * 4 <= pages {
             return Ok(false);
         }
 
-        let pointer_map_pages = pages / PAGES_OF_A_MAP;
+        let pointer_map_pages = pages / PAGES_PER_POINTER_MAP;
         let is_vacuum_quick =
-            pages <= REWRITE_FILE_PAGES_MAX && pages - free_pages <= REWRITE_PAGES_MAX + pointer_map_pages;
+            pages <= MAX_VACUUM_FILE_PAGES && pages - free_pages <= MAX_VACUUM_USED_PAGES + pointer_map_pages;
         if is_vacuum_quick {
             sqlite::vacuum(&self.db)?;
             // The checkpoint truncates the file.
@@ -405,23 +414,29 @@ impl Spool {
             return Ok(false);
         }
 
-        let deadline = Instant::now() + SHRINK_SLICE;
+        let deadline = Instant::now() + MAX_SHRINK_STEP_TIME;
         sqlite::vacuum_incrementally(&self.db, deadline)?;
         Ok(true)
     }
 
     /// Finds corrupt batches that an earlier release set aside. Runs once after startup.
-    fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
+    fn find_corrupt_set_aside(&mut self) -> Result<(), SpoolError> {
         if self.maintenance.has_checked_set_aside {
             return Ok(());
         }
 
         // Links that are no longer configured may have some, too.
-        for link in links::ids(&self.db)? {
-            for id in set_aside::find(&self.db, link, Some(RELEASED_REASON), BatchId::NONE, i64::MAX)? {
-                let is_damaged = self.records.readers.other.of_batch(&self.db, id)?.is_none();
+        for link in links::all_ids(&self.db)? {
+            for id in set_aside::find_set_aside(
+                &self.db,
+                link,
+                Some(LEGACY_CORRUPTION_REASON),
+                BatchRowId::NONE,
+                i64::MAX,
+            )? {
+                let is_damaged = self.records.body_readers.general.read_by_id(&self.db, id)?.is_none();
                 if is_damaged {
-                    self.in_memory.damaged.insert(id);
+                    self.in_memory.corrupt_batches.insert(id);
                 }
             }
         }
@@ -432,19 +447,19 @@ impl Spool {
 
     /// Drops the corrupt batches that reads have found. No retry can send them, so they count as a loss. On error they
     /// are kept for the next call.
-    pub(super) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
-        if self.in_memory.damaged.is_empty() {
+    pub(super) fn drop_corrupt_batches(&mut self, now: WallTime) -> Result<(), SpoolError> {
+        if self.in_memory.corrupt_batches.is_empty() {
             return Ok(());
         }
 
-        let corrupt_ids = self.in_memory.damaged.clone();
+        let corrupt_ids = self.in_memory.corrupt_batches.clone();
         self.transact(|transaction| {
             for &id in &corrupt_ids {
-                transaction.drop_damaged(id, now)?;
+                transaction.drop_corrupt_batch(id, now)?;
             }
             Ok(())
         })?;
-        self.in_memory.damaged.clear();
+        self.in_memory.corrupt_batches.clear();
 
         tracing::error!(
             dir = %self.config.dir.display(),
@@ -456,21 +471,21 @@ impl Spool {
 
     /// Evicts held batches that exceed their link's retention time, or that would fill the disk. Call this about once
     /// per second.
-    pub(crate) fn expire_held(&mut self, now: Reading) -> Result<(), SpoolError> {
-        self.expire_pin(now.steady());
+    pub(crate) fn expire_held(&mut self, now: ClockReading) -> Result<(), SpoolError> {
+        self.expire_replay_pin(now.steady());
         if self.budget.usage.held_bytes == 0 {
             return Ok(());
         }
 
         // The first deletion is exempt from the deadline, so that every tick makes progress on a busy machine.
-        let deadline = Instant::now() + DELETES_FOR;
+        let deadline = Instant::now() + EVICTION_TIME_PER_TICK;
         let changes_before = self.db.total_changes();
         let has_time = |spool: &Self| spool.db.total_changes() == changes_before || Instant::now() < deadline;
 
-        for link in links::ids(&self.db)? {
+        for link in links::all_ids(&self.db)? {
             let cutoff = self.hold_cutoff(link, now)?;
             while has_time(self) {
-                let has_evicted = self.expire_some_held(link, cutoff, now.wall)?;
+                let has_evicted = self.evict_held_before(link, cutoff, now.wall)?;
                 if !has_evicted {
                     break;
                 }
@@ -479,7 +494,7 @@ impl Spool {
 
         // Held batches must not fill a disk that is smaller than the limit, because a full disk blocks the producers.
         while has_time(self) && self.is_disk_nearly_full()? {
-            let slice_bytes = self.budget.limits.slice_bytes();
+            let slice_bytes = self.budget.limits.max_slice_bytes();
             let evicted_amount = self.transact(|transaction| transaction.evict_held(slice_bytes))?;
             if evicted_amount.batches == 0 {
                 break;
@@ -489,17 +504,17 @@ impl Spool {
     }
 
     /// The held batches of `link` that were confirmed before this time have expired.
-    fn hold_cutoff(&self, link: LinkId, now: Reading) -> Result<Wall, SpoolError> {
-        let hold_time = held::time(&self.db, link)?.unwrap_or(UNKNOWN_HOLD);
+    fn hold_cutoff(&self, link: LinkRowId, now: ClockReading) -> Result<WallTime, SpoolError> {
+        let hold_time = held::retention_time(&self.db, link)?.unwrap_or(FALLBACK_HOLD_TIME);
         if hold_time.is_zero() {
-            return Ok(Wall::MAX);
+            return Ok(WallTime::MAX);
         }
 
         // Batches from before a clock jump may be newer than they appear.
-        if let Some(jumped_at) = self.maintenance.jumped_at
+        if let Some(jumped_at) = self.maintenance.clock_jumped_at
             && now.steady().since(jumped_at) < hold_time
         {
-            return Ok(Wall::MIN);
+            return Ok(WallTime::MIN);
         }
         Ok(now.wall - hold_time)
     }
@@ -513,19 +528,24 @@ impl Spool {
 
     /// Evicts the oldest batches that `link` holds, if they were confirmed before `cutoff`. Returns whether there were
     /// any.
-    fn expire_some_held(&mut self, link: LinkId, cutoff: Wall, now: Wall) -> Result<bool, SpoolError> {
+    fn evict_held_before(
+        &mut self,
+        link: LinkRowId,
+        cutoff: WallTime,
+        now: WallTime,
+    ) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
-        let recent_range = young_timestamps(cutoff, now);
+        let recent_range = unexpired_timestamps(cutoff, now);
         let is_expired =
-            |batch: HeldBatch| batch.confirmed_at < cutoff && !recent_range.contains(&batch.timestamp_max);
+            |batch: HeldBatch| batch.confirmed_at < cutoff && !recent_range.contains(&batch.max_timestamp);
 
         // Check before starting a transaction, so that an idle spool stays idle.
-        let oldest = held::oldest(&self.db, &[link], &self.pinned())?;
+        let oldest = held::oldest_unpinned(&self.db, &[link], &self.pinned_ids())?;
         if !oldest.is_some_and(is_expired) {
             return Ok(false);
         }
 
-        self.transact(|transaction| transaction.evict_while(&[link], |_, batch| is_expired(batch)))?;
+        self.transact(|transaction| transaction.evict_held_while(&[link], |_, batch| is_expired(batch)))?;
         Ok(true)
     }
 }

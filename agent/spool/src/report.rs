@@ -4,43 +4,45 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::Wall;
-use forwarder::wire::Waiting;
+use forwarder::WallTime;
+use forwarder::wire::SenderBacklog;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize, Serializer};
-use topology::model::WhenFull;
+use topology::model::OverflowPolicy;
 
 use crate::file::reserve::disk_free_bytes;
-use crate::ids::{BatchId, LinkId};
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::leases::LinkLeases;
-use crate::space::limits::{SpoolLimits, Usage};
+use crate::space::limits::{SpoolLimits, SpoolUsage};
 use crate::tables::links::{self, StoredLink};
-use crate::tables::refusals::{self, Refusal};
-use crate::tables::tally::{Account, Accounts};
+use crate::tables::rejections::{self, RejectionSummary};
+use crate::tables::tally::{LinkAccountTotals, TallyAccount};
 use crate::tables::{batches, dead_letters, deliveries};
-use crate::{Amount, DropReason, Resends, Spool, SpoolConfig, SpoolError, SpoolLink};
+use crate::{BatchTotals, DropReason, ResendStats, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
-const UNDER_WAY: Duration = Duration::from_secs(1);
+const MIN_REPORTED_BACKLOG_AGE: Duration = Duration::from_secs(1);
 /// The most that a stalled next hop adds to the reported age of the fresh lane.
 const MAX_STALL_AGE: Duration = Duration::from_secs(60);
 
 /// A summary of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct SpoolReport {
     /// Everything that the node has accepted.
-    pub accepted: Amount,
+    pub accepted: BatchTotals,
     /// Metrics that were lost before the node accepted them, by reason. In JSON as in [`LinkReport`].
     #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
-    pub dropped: BTreeMap<DropReason, Amount>,
+    pub dropped: BTreeMap<DropReason, BatchTotals>,
     /// Every link in the file, in the order in which they were first declared.
     pub links: Vec<LinkReport>,
     /// Number of stored dead letters.
-    pub rejects: i64,
+    #[serde(rename = "rejects")]
+    pub dead_letters: i64,
     /// Dead letters evicted since startup.
-    pub rejects_trimmed: u64,
+    #[serde(rename = "rejects_trimmed")]
+    pub evicted_dead_letters: u64,
     /// Missing batches per origin. Covers only origins that route all their batches to this node.
     pub missing: BTreeMap<String, i64>,
     /// The database file, in bytes.
@@ -52,10 +54,12 @@ pub struct Report {
     /// The limit on pages in use plus write-ahead log, in bytes.
     pub limit_bytes: u64,
     /// How far the spool can grow before its disk is full, in bytes. `None` if the system does not report it.
-    pub disk_room_bytes: Option<u64>,
+    #[serde(rename = "disk_room_bytes")]
+    pub disk_available_bytes: Option<u64>,
     /// Bytes that must be freed before the spool accepts metrics again. 0 if a quota is the cause, and `None` if the
     /// disk is not full.
-    pub disk_lacks_bytes: Option<u64>,
+    #[serde(rename = "disk_lacks_bytes")]
+    pub disk_shortfall_bytes: Option<u64>,
     /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
     pub is_full: bool,
     /// The queues for which the spool has stopped accepting metrics.
@@ -78,46 +82,50 @@ pub struct LinkReport {
     /// Whether fresh metrics wait behind its backlog.
     pub keeps_order: bool,
     /// Batches that are committed and not confirmed.
-    pub backlog: Amount,
+    pub backlog: BatchTotals,
     /// When the oldest line of the backlog was accepted.
-    pub oldest_ms: Option<Wall>,
+    pub oldest_ms: Option<WallTime>,
     /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
-    pub fresh_oldest_ms: Option<Wall>,
+    pub fresh_oldest_ms: Option<WallTime>,
     /// Everything that the next hop has confirmed.
-    pub delivered: Amount,
+    pub delivered: BatchTotals,
     /// When the next hop last confirmed a batch, accurate to three seconds.
-    pub confirmed_ms: Option<Wall>,
+    pub confirmed_ms: Option<WallTime>,
     /// Batches that are set aside.
-    pub aside: Amount,
+    #[serde(rename = "aside")]
+    pub set_aside: BatchTotals,
     /// The set-aside metrics that a database rejected.
-    pub refused: Vec<Refusal>,
+    #[serde(rename = "refused")]
+    pub rejections: Vec<RejectionSummary>,
     /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
-    pub held: Amount,
+    pub held: BatchTotals,
     /// Batches that a broker has confirmed and that no reader has acknowledged yet. They are part of `delivered`.
-    pub unacknowledged: Amount,
+    pub unacknowledged: BatchTotals,
     /// When the broker confirmed the oldest of them.
-    pub unacknowledged_since_ms: Option<Wall>,
+    pub unacknowledged_since_ms: Option<WallTime>,
     /// Further unacknowledged metrics, which overflow has evicted. The broker has the only copy.
     pub evicted_lines: i64,
     /// The metrics that were sent again because the broker had lost them.
-    pub resent: Resends,
+    pub resent: ResendStats,
     /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
-    pub resting_batches: usize,
+    #[serde(rename = "resting_batches")]
+    pub batches_in_backoff: usize,
     /// Everything that was dropped, by reason. In JSON each reason is a key of its own, such as
     /// `dropped_spool_limit`.
     #[serde(flatten, serialize_with = "serialize_dropped", skip_deserializing)]
-    pub dropped: BTreeMap<DropReason, Amount>,
+    pub dropped: BTreeMap<DropReason, BatchTotals>,
 }
 
-impl Report {
+impl SpoolReport {
     /// Bytes that count against the limit and cannot be freed without losing metrics.
-    pub fn needed_bytes(&self) -> u64 {
-        self.limits().needed_bytes(self.usage())
+    pub fn unevictable_bytes(&self) -> u64 {
+        self.limits().unevictable_bytes(self.usage())
     }
 
     /// Bytes by which the backlog can grow before the spool or its disk is full.
     pub fn free_bytes(&self) -> u64 {
-        let free_on_disk = self.disk_room_bytes.unwrap_or(u64::MAX).saturating_add(self.evictable_bytes());
+        let free_on_disk =
+            self.disk_available_bytes.unwrap_or(u64::MAX).saturating_add(self.evictable_bytes());
         self.limits().free_bytes(self.usage()).min(free_on_disk)
     }
 
@@ -128,33 +136,33 @@ impl Report {
 
     /// `drop_oldest` starts to drop at the size at which `refuse` starts to block.
     fn limits(&self) -> SpoolLimits {
-        SpoolLimits::of_size(self.limit_bytes, WhenFull::Refuse)
+        SpoolLimits::with_max_size(self.limit_bytes, OverflowPolicy::Refuse)
     }
 
     /// The usage, from fields that every release reports.
-    fn usage(&self) -> Usage {
-        let total_bytes = |amount: fn(&LinkReport) -> Amount| {
-            self.links.iter().map(|link| amount(link).file_bytes()).fold(0, u64::saturating_add)
+    fn usage(&self) -> SpoolUsage {
+        let total_bytes = |amount: fn(&LinkReport) -> BatchTotals| {
+            self.links.iter().map(|link| amount(link).estimated_file_bytes()).fold(0, u64::saturating_add)
         };
 
-        Usage {
+        SpoolUsage {
             pages_bytes: self.used_bytes,
-            set_aside_bytes: total_bytes(|link| link.aside),
+            set_aside_bytes: total_bytes(|link| link.set_aside),
             held_bytes: total_bytes(|link| link.held),
             unacknowledged_bytes: total_bytes(|link| link.unacknowledged),
             backlog_bytes: total_bytes(|link| link.backlog),
-            ..Usage::default()
+            ..SpoolUsage::default()
         }
     }
 
     /// Queued lines, summed over all links.
-    pub fn waiting_lines(&self) -> i64 {
+    pub fn backlog_lines(&self) -> i64 {
         self.links.iter().map(|link| link.backlog.lines).sum()
     }
 
     /// Queued and set-aside lines, summed over all links.
     pub fn unsent_lines(&self) -> i64 {
-        self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
+        self.links.iter().map(|link| link.backlog.lines + link.set_aside.lines).sum()
     }
 
     /// Lines that are waiting for an end-to-end acknowledgement, summed over all links.
@@ -163,19 +171,19 @@ impl Report {
     }
 
     /// When the oldest waiting line was accepted.
-    pub fn oldest(&self) -> Option<Wall> {
+    pub fn oldest_accepted_at(&self) -> Option<WallTime> {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
 
     /// Since when the oldest queued or unacknowledged line has been waiting.
-    pub fn undelivered_since(&self) -> Option<Wall> {
+    pub fn undelivered_since(&self) -> Option<WallTime> {
         let queued_times = self.links.iter().filter_map(|link| link.oldest_ms);
         let unacknowledged_times = self.links.iter().filter_map(|link| link.unacknowledged_since_ms);
         queued_times.chain(unacknowledged_times).min()
     }
 
     /// Splits the configured links into those whose backlogs are using the space and those with almost nothing to send.
-    pub fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
+    pub fn partition_links_by_backlog(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
         let undelivered_bytes = |link: &LinkReport| link.backlog.bytes + link.unacknowledged.bytes;
         let largest_bytes = self.links.iter().map(undelivered_bytes).max().unwrap_or(0);
         let max_idle_bytes = largest_bytes / 10;
@@ -187,14 +195,14 @@ impl Report {
     }
 
     /// The number and age of the queued lines, as reported downstream at `now`.
-    pub fn waiting(&self, now: Wall) -> Waiting {
-        let oldest = self.oldest().unwrap_or_default();
-        let is_in_flight = (now - UNDER_WAY..=now).contains(&oldest);
+    pub fn sender_backlog(&self, now: WallTime) -> SenderBacklog {
+        let oldest = self.oldest_accepted_at().unwrap_or_default();
+        let is_in_flight = (now - MIN_REPORTED_BACKLOG_AGE..=now).contains(&oldest);
         if is_in_flight {
-            return Waiting::default();
+            return SenderBacklog::default();
         }
 
-        Waiting { lines: self.waiting_lines(), oldest }
+        SenderBacklog { lines: self.backlog_lines(), oldest }
     }
 }
 
@@ -206,11 +214,11 @@ impl LinkReport {
 
     /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
-        if self.is_configured { 0 } else { self.backlog.lines + self.aside.lines }
+        if self.is_configured { 0 } else { self.backlog.lines + self.set_aside.lines }
     }
 
     /// Everything that was dropped for `reason`.
-    pub fn dropped(&self, reason: DropReason) -> Amount {
+    pub fn dropped(&self, reason: DropReason) -> BatchTotals {
         self.dropped.get(&reason).copied().unwrap_or_default()
     }
 
@@ -221,7 +229,7 @@ impl LinkReport {
 }
 
 fn serialize_dropped<S: Serializer>(
-    dropped: &BTreeMap<DropReason, Amount>,
+    dropped: &BTreeMap<DropReason, BatchTotals>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_map(dropped.iter().map(|(reason, amount)| (format!("dropped_{reason}"), amount)))
@@ -229,20 +237,20 @@ fn serialize_dropped<S: Serializer>(
 
 impl Spool {
     /// A summary of the spool's contents.
-    pub fn report(&self) -> Result<Report, SpoolError> {
+    pub fn report(&self) -> Result<SpoolReport, SpoolError> {
         let Self { db, config, disk, records, .. } = self;
 
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;
         let usage = self.usage()?;
-        let node_accounts = Accounts::read(db, LinkId::NODE)?;
+        let node_accounts = LinkAccountTotals::read(db, LinkRowId::NODE)?;
         let file_bytes = disk.file.database_bytes();
 
-        let mut links = links(db, Some(config))?;
+        let mut links = read_link_reports(db, Some(config))?;
         for (link_config, link) in config.links.iter().zip(&self.links) {
             for report in links.iter_mut().filter(|report| report.name == link_config.name) {
                 report.keeps_order = !link_config.fresh_first;
-                self.add_running(report, link)?;
+                self.add_runtime_state(report, link)?;
             }
         }
 
@@ -258,18 +266,18 @@ impl Spool {
         let available_bytes =
             disk_free_bytes(&config.dir).ok().map(|free_bytes| free_bytes + free_page_bytes);
 
-        Ok(Report {
-            accepted: node_accounts.get(Account::Accepted),
-            dropped: dropped(&node_accounts, &DropReason::OF_NODE),
-            rejects: dead_letters::stored(db)?,
-            rejects_trimmed: records.dead_letters.trimmed,
+        Ok(SpoolReport {
+            accepted: node_accounts.get(TallyAccount::Accepted),
+            dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
+            dead_letters: dead_letters::count_dead_letters(db)?,
+            evicted_dead_letters: records.dead_letters.evicted_count,
             missing: self.count_missing_batches()?,
             file_bytes,
             used_bytes: used_bytes(usage, &links),
             wal_bytes: usage.wal_bytes,
             limit_bytes: self.budget.limits.max_size_bytes,
-            disk_room_bytes: available_bytes,
-            disk_lacks_bytes: self.disk_lacks_bytes(),
+            disk_available_bytes: available_bytes,
+            disk_shortfall_bytes: self.disk_shortfall_bytes(),
             is_full: self.is_full(),
             full_queues,
             links,
@@ -278,15 +286,15 @@ impl Spool {
 
     fn count_missing_batches(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
         let mut counts = BTreeMap::new();
-        for origin in &self.config.gathered {
-            counts.insert(origin.clone(), self.records.seen.missing(&self.db, origin)?);
+        for origin in &self.config.fully_routed_origins {
+            counts.insert(origin.clone(), self.records.seq_records.count_missing_batches(&self.db, origin)?);
         }
         Ok(counts)
     }
 
     /// Adds the link state that exists only in the running agent.
-    fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
-        report.resting_batches = link.leases.resting().len();
+    fn add_runtime_state(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
+        report.batches_in_backoff = link.leases.rows_in_backoff().len();
 
         let retention = &self.in_memory.retention;
         if report.unacknowledged_lines() > 0 {
@@ -294,12 +302,16 @@ impl Spool {
         }
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
 
-        if report.aside.batches > 0 {
-            report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.id, report.aside)?;
+        if report.set_aside.batches > 0 {
+            report.rejections = self.maintenance.rejections.borrow_mut().get_or_refresh(
+                &self.db,
+                link.id,
+                report.set_aside,
+            )?;
         }
 
         // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
-        if let Some(oldest_fresh) = fresh_oldest(&self.db, link.id, &link.leases)? {
+        if let Some(oldest_fresh) = oldest_fresh_accept_time(&self.db, link.id, &link.leases)? {
             let stalled_since = match (report.oldest_ms, report.confirmed_ms) {
                 (Some(accepted_at), Some(confirmed_at)) => accepted_at.max(confirmed_at),
                 (Some(time), None) | (None, Some(time)) => time,
@@ -313,12 +325,12 @@ impl Spool {
 
 /// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding
 /// batches.
-fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
+fn used_bytes(usage: SpoolUsage, links: &[LinkReport]) -> u64 {
     const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
 
     let largest_link_bytes = links
         .iter()
-        .map(|link| link.backlog.plus(link.aside).plus(link.held).plus(link.unacknowledged).bytes)
+        .map(|link| link.backlog.plus(link.set_aside).plus(link.held).plus(link.unacknowledged).bytes)
         .max()
         .unwrap_or(0);
     let lower_bound = EMPTY_TABLES_BYTES + largest_link_bytes.unsigned_abs();
@@ -328,25 +340,25 @@ fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
 }
 
 /// The tallies of every link in the file. Without a `config`, no link counts as configured.
-pub(super) fn links(
+pub(super) fn read_link_reports(
     db: &Connection,
     config: Option<&SpoolConfig>,
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
-    for StoredLink { id: link, name, queue, confirmed_at, .. } in links::all(db)? {
-        let accounts = Accounts::read(db, link)?;
-        let oldest_batch = deliveries::next_waiting(db, link, BatchId::NONE)?;
+    for StoredLink { id: link, name, queue, confirmed_at, .. } in links::read_all(db)? {
+        let accounts = LinkAccountTotals::read(db, link)?;
+        let oldest_batch = deliveries::next_queued_batch(db, link, BatchRowId::NONE)?;
         let mut report = LinkReport {
             name,
-            backlog: backlog(&accounts),
+            backlog: backlog_totals(&accounts),
             oldest_ms: batches::accepted_at(db, oldest_batch)?,
-            delivered: accounts.get(Account::Delivered),
+            delivered: accounts.get(TallyAccount::Delivered),
             confirmed_ms: confirmed_at,
-            aside: accounts.get(Account::Aside),
-            held: accounts.get(Account::Held),
-            unacknowledged: accounts.get(Account::Unacknowledged),
-            evicted_lines: accounts.get(Account::Evicted).lines,
-            dropped: dropped(&accounts, &DropReason::OF_LINKS),
+            set_aside: accounts.get(TallyAccount::Aside),
+            held: accounts.get(TallyAccount::Held),
+            unacknowledged: accounts.get(TallyAccount::Unacknowledged),
+            evicted_lines: accounts.get(TallyAccount::Evicted).lines,
+            dropped: dropped_by_reason(&accounts, &DropReason::LINK_REASONS),
             ..LinkReport::default()
         };
 
@@ -358,7 +370,7 @@ pub(super) fn links(
                 report.move_targets = targets;
             }
         } else {
-            report.refused = refusals::read(db, link)?;
+            report.rejections = rejections::read_summaries(db, link)?;
         }
 
         links.push(report);
@@ -367,34 +379,41 @@ pub(super) fn links(
 }
 
 /// The acceptance time of the oldest line in the fresh lane of `link`.
-fn fresh_oldest(db: &Connection, link: LinkId, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
-    let (border, backlog_ranges) = leases.border();
-    let mut oldest_batch = deliveries::next_waiting(db, link, border)?;
+fn oldest_fresh_accept_time(
+    db: &Connection,
+    link: LinkRowId,
+    leases: &LinkLeases,
+) -> Result<Option<WallTime>, rusqlite::Error> {
+    let (border, backlog_ranges) = leases.backlog_extent();
+    let mut oldest_batch = deliveries::next_queued_batch(db, link, border)?;
 
     // Skip the batches after the border that belong to the backlog lane.
     for (first, last) in backlog_ranges {
         if oldest_batch.is_some_and(|id| (first..=last).contains(&id)) {
-            oldest_batch = deliveries::next_waiting(db, link, last)?;
+            oldest_batch = deliveries::next_queued_batch(db, link, last)?;
         }
     }
 
     batches::accepted_at(db, oldest_batch)
 }
 
-fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
-    reasons.iter().map(|&reason| (reason, accounts.get(Account::Dropped(reason)))).collect()
+fn dropped_by_reason(
+    accounts: &LinkAccountTotals,
+    reasons: &[DropReason],
+) -> BTreeMap<DropReason, BatchTotals> {
+    reasons.iter().map(|&reason| (reason, accounts.get(TallyAccount::Dropped(reason)))).collect()
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
-fn backlog(accounts: &Accounts) -> Amount {
-    let in_current_file = accounts.get(Account::Backlog);
-    let in_corrupt_files = accounts.get(Account::Salvage);
+fn backlog_totals(accounts: &LinkAccountTotals) -> BatchTotals {
+    let in_current_file = accounts.get(TallyAccount::Backlog);
+    let in_corrupt_files = accounts.get(TallyAccount::Salvage);
 
     // If a batch had a corrupt line count, the tallies still show lines after it is deleted.
     let current_lines = if in_current_file.batches == 0 { 0 } else { in_current_file.lines };
 
     // Corrupt tallies may undercount, which makes the `salvage` account negative.
-    Amount {
+    BatchTotals {
         batches: in_current_file.batches + in_corrupt_files.batches.max(0),
         lines: current_lines + in_corrupt_files.lines.max(0),
         bytes: in_current_file.bytes + in_corrupt_files.bytes.max(0),
@@ -407,11 +426,14 @@ mod tests {
 
     #[test]
     fn lines_that_are_in_flight_are_no_backlog_for_the_next_nodes() {
-        let backlog = Amount { lines: 30, ..Amount::default() };
-        let link = LinkReport { backlog, oldest_ms: Some(Wall(5000)), ..LinkReport::default() };
-        let report = Report { links: vec![link], ..Report::default() };
+        let backlog = BatchTotals { lines: 30, ..BatchTotals::default() };
+        let link = LinkReport { backlog, oldest_ms: Some(WallTime(5000)), ..LinkReport::default() };
+        let report = SpoolReport { links: vec![link], ..SpoolReport::default() };
 
         // In the first case, the lines came from a node whose clock is ahead.
-        assert_eq!([0, 5000, 5300, 6001].map(|now| report.waiting(Wall(now)).lines), [30, 0, 0, 30]);
+        assert_eq!(
+            [0, 5000, 5300, 6001].map(|now| report.sender_backlog(WallTime(now)).lines),
+            [30, 0, 0, 30]
+        );
     }
 }

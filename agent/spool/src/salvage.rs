@@ -1,12 +1,12 @@
 //! Copies the readable part of a corrupt spool into its replacement: every intact batch, and the dead letters.
 //!
 //! `file/corrupt.rs` copies the small tables and records the corrupt file's name in the new file. The agent then starts
-//! serving while a [`Salvage`] copies the batches in slices. Each transaction records its progress, so a crash loses
+//! serving while a [`SalvageJob`] copies the batches in slices. Each transaction records its progress, so a crash loses
 //! nothing. Batches keep their ids, which preserves their order and keeps leases valid. If a batch's deliveries are
 //! unreadable, it is queued again for every matching link, because a duplicate is harmless and a loss is not. Batches
 //! that are only held are skipped: the next hops already have them, and they must not delay the backlog.
 //!
-//! A corrupt page loses only the lines that it contains. `file/inner_pages.rs` rebuilds interior B-tree pages, and
+//! A corrupt page loses only the lines that it contains. `file/interior_pages.rs` rebuilds interior B-tree pages, and
 //! `body` reconstructs a corrupt batch row. Compacted batches are the exception: a corrupt segment loses the rest of
 //! its block, and a corrupt row loses its batch.
 //!
@@ -16,71 +16,71 @@
 pub(super) mod balance;
 mod batch;
 mod body;
-pub(super) mod damaged_log;
-mod ids;
+pub(super) mod corrupt_wal;
+mod cursor;
+mod rollback;
 mod routing;
-mod setback;
 
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::{Epoch, Period, Wall};
+use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::Connection;
 
 use crate::file;
-use crate::ids::{BatchId, LinkId};
-use crate::salvage::balance::balance;
-use crate::sqlite::{self, is_nonsense};
+use crate::ids::{BatchRowId, LinkRowId};
+use crate::salvage::balance::balance_tallies;
+use crate::sqlite::{self, is_constraint_violation};
 use crate::tables::bodies::BodyReader;
-use crate::tables::salvage::batch_row::Row;
-use crate::tables::salvage::progress::{self, Salvaged, Unfinished};
-use crate::tables::tally::{self, Tallies};
-use batch::{Copied, Damaged, FoundBatch, is_only_held, read};
-use body::NewNumbers;
-use ids::Ids;
-use routing::KnownLink;
+use crate::tables::salvage::batch_row::SalvagedBatchRow;
+use crate::tables::salvage::progress::{self, SalvageTotals, UnfinishedSalvage};
+use crate::tables::tally::{self, TallyChanges};
+use batch::{CopiedBatch, CorruptRowError, SalvagedBatch, is_only_held, read_batch};
+use body::SalvageSeqAllocator;
+use cursor::SalvageCursor;
+use routing::LinkWithConfig;
 
 /// A slice ends after this many bytes of bodies.
-pub(super) const SLICE_BYTES: u64 = 1024 * 1024;
+pub(super) const MAX_SLICE_BYTES: u64 = 1024 * 1024;
 /// A slice also ends after this many ids, readable or not. Tests use short slices, so that there are many.
-const SLICE_IDS: usize = if cfg!(test) { 3 } else { 1024 };
+const MAX_IDS_PER_SLICE: usize = if cfg!(test) { 3 } else { 1024 };
 
 /// A corrupt file whose batches are being copied.
-pub(super) struct Salvage {
+pub(super) struct SalvageJob {
     path: PathBuf,
     name: String,
     /// Opened before the first slice.
-    from: Option<Connection>,
+    corrupt_db: Option<Connection>,
     bodies: BodyReader,
-    ids: Ids,
+    cursor: SalvageCursor,
     /// The epoch for batches whose identity cannot be read.
     epoch: Epoch,
 }
 
 /// The result of one transaction.
-pub(super) struct Slice {
-    ids: Ids,
+pub(super) struct SalvageSlice {
+    cursor: SalvageCursor,
     /// Each link, with the range of copied batches that are queued for it.
-    pub(super) waiting: Vec<(LinkId, RangeInclusive<BatchId>)>,
+    pub(super) queued_ranges: Vec<(LinkRowId, RangeInclusive<BatchRowId>)>,
     /// Reasons for which copied batches are set aside, each with its link.
-    pub(super) set_aside: Vec<(LinkId, String)>,
+    pub(super) set_aside: Vec<(LinkRowId, String)>,
     bytes: u64,
     /// `None` while the file has more to copy.
-    pub(super) end: Option<Salvaged>,
+    pub(super) final_totals: Option<SalvageTotals>,
 }
 
-impl Salvage {
+impl SalvageJob {
     /// The unfinished salvages that are recorded in the file `db` in `dir`.
-    pub(super) fn unfinished(db: &Connection, dir: &Path) -> Result<Vec<Self>, rusqlite::Error> {
+    pub(super) fn load_unfinished(db: &Connection, dir: &Path) -> Result<Vec<Self>, rusqlite::Error> {
         let mut salvages = Vec::new();
-        for Unfinished { name, after, last, epoch } in progress::unfinished(db)? {
+        for UnfinishedSalvage { name, after, max_id: last, epoch } in progress::read_unfinished(db)? {
             salvages.push(Self {
                 path: dir.join(&name),
                 name,
-                from: None,
+                corrupt_db: None,
                 bodies: BodyReader::default(),
-                ids: Ids::new(after, last),
+                cursor: SalvageCursor::new(after, last),
                 epoch,
             });
         }
@@ -94,7 +94,7 @@ impl Salvage {
 
     /// Deletes the corrupt file to free space on a full disk. Everything readable must already have been copied.
     pub(super) fn delete_file(self) {
-        drop(self.from);
+        drop(self.corrupt_db);
         for suffix in ["", "-wal", "-shm"] {
             // If this fails, the operator can still delete the file.
             drop(fs::remove_file(sqlite::with_suffix(&self.path, suffix)));
@@ -102,45 +102,50 @@ impl Salvage {
     }
 
     /// The highest id that a batch in the corrupt file may have.
-    pub(super) fn last(&self) -> BatchId {
-        self.ids.last
+    pub(super) fn max_batch_id(&self) -> BatchRowId {
+        self.cursor.max_id
     }
 
     /// Whether one of `rows` may still have to be copied.
-    pub(super) fn is_ahead_of(&self, rows: &RangeInclusive<BatchId>) -> bool {
-        *rows.end() > self.ids.after && *rows.start() <= self.ids.last
+    pub(super) fn has_uncopied_rows_in(&self, rows: &RangeInclusive<BatchRowId>) -> bool {
+        *rows.end() > self.cursor.after && *rows.start() <= self.cursor.max_id
     }
 
     /// Opens the corrupt file before a slice is copied. On error, the caller retries later. If the file was deleted,
     /// there is nothing more to copy.
     pub(super) fn open_file(&mut self) -> Result<(), rusqlite::Error> {
-        if self.from.is_none() && self.path.exists() {
-            self.from = Some(file::corrupt::open(&self.path)?);
+        if self.corrupt_db.is_none() && self.path.exists() {
+            self.corrupt_db = Some(file::corrupt::open_corrupt_database(&self.path)?);
         }
         Ok(())
     }
 
     /// Copies the next batches in transaction `tx`. A batch with unreadable deliveries is queued for the `links` that
-    /// carry its queue. Call [`Salvage::committed`] after the commit.
+    /// carry its queue. Call [`SalvageJob::on_slice_committed`] after the commit.
     pub(super) fn copy_slice(
         &mut self,
         tx: &Connection,
-        links: &[KnownLink<'_>],
-        now: Wall,
-    ) -> Result<Slice, rusqlite::Error> {
-        let mut slice =
-            Slice { ids: self.ids, waiting: Vec::new(), set_aside: Vec::new(), bytes: 0, end: None };
-        let mut totals = Salvaged::default();
-        let mut tallies = Tallies::default();
-        let mut new_seqs = NewNumbers::new(self.epoch, self.ids.after);
+        links: &[LinkWithConfig<'_>],
+        now: WallTime,
+    ) -> Result<SalvageSlice, rusqlite::Error> {
+        let mut slice = SalvageSlice {
+            cursor: self.cursor,
+            queued_ranges: Vec::new(),
+            set_aside: Vec::new(),
+            bytes: 0,
+            final_totals: None,
+        };
+        let mut totals = SalvageTotals::default();
+        let mut tallies = TallyChanges::default();
+        let mut new_seqs = SalvageSeqAllocator::new(self.epoch, self.cursor.after);
         let mut is_finished = false;
 
-        for _ in 0..SLICE_IDS {
-            let Some(corrupt_db) = &self.from else {
+        for _ in 0..MAX_IDS_PER_SLICE {
+            let Some(corrupt_db) = &self.corrupt_db else {
                 is_finished = true;
                 break;
             };
-            let Some(id) = slice.ids.next(corrupt_db) else {
+            let Some(id) = slice.cursor.advance(corrupt_db) else {
                 is_finished = true;
                 break;
             };
@@ -148,84 +153,90 @@ impl Salvage {
                 continue;
             }
 
-            let mut read_result = read(corrupt_db, id, &mut self.bodies);
-            let is_row_missing = matches!(read_result, Ok(None) | Err(Damaged));
+            let mut read_result = read_batch(corrupt_db, id, &mut self.bodies);
+            let is_row_missing = matches!(read_result, Ok(None) | Err(CorruptRowError));
             // A higher id is itself corrupt, and may already belong to a new batch.
-            let is_valid_id = id <= self.ids.last;
+            let is_valid_id = id <= self.cursor.max_id;
             if is_row_missing
                 && is_valid_id
-                && let Some(batch) = Row::of_body(corrupt_db, id, &mut new_seqs, now)
+                && let Some(batch) =
+                    SalvagedBatchRow::reconstruct_from_body(corrupt_db, id, &mut new_seqs, now)
             {
                 read_result = Ok(Some(batch));
             }
 
             match read_result {
-                Ok(Some(FoundBatch::Whole(row, body))) => {
-                    match row.copy(&body, corrupt_db, self.epoch, tx, links, &mut tallies) {
+                Ok(Some(SalvagedBatch::Intact(row, body))) => {
+                    match row.copy_to_new_file(&body, corrupt_db, self.epoch, tx, links, &mut tallies) {
                         Ok(batch) => {
                             totals.batches += 1;
                             totals.lines += batch.lines;
-                            totals.accept(batch.accepted_at);
+                            totals.extend_accepted_period(batch.accepted_at);
                             slice.add_batch(id, batch);
                         }
-                        Err(error) if is_nonsense(&error) => totals.unreadable_batches += 1,
+                        Err(error) if is_constraint_violation(&error) => totals.unreadable_batches += 1,
                         Err(error) => return Err(error),
                     }
                 }
-                Ok(Some(FoundBatch::Lost(row))) => {
+                Ok(Some(SalvagedBatch::CorruptBody(row))) => {
                     totals.unreadable_batches += 1;
                     slice.bytes += row.stored_bytes();
-                    match row.lose(corrupt_db, self.epoch, tx, links, &mut tallies, now) {
+                    match row.record_loss(corrupt_db, self.epoch, tx, links, &mut tallies, now) {
                         Ok(lines) => totals.lost_lines += lines,
-                        Err(error) if is_nonsense(&error) => totals.unreadable_batches += 1,
+                        Err(error) if is_constraint_violation(&error) => totals.unreadable_batches += 1,
                         Err(error) => return Err(error),
                     }
                 }
                 Ok(None) => {}
-                Err(Damaged) => totals.unreadable_batches += 1,
+                Err(CorruptRowError) => totals.unreadable_batches += 1,
             }
 
-            if slice.bytes >= SLICE_BYTES {
+            if slice.bytes >= MAX_SLICE_BYTES {
                 break;
             }
         }
 
         tallies.write(tx)?;
-        let file_totals = progress::note(tx, &self.name, slice.ids.after, totals)?;
+        let file_totals = progress::record_progress(tx, &self.name, slice.cursor.after, totals)?;
         if is_finished {
-            slice.end = Some(end(tx, &self.name, file_totals, now)?);
+            slice.final_totals = Some(finish_salvage(tx, &self.name, file_totals, now)?);
         }
         Ok(slice)
     }
 
     /// Records that `slice` is committed.
-    pub(super) fn committed(&mut self, slice: &Slice) {
-        self.ids = slice.ids;
+    pub(super) fn on_slice_committed(&mut self, slice: &SalvageSlice) {
+        self.cursor = slice.cursor;
     }
 }
 
-impl Slice {
-    fn add_batch(&mut self, id: BatchId, batch: Copied) {
+impl SalvageSlice {
+    fn add_batch(&mut self, id: BatchRowId, batch: CopiedBatch) {
         self.bytes += batch.bytes;
         self.set_aside.extend(batch.set_aside);
 
-        for link in batch.waits_for {
-            match self.waiting.iter_mut().find(|(queued_link, _)| *queued_link == link) {
+        for link in batch.queued_links {
+            match self.queued_ranges.iter_mut().find(|(queued_link, _)| *queued_link == link) {
                 Some((_, rows)) => *rows = *rows.start()..=id,
-                None => self.waiting.push((link, id..=id)),
+                None => self.queued_ranges.push((link, id..=id)),
             }
         }
     }
 }
 
 /// Finishes the salvage of the file `name`. The last salvage to finish also balances the tallies.
-fn end(tx: &Connection, name: &str, totals: Salvaged, now: Wall) -> Result<Salvaged, rusqlite::Error> {
-    progress::delete(tx, name)?;
-    if progress::any(tx)? {
+fn finish_salvage(
+    tx: &Connection,
+    name: &str,
+    totals: SalvageTotals,
+    now: WallTime,
+) -> Result<SalvageTotals, rusqlite::Error> {
+    progress::delete_salvage(tx, name)?;
+    if progress::has_unfinished_salvage(tx)? {
         return Ok(totals);
     }
 
-    tally::clear_salvage(tx)?;
-    let loss = balance(tx, now, totals.accepted_at.unwrap_or(Period::at(now)))?;
-    Ok(Salvaged { lost_lines: totals.lost_lines + loss.lines, ..totals })
+    tally::clear_salvage_accounts(tx)?;
+    let loss = balance_tallies(tx, now, totals.accepted_at.unwrap_or(TimeRange::from_instant(now)))?;
+    Ok(SalvageTotals { lost_lines: totals.lost_lines + loss.lines, ..totals })
 }

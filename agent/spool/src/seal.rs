@@ -5,13 +5,13 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use forwarder::crc::crc32c;
-use forwarder::{Encoding, Part, Period};
-use line::Input;
+use forwarder::{BatchEncoding, BatchPart, TimeRange};
+use line::InputKind;
 use parking_lot::Mutex;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
 
-use crate::{Amount, NewDeadLetter, RawBatch};
+use crate::{BatchTotals, NewDeadLetter, RawBatch};
 
 /// Level 1: higher ones cost more and gain nothing on metric lines.
 const ZSTD_LEVEL: i32 = 1;
@@ -24,35 +24,35 @@ pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(Compress
 
 /// A batch in the form in which it is stored and sent.
 #[derive(Debug)]
-pub struct Sealed {
+pub struct SealedBatch {
     pub(super) link_set: usize,
     pub(super) lines: u32,
     /// Number of lines that are not copies.
-    pub(super) originals: u32,
+    pub(super) original_lines: u32,
     pub(super) raw_bytes: u32,
-    pub(super) encoding: Encoding,
+    pub(super) encoding: BatchEncoding,
     pub(super) body: Bytes,
     /// The uncompressed lines, if still in memory. They save decompression when a link sends the batch immediately.
     pub(super) plain: Option<Bytes>,
     pub(super) checksum: u32,
-    pub(super) accepted_at: Period,
+    pub(super) accepted_at: TimeRange,
     pub(super) timestamps: (i64, i64),
-    pub(super) inputs: [u32; Input::ALL.len()],
+    pub(super) inputs: [u32; InputKind::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
     /// See [`forwarder::Label::is_unawaited`].
     pub is_unawaited: bool,
     pub(super) is_to_be_joined: bool,
 }
 
-impl Sealed {
+impl SealedBatch {
     /// Wraps a batch that another node sealed, without recompressing it. The tuple contains its acceptance period and
     /// timestamp bounds, as in [`RawBatch`].
-    pub fn passed(
-        part: &Part,
-        encoding: Encoding,
+    pub fn from_peer_part(
+        part: &BatchPart,
+        encoding: BatchEncoding,
         link_set: usize,
-        (accepted_at, timestamps): (Period, (i64, i64)),
-        inputs: [u32; Input::ALL.len()],
+        (accepted_at, timestamps): (TimeRange, (i64, i64)),
+        inputs: [u32; InputKind::ALL.len()],
     ) -> Self {
         // Copy the bytes. A slice would keep the whole read buffer in memory.
         let body = Bytes::copy_from_slice(&part.body);
@@ -61,7 +61,7 @@ impl Sealed {
         Self {
             link_set,
             lines: part.lines,
-            originals: part.lines,
+            original_lines: part.lines,
             raw_bytes: part.raw_bytes,
             encoding,
             body,
@@ -77,16 +77,16 @@ impl Sealed {
     }
 
     /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
-    pub fn to_be_joined(mut batch: RawBatch, link_set: usize) -> Self {
+    pub fn from_shard_lines(mut batch: RawBatch, link_set: usize) -> Self {
         let raw = Bytes::from(std::mem::take(&mut batch.raw));
-        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), Encoding::Plain, raw) }
+        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), BatchEncoding::Plain, raw) }
     }
 
-    fn new(batch: RawBatch, link_set: usize, raw: Bytes, encoding: Encoding, body: Bytes) -> Self {
+    fn new(batch: RawBatch, link_set: usize, raw: Bytes, encoding: BatchEncoding, body: Bytes) -> Self {
         Self {
             link_set,
             lines: batch.lines,
-            originals: batch.lines - batch.copies,
+            original_lines: batch.lines - batch.copies,
             raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
             encoding,
             checksum: crc32c(&body),
@@ -94,7 +94,7 @@ impl Sealed {
             plain: Some(raw),
             accepted_at: batch.accepted_at,
             timestamps: batch.timestamps,
-            inputs: batch.inputs,
+            inputs: batch.lines_by_input,
             dead_letters: batch.dead_letters,
             is_unawaited: false,
             is_to_be_joined: false,
@@ -102,9 +102,9 @@ impl Sealed {
     }
 
     /// The batch as the tallies count it.
-    pub(super) fn amount(&self) -> Amount {
+    pub(super) fn amount(&self) -> BatchTotals {
         let bytes = i64::try_from(self.body.len()).unwrap_or(i64::MAX);
-        Amount { batches: 1, lines: i64::from(self.lines), bytes }
+        BatchTotals { batches: 1, lines: i64::from(self.lines), bytes }
     }
 
     /// The minimum and maximum timestamp, unless the batch contains only metadata.
@@ -120,7 +120,7 @@ impl Sealed {
     }
 
     /// Keeps the uncompressed content only if it fits in `budget_bytes`, and subtracts its size from that budget.
-    pub fn keep_plain_within(&mut self, budget_bytes: &mut usize) {
+    pub fn keep_uncompressed_if_fits(&mut self, budget_bytes: &mut usize) {
         let Some(plain) = &self.plain else { return };
         if plain.len() <= *budget_bytes {
             *budget_bytes -= plain.len();
@@ -137,12 +137,13 @@ impl Sealed {
 
 impl RawBatch {
     /// Compresses the batch for the links in [`crate::SpoolConfig::link_sets`] at index `link_set`.
-    pub fn seal(mut self, link_set: usize) -> Sealed {
+    pub fn seal(mut self, link_set: usize) -> SealedBatch {
         let raw = Bytes::from(std::mem::take(&mut self.raw));
 
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let (encoding, body) = COMPRESSORS.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
-        Sealed::new(self, link_set, raw, encoding, body)
+        let (encoding, body) =
+            COMPRESSORS.compress(&raw).unwrap_or_else(|_| (BatchEncoding::Plain, raw.clone()));
+        SealedBatch::new(self, link_set, raw, encoding, body)
     }
 }
 
@@ -158,7 +159,7 @@ struct BatchCompressor {
 
 impl CompressorPool {
     /// Compresses `raw`. The result has no spare capacity, because it may stay in memory until its commit.
-    pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
+    pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(BatchEncoding, Bytes)> {
         let idle_compressor = self.0.lock().pop();
         let mut compressor = match idle_compressor {
             Some(compressor) => compressor,
@@ -168,7 +169,7 @@ impl CompressorPool {
         compressor.compressed.clear();
         compressor.compressed.reserve(compress_bound(raw.len()));
         compressor.compressor.compress_to_buffer(raw, &mut compressor.compressed)?;
-        let body = Encoding::pack(raw, &compressor.compressed);
+        let body = BatchEncoding::wrap_zstd_frame(raw, &compressor.compressed);
 
         self.0.lock().push(compressor);
         Ok(body)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::Wal;
 use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
@@ -14,11 +14,11 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 #[expect(clippy::cast_possible_truncation, reason = "a page has 4 KiB")]
 pub(crate) const PAGE_LEN: usize = PAGE_BYTES as usize;
 /// Free pages that a file keeps for new batches.
-pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
+pub(crate) const RETAINED_FREE_PAGES: u64 = 2048;
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum size of a WAL index. A running agent always has one.
-const INDEX_BYTES_MIN: u64 = 32 * 1024;
+const MIN_WAL_INDEX_BYTES: u64 = 32 * 1024;
 /// The size of SQLite's page cache.
 const PAGE_CACHE_KIB: i32 = 2048;
 const MAX_CACHED_STATEMENTS: usize = 128;
@@ -30,7 +30,7 @@ pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
 }
 
 /// The error for a full disk that the spool detects before SQLite does.
-pub(super) fn disk_full() -> rusqlite::Error {
+pub(super) fn disk_full_error() -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None)
 }
 
@@ -66,13 +66,13 @@ fn is_schema_error_message(message: &str) -> bool {
 }
 
 /// Whether an error is a constraint violation. No release writes such a row, but a corrupt page may produce one.
-pub(super) fn is_nonsense(error: &rusqlite::Error) -> bool {
+pub(super) fn is_constraint_violation(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
 }
 
 /// Opens a database for reading, even on a full or read-only disk where SQLite cannot create the WAL index. In that
 /// case a file without a WAL is complete and is opened as immutable, and a WAL without an index gets one in memory.
-pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
+pub(super) fn open_read_only(path: &Path) -> Result<Connection, rusqlite::Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
 
@@ -87,7 +87,7 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
         return Ok(db);
     }
     // The index may belong to a running agent, whose locks must not be bypassed.
-    if has_wal && file_len(&with_suffix(path, "-shm")) >= INDEX_BYTES_MIN {
+    if has_wal && file_len(&with_suffix(path, "-shm")) >= MIN_WAL_INDEX_BYTES {
         return Ok(db);
     }
 
@@ -106,7 +106,11 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
 }
 
 /// Reads all rows of a query as tuples.
-pub(super) fn all_rows<T>(db: &Connection, sql: &str, values: impl Params) -> Result<Vec<T>, rusqlite::Error>
+pub(super) fn query_all_rows<T>(
+    db: &Connection,
+    sql: &str,
+    values: impl Params,
+) -> Result<Vec<T>, rusqlite::Error>
 where
     T: for<'a> TryFrom<&'a Row<'a>, Error = rusqlite::Error>,
 {
@@ -114,15 +118,18 @@ where
 }
 
 /// Reads a timestamp that may be NULL.
-pub(super) fn optional_time(row: &Row<'_>, column: usize) -> Result<Option<Wall>, rusqlite::Error> {
-    Ok(row.get::<_, Option<i64>>(column)?.map(Wall))
+pub(super) fn read_optional_time(row: &Row<'_>, column: usize) -> Result<Option<WallTime>, rusqlite::Error> {
+    Ok(row.get::<_, Option<i64>>(column)?.map(WallTime))
 }
 
 /// Reads a period that may be NULL from `column` and the next one.
-pub(super) fn optional_period(row: &Row<'_>, column: usize) -> Result<Option<Period>, rusqlite::Error> {
-    let first = optional_time(row, column)?;
-    let last = optional_time(row, column + 1)?;
-    Ok(first.zip(last).map(|(first, last)| Period { first, last }))
+pub(super) fn read_optional_period(
+    row: &Row<'_>,
+    column: usize,
+) -> Result<Option<TimeRange>, rusqlite::Error> {
+    let first = read_optional_time(row, column)?;
+    let last = read_optional_time(row, column + 1)?;
+    Ok(first.zip(last).map(|(first, last)| TimeRange { first, last }))
 }
 
 /// The length of the file at `path`; 0 if it cannot be read.
@@ -139,10 +146,10 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Sets the pragmas of the owner's connection. With `synchronous = FULL` a commit survives a power failure. With
 /// `NORMAL` it could be lost after its receipt was sent.
-pub(crate) fn set_up(db: &mut Connection, wal_bytes: u64) -> Result<(), rusqlite::Error> {
+pub(crate) fn configure_connection(db: &mut Connection, wal_bytes: u64) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "journal_mode", "WAL")?;
     db.pragma_update(None, "synchronous", "FULL")?;
-    checkpoint_at(db, wal_bytes / PAGE_BYTES)?;
+    install_checkpoint_hook(db, wal_bytes / PAGE_BYTES)?;
     db.pragma_update(None, "journal_size_limit", wal_bytes)?;
 
     // A negative size is in KiB instead of pages.
@@ -163,16 +170,16 @@ pub(crate) fn page_counts(db: &Connection) -> Result<(u64, u64), rusqlite::Error
 }
 
 /// The error for corruption that SQLite has not detected.
-pub(crate) fn corrupt(cause: &str) -> rusqlite::Error {
+pub(crate) fn corruption_error(cause: &str) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(cause.to_owned()))
 }
 
 /// Runs a checkpoint after each commit that leaves at least `threshold_pages` in the WAL. SQLite's automatic
 /// checkpoint would ignore a failed fsync.
-fn checkpoint_at(db: &mut Connection, threshold_pages: u64) -> Result<(), rusqlite::Error> {
+fn install_checkpoint_hook(db: &mut Connection, threshold_pages: u64) -> Result<(), rusqlite::Error> {
     db.wal_hook(Some(move |wal: &mut Wal, pages| {
         if u64::try_from(pages).is_ok_and(|pages| pages >= threshold_pages) {
-            drop(wal.checkpoint().inspect_err(end_if_fsync_failed));
+            drop(wal.checkpoint().inspect_err(exit_if_fsync_failed));
         }
         Ok(())
     }))
@@ -180,12 +187,12 @@ fn checkpoint_at(db: &mut Connection, threshold_pages: u64) -> Result<(), rusqli
 
 /// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
 pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
-    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(end_if_fsync_failed)
+    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(exit_if_fsync_failed)
 }
 
 /// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
 /// checkpoint and overwrite the WAL.
-fn end_if_fsync_failed(error: &rusqlite::Error) {
+fn exit_if_fsync_failed(error: &rusqlite::Error) {
     if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
         tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
         std::process::exit(1);

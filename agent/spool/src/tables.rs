@@ -1,6 +1,7 @@
 //! The storage layer: typed functions on the tables of the spool file. All SQL is here, except for the statements on
 //! the file as a whole in `sqlite`.
 
+pub(super) mod audit_records;
 pub(super) mod batches;
 pub(super) mod bodies;
 pub(super) mod compaction;
@@ -17,10 +18,9 @@ pub(super) mod links;
 pub(super) mod losses;
 pub(super) mod migration;
 pub(super) mod names;
-pub(super) mod numbers;
 pub(super) mod outages;
 pub(super) mod owner;
-pub(super) mod refusals;
+pub(super) mod rejections;
 pub(super) mod runs;
 pub(super) mod salvage;
 pub(super) mod schema;

@@ -3,81 +3,81 @@
 
 use std::collections::HashMap;
 
-use forwarder::{Epoch, Period};
+use forwarder::{Epoch, TimeRange};
 use rusqlite::Connection;
 
-use crate::ids::{BatchId, LinkId};
-use crate::number_set::NumberSet;
+use crate::ids::{BatchRowId, LinkRowId};
+use crate::seq_range_set::SeqRangeSet;
 use crate::tables::links;
-use crate::tables::seen::{self, Record};
-use crate::tables::tally::{self, Account, Accounts};
+use crate::tables::seen::{self, SeqRecordKind};
+use crate::tables::tally::{self, LinkAccountTotals, TallyAccount};
 use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
 
 /// Maximum batches read per slice, which takes a few milliseconds.
-const SLICE_BATCHES: i64 = 8192;
+const MAX_BATCHES_PER_SLICE: i64 = 8192;
 /// A watermark lists the send sequence numbers of this many runs (link starts). Earlier watermarks covered the older
 /// runs.
-const RUNS_MAX: usize = 8;
+const MAX_WATERMARK_RUNS: usize = 8;
 /// Maximum number of ranges in a watermark. Each link outage starts a new range.
-const RANGES_MAX: usize = 48;
+const MAX_WATERMARK_RANGES: usize = 48;
 
 /// The accept times of the batches still queued in a backlog.
 #[derive(Debug, Clone, Default)]
-pub struct Waiting {
+pub struct BacklogAcceptTimes {
     /// Keyed by the first node that a batch passed.
-    pub by_site: HashMap<String, Period>,
+    pub by_site: HashMap<String, TimeRange>,
     /// Covers batches without a site: this node's own metrics, and ring batches, which may contain lines from any site.
-    pub of_any_site: Option<Period>,
+    pub unknown_site: Option<TimeRange>,
 }
 
-impl Waiting {
+impl BacklogAcceptTimes {
     /// Extends the period of the first site in `hops` to include `accepted_at`.
-    fn extend_period(&mut self, hops: Option<&str>, accepted_at: Period) {
+    fn extend_period(&mut self, hops: Option<&str>, accepted_at: TimeRange) {
         let site = hops.and_then(|hops| hops.split(',').next());
         let period = match site {
-            None | Some("") => self.of_any_site.get_or_insert(accepted_at),
+            None | Some("") => self.unknown_site.get_or_insert(accepted_at),
             Some(site) => self.by_site.entry(site.to_owned()).or_insert(accepted_at),
         };
-        *period = period.join(accepted_at);
+        *period = period.union(accepted_at);
     }
 }
 
 /// An incremental scan of a backlog's queued, set-aside and unacknowledged batches. Batches may be added or removed
 /// between slices, but every batch that exists for the whole scan is counted.
 #[derive(Debug, Clone, Default)]
-pub struct Unsent {
+pub struct BacklogScan {
     /// The acceptance times found so far.
-    pub waiting: Waiting,
+    pub accept_times: BacklogAcceptTimes,
     /// The remaining links, each with the last batch read. The last entry is read next.
-    to_read: Vec<(LinkId, BatchId)>,
+    link_cursors: Vec<(LinkRowId, BatchRowId)>,
     /// Lines accepted before the first slice.
-    pub accepted: i64,
+    pub accepted_lines: i64,
     /// How many of those lines were no longer queued, set aside or unacknowledged.
-    pub ended: i64,
+    pub finished_lines: i64,
 }
 
-impl Unsent {
+impl BacklogScan {
     /// Whether the scan is complete.
-    pub fn is_read(&self) -> bool {
-        self.to_read.is_empty()
+    pub fn is_complete(&self) -> bool {
+        self.link_cursors.is_empty()
     }
 
     /// Reads one slice of the next link that has undelivered batches.
     fn read_slice(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        while let Some((link, cursor)) = self.to_read.pop() {
+        while let Some((link, cursor)) = self.link_cursors.pop() {
             let Some(first) = deliveries::next_undelivered(db, link, cursor)? else {
                 self.read_tombstones(db, link)?;
                 continue;
             };
 
-            let last = first.checked_add(SLICE_BATCHES - 1).unwrap_or(BatchId::MAX);
-            deliveries::unsent_by_hops(db, link, &(first..=last), |hops, accepted_at| {
-                self.waiting.extend_period(hops, accepted_at);
+            let last = first.checked_add(MAX_BATCHES_PER_SLICE - 1).unwrap_or(BatchRowId::MAX);
+            deliveries::visit_undelivered_by_hops(db, link, &(first..=last), |hops, accepted_at| {
+                self.accept_times.extend_period(hops, accepted_at);
             })?;
 
             if deliveries::next_undelivered(db, link, last)?.is_some() {
-                self.to_read.push((link, last));
+                self.link_cursors.push((link, last));
             } else {
                 self.read_tombstones(db, link)?;
             }
@@ -87,9 +87,9 @@ impl Unsent {
     }
 
     /// Call this after the batches of `link`, so that an eviction during the scan hides nothing.
-    fn read_tombstones(&mut self, db: &Connection, link: LinkId) -> Result<(), rusqlite::Error> {
-        if let Some(tombstones) = evicted::total(db, link)? {
-            self.waiting.extend_period(None, tombstones.accepted_at);
+    fn read_tombstones(&mut self, db: &Connection, link: LinkRowId) -> Result<(), rusqlite::Error> {
+        if let Some(tombstones) = evicted::total_for_link(db, link)? {
+            self.accept_times.extend_period(None, tombstones.accepted_at);
         }
         Ok(())
     }
@@ -98,83 +98,92 @@ impl Unsent {
 impl Spool {
     /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
     /// into it. `None` if there is no such backlog or a salvage is in progress.
-    pub fn unsent(&self, backlog: &str) -> Result<Option<Unsent>, SpoolError> {
-        let links = links::all(&self.db)?;
+    pub fn begin_backlog_scan(&self, backlog: &str) -> Result<Option<BacklogScan>, SpoolError> {
+        let links = links::read_all(&self.db)?;
         if !self.records.salvages.is_empty() {
             return Ok(None);
         }
         let Some(owner) = links.iter().find(|link| link.name == backlog) else { return Ok(None) };
         let orphans = links.iter().filter(|link| !link.is_declared && link.queue == owner.queue);
 
-        let mut scan = Unsent::default();
+        let mut scan = BacklogScan::default();
         for link in std::iter::once(owner).chain(orphans) {
-            let accounts = Accounts::read(&self.db, link.id)?;
-            let accepted = accounts.get(Account::Accepted);
+            let accounts = LinkAccountTotals::read(&self.db, link.id)?;
+            let accepted = accounts.get(TallyAccount::Accepted);
             let mut ended = accepted;
-            for account in [Account::Backlog, Account::Aside, Account::Unacknowledged, Account::Evicted] {
+            for account in [
+                TallyAccount::Backlog,
+                TallyAccount::Aside,
+                TallyAccount::Unacknowledged,
+                TallyAccount::Evicted,
+            ] {
                 ended = ended.minus(accounts.get(account));
             }
 
-            scan.to_read.push((link.id, BatchId::NONE));
-            scan.accepted = scan.accepted.saturating_add(accepted.lines);
-            scan.ended = scan.ended.saturating_add(ended.lines);
+            scan.link_cursors.push((link.id, BatchRowId::NONE));
+            scan.accepted_lines = scan.accepted_lines.saturating_add(accepted.lines);
+            scan.finished_lines = scan.finished_lines.saturating_add(ended.lines);
         }
         Ok(Some(scan))
     }
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
-    pub fn read_unsent(&self, mut scan: Unsent) -> Result<Option<Unsent>, SpoolError> {
+    pub fn continue_backlog_scan(&self, mut scan: BacklogScan) -> Result<Option<BacklogScan>, SpoolError> {
         scan.read_slice(&self.db)?;
         if self.records.salvages.is_empty() { Ok(Some(scan)) } else { Ok(None) }
     }
 
     /// The latest send sequence numbers that brokers have confirmed for `queues`, and the number of lines that `backlog`
     /// has delivered.
-    pub fn issued(&self, backlog: &str, queues: &[String]) -> Result<(NumberSet, u64), SpoolError> {
+    pub fn confirmed_send_seqs(
+        &self,
+        backlog: &str,
+        queues: &[String],
+    ) -> Result<(SeqRangeSet, u64), SpoolError> {
         let mut runs = Vec::new();
         for queue in queues {
-            let record = Record::Issued(queue).to_string();
-            for run in self.records.seen.runs(&record) {
+            let record = SeqRecordKind::SentTo(queue).to_string();
+            for run in self.records.seq_records.run_epochs(&record) {
                 runs.push((record.clone(), run));
             }
         }
 
-        let mut send_seqs = NumberSet::default();
-        let mut remaining_ranges = RANGES_MAX;
-        for (record, run) in runs.into_iter().take(RUNS_MAX) {
-            let ranges = seen::ranges(&self.db, &record, run, 0, usize::MAX)?;
-            let latest_seqs = NumberSet::of_epoch(run, ranges).last(remaining_ranges);
+        let mut send_seqs = SeqRangeSet::default();
+        let mut remaining_ranges = MAX_WATERMARK_RANGES;
+        for (record, run) in runs.into_iter().take(MAX_WATERMARK_RUNS) {
+            let ranges = seen::read_seq_ranges(&self.db, &record, run, 0, usize::MAX)?;
+            let latest_seqs = SeqRangeSet::from_ranges(run, ranges).highest_ranges(remaining_ranges);
             remaining_ranges -= latest_seqs.range_count();
             send_seqs = send_seqs.union(&latest_seqs);
         }
 
-        let delivered_lines = match links::id_of(&self.db, backlog)? {
-            Some(link) => tally::amount(&self.db, link, Account::Delivered)?.lines.unsigned_abs(),
+        let delivered_lines = match links::find_id_by_name(&self.db, backlog)? {
+            Some(link) => tally::link_total(&self.db, link, TallyAccount::Delivered)?.lines.unsigned_abs(),
             None => 0,
         };
         Ok((send_seqs, delivered_lines))
     }
 
     /// The latest runs of `sender` from which messages have been processed here.
-    pub fn redeemed_runs(&self, sender: &str) -> Vec<Epoch> {
-        let record = Record::Redeemed(sender).to_string();
-        self.records.seen.runs(&record).into_iter().take(RUNS_MAX).collect()
+    pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
+        let record = SeqRecordKind::ProcessedFrom(sender).to_string();
+        self.records.seq_records.run_epochs(&record).into_iter().take(MAX_WATERMARK_RUNS).collect()
     }
 
     /// Looks up which of the `send_seqs` of `sender` have been processed here. Reads about `max_ranges` ranges per run.
-    pub fn redeemed(
+    pub fn processed_send_seqs(
         &self,
         sender: &str,
-        send_seqs: &NumberSet,
+        send_seqs: &SeqRangeSet,
         max_ranges: usize,
-    ) -> Result<NumberSet, SpoolError> {
-        let record = Record::Redeemed(sender).to_string();
+    ) -> Result<SeqRangeSet, SpoolError> {
+        let record = SeqRecordKind::ProcessedFrom(sender).to_string();
 
-        let mut processed_seqs = NumberSet::default();
-        for (run, first_seq) in send_seqs.firsts() {
+        let mut processed_seqs = SeqRangeSet::default();
+        for (run, first_seq) in send_seqs.lowest_per_epoch() {
             let Some(run) = Epoch::parse(run) else { continue };
-            let ranges = seen::ranges(&self.db, &record, run, first_seq, max_ranges)?;
-            processed_seqs = processed_seqs.union(&NumberSet::of_epoch(run, ranges));
+            let ranges = seen::read_seq_ranges(&self.db, &record, run, first_seq, max_ranges)?;
+            processed_seqs = processed_seqs.union(&SeqRangeSet::from_ranges(run, ranges));
         }
         Ok(processed_seqs)
     }

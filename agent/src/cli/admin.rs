@@ -7,31 +7,31 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use forwarder::humanize::{ShellWord, grouped};
-use forwarder::{LinkState, Wall};
+use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::{LinkState, WallTime};
 use serde::de::DeserializeOwned;
-use spool::{DropReason, Loss, is_owned};
+use spool::{DropReason, LossEntry, is_spool_locked};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::reach::block_on;
-use crate::cli::spool::ask_agent;
-use crate::cli::status::problems::problem_paragraphs;
-use crate::cli::status::screen::Screen;
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::query::block_on;
+use crate::cli::spool::query_agent;
+use crate::cli::status::problems::format_problem_with_remedy;
+use crate::cli::status::screen::OutputScreen;
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 use crate::delivery::watermark::UnverifiedReason;
-use crate::node::admin::{AdminCommand, covers};
-use crate::node::control::Request;
-use crate::status::Status;
+use crate::node::admin::{AdminCommand, is_same_or_parent_link};
+use crate::node::control::ControlRequest;
+use crate::status::NodeStatus;
 use crate::status::losses;
-use crate::status::problems::{Problem, Severity, Subject};
+use crate::status::problems::{Problem, ProblemSubject, Severity};
 
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for an agent to apply an admin command or to restart.
-const ANSWER_TIME: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between progress lines during a drain.
-const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Without `--timeout`, a drain fails if it is waiting for end-to-end acknowledgements, and none arrives for this long.
-const ACKS_PATIENCE: Duration = Duration::from_secs(60);
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct DrainArguments {
@@ -60,42 +60,43 @@ pub(super) struct AgentArguments {
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     node: Option<String>,
     /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
     /// The agent's spool directory; with this option, no topology file is needed
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) -> Result<(), Failure> {
-    let dir = agent.dir()?;
-    run(async {
+pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) -> Result<(), CliError> {
+    let dir = agent.find_spool_dir()?;
+    block_on_command(async {
         if *cancel {
-            let (status, _) = agent.apply(&dir, AdminCommand::CancelDrain).await?;
+            let (status, _) = agent.apply_command(&dir, AdminCommand::CancelDrain).await?;
             writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?;
             return Ok(());
         }
 
-        let (status, persistence) = agent.apply(&dir, AdminCommand::Drain).await?;
-        let undo_command = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
+        let (status, persistence) = agent.apply_command(&dir, AdminCommand::Drain).await?;
+        let undo_command = format!("packetboat drain --cancel --dir {}", ShellWord::from_path(&dir));
         writeln!(
             io::stdout(),
             "agent {} stopped accepting metrics ({persistence}); to undo, run `{undo_command}`",
             status.name
         )?;
 
-        let status = wait_until_empty(&dir, status, *timeout).await?;
-        writeln!(io::stdout(), "{}", farewell(&status)?)?;
+        let status = wait_for_drain(&dir, status, *timeout).await?;
+        writeln!(io::stdout(), "{}", summarize_drain(&status)?)?;
         Ok(())
     })
 }
 
-pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
-    let dir = agent.dir()?;
-    run(async {
-        let (Status { name, .. }, persistence) = agent.apply(&dir, AdminCommand::Pause(link.clone())).await?;
+pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), CliError> {
+    let dir = agent.find_spool_dir()?;
+    block_on_command(async {
+        let (NodeStatus { name, .. }, persistence) =
+            agent.apply_command(&dir, AdminCommand::Pause(link.clone())).await?;
         let undo_command =
-            format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
+            format!("packetboat resume {} --dir {}", ShellWord::new(link), ShellWord::from_path(&dir));
 
         writeln!(
             io::stdout(),
@@ -105,33 +106,35 @@ pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(),
     })
 }
 
-pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
-    let dir = agent.dir()?;
-    run(async {
-        let (Status { name, .. }, _) = agent.apply(&dir, AdminCommand::Resume(link.clone())).await?;
+pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), CliError> {
+    let dir = agent.find_spool_dir()?;
+    block_on_command(async {
+        let (NodeStatus { name, .. }, _) =
+            agent.apply_command(&dir, AdminCommand::Resume(link.clone())).await?;
         writeln!(io::stdout(), "link {link} of {name} has resumed")?;
         Ok(())
     })
 }
 
-fn run(command: impl Future<Output = Result<()>>) -> Result<(), Failure> {
+fn block_on_command(command: impl Future<Output = Result<()>>) -> Result<(), CliError> {
     Ok(block_on(command)??)
 }
 
 impl AgentArguments {
     /// Returns the agent's spool directory.
-    pub(super) fn dir(&self) -> Result<PathBuf, Failure> {
+    pub(super) fn find_spool_dir(&self) -> Result<PathBuf, CliError> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }
 
-        let mesh = load(&self.topology)?;
+        let mesh = load_topology(&self.topology)?;
         if let Some(name) = &self.node {
-            let agent = mesh.agent(name).map_err(|error| Failure::wrong_node(&self.topology, &error))?;
+            let agent = mesh.agent(name).map_err(|error| CliError::no_such_node(&self.topology, &error))?;
             return Ok(agent.spool.dir.clone());
         }
 
-        let mut local_agents: Vec<_> = mesh.agents.iter().filter(|agent| may_run(&agent.spool.dir)).collect();
+        let mut local_agents: Vec<_> =
+            mesh.agents.iter().filter(|agent| may_be_running(&agent.spool.dir)).collect();
         let names = local_agents.iter().map(|agent| &*agent.name).collect::<Vec<_>>().join(", ");
         // Agents on different hosts may have the same directory.
         local_agents.sort_by_key(|agent| &agent.spool.dir);
@@ -149,13 +152,13 @@ impl AgentArguments {
 
     /// Sends an admin command and waits for it to take effect. Returns the new status, and a phrase that describes
     /// whether the command survives a restart.
-    async fn apply(&self, dir: &Path, command: AdminCommand) -> Result<(Status, &'static str)> {
-        if !may_run(dir) {
+    async fn apply_command(&self, dir: &Path, command: AdminCommand) -> Result<(NodeStatus, &'static str)> {
+        if !may_be_running(dir) {
             bail!("no agent is running with spool {}; start it first", dir.display());
         }
 
         // Agents on different hosts may have the same directory.
-        let Status { name, .. } = ask(dir, &Request::Status).await?;
+        let NodeStatus { name, .. } = query_agent_with_retry(dir, &ControlRequest::Status).await?;
         if let Some(node) = &self.node
             && *node != name
         {
@@ -165,7 +168,8 @@ impl AgentArguments {
             );
         }
 
-        let save_error: Option<String> = ask(dir, &Request::Steer(command.clone())).await?;
+        let save_error: Option<String> =
+            query_agent_with_retry(dir, &ControlRequest::Admin(command.clone())).await?;
         if let Some(error) = &save_error {
             writeln!(
                 io::stderr(),
@@ -177,10 +181,10 @@ impl AgentArguments {
         let persistence =
             if save_error.is_some() { "until the agent restarts" } else { "persists across restarts" };
 
-        let deadline = Instant::now() + ANSWER_TIME;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
-            let status = next_status(dir).await?;
-            if is_in_force(&command, &status) {
+            let status = poll_status(dir).await?;
+            if has_taken_effect(&command, &status) {
                 return Ok((status, persistence));
             }
             if Instant::now() >= deadline {
@@ -194,13 +198,13 @@ impl AgentArguments {
 
 /// Whether an agent might be running with this spool. A permission error counts as yes, so that the request that
 /// follows reports it.
-pub(super) fn may_run(dir: &Path) -> bool {
-    is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
+pub(super) fn may_be_running(dir: &Path) -> bool {
+    is_spool_locked(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-fn is_in_force(command: &AdminCommand, status: &Status) -> bool {
+fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
     let all_links_match = |name: &str, is_paused| {
-        let mut links = status.links.iter().filter(|link| covers(name, &link.name));
+        let mut links = status.links.iter().filter(|link| is_same_or_parent_link(name, &link.name));
         links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
 
@@ -213,13 +217,16 @@ fn is_in_force(command: &AdminCommand, status: &Status) -> bool {
 }
 
 /// Retries until the agent responds. It is unavailable while it applies an admin command, reloads or restarts.
-pub(super) async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
-    let deadline = Instant::now() + ANSWER_TIME;
+pub(super) async fn query_agent_with_retry<T: DeserializeOwned>(
+    dir: &Path,
+    request: &ControlRequest,
+) -> Result<T> {
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     loop {
-        match ask_agent(dir, request) {
+        match query_agent(dir, request) {
             Ok(Some(response)) => return Ok(response),
             Err(error) if !is_io_error(&error) => return Err(error),
-            _ if Instant::now() < deadline => sleep(POLL_EVERY).await,
+            _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             Ok(None) => bail!("the agent has stopped; start it, and run this command again"),
             Err(error) => return Err(error),
         }
@@ -231,15 +238,15 @@ fn is_io_error(error: &anyhow::Error) -> bool {
 }
 
 /// Waits for one poll interval, then queries the agent's status.
-async fn next_status(dir: &Path) -> Result<Status> {
-    sleep(POLL_EVERY).await;
-    ask(dir, &Request::Status).await
+async fn poll_status(dir: &Path) -> Result<NodeStatus> {
+    sleep(POLL_INTERVAL).await;
+    query_agent_with_retry(dir, &ControlRequest::Status).await
 }
 
 /// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.
-async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
+async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Duration>) -> Result<NodeStatus> {
     let started_at = Instant::now();
-    let screen = Screen::of_stdout();
+    let screen = OutputScreen::from_stdout();
     let mut next_print_at = started_at;
     let mut printed_remedies = HashSet::new();
     let mut last_acknowledged = 0;
@@ -264,67 +271,71 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         let waits_for_consumers = unsent == 0 || !status.acks.paced_links.is_empty();
         if has_new_acks || !waits_for_consumers {
             progressed_at = Instant::now();
-        } else if timeout.is_none() && progressed_at.elapsed() >= ACKS_PATIENCE {
+        } else if timeout.is_none() && progressed_at.elapsed() >= ACK_TIMEOUT {
             bail!(
                 "no consumer has acknowledged {} metrics; check the consumers and their database, and run this command \
                  again. Keep this spool, because it may have the only copy",
-                grouped(unsent + unacknowledged)
+                format_thousands(unsent + unacknowledged)
             );
         }
 
-        let has_rejections = status.spool.links.iter().any(|link| !link.refused.is_empty());
-        if status.spool.waiting_lines() == 0 && has_rejections {
+        let has_rejections = status.spool.links.iter().any(|link| !link.rejections.is_empty());
+        if status.spool.backlog_lines() == 0 && has_rejections {
             for problem in &status.problems {
                 if delays_drain(problem) && !printed_remedies.contains(&problem.remedy) {
-                    write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
+                    write!(io::stdout(), "{}", format_problem_with_remedy(problem, status.now_ms, &screen))?;
                 }
             }
             bail!(
                 "a database is rejecting metrics and {} are set aside; the agent is still draining, so keep the host running",
-                grouped(unsent)
+                format_thousands(unsent)
             );
         }
 
         let remaining = match unsent {
-            0 => format!("{} metrics waiting for a consumer's acknowledgement", grouped(unacknowledged)),
-            _ => format!("{} metrics left to send", grouped(unsent)),
+            0 => format!(
+                "{} metrics waiting for a consumer's acknowledgement",
+                format_thousands(unacknowledged)
+            ),
+            _ => format!("{} metrics left to send", format_thousands(unsent)),
         };
         if Instant::now() >= next_print_at {
-            next_print_at = Instant::now() + PROGRESS_EVERY;
+            next_print_at = Instant::now() + PROGRESS_INTERVAL;
             writeln!(io::stdout(), "{remaining}")?;
         }
 
         for problem in status.problems.iter().filter(|problem| delays_drain(problem)) {
             let is_new = printed_remedies.insert(problem.remedy.clone());
             if is_new {
-                write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
+                write!(io::stdout(), "{}", format_problem_with_remedy(problem, status.now_ms, &screen))?;
             }
         }
 
         if timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             bail!("timed out with {remaining}; the agent is still draining, so keep the host running");
         }
-        status = next_status(dir).await?;
+        status = poll_status(dir).await?;
     }
 }
 
 fn delays_drain(problem: &Problem) -> bool {
-    problem.severity != Severity::Info && matches!(problem.subject, Subject::Link(_) | Subject::Queue(_))
+    problem.severity != Severity::Info
+        && matches!(problem.subject, ProblemSubject::Link(_) | ProblemSubject::Queue(_))
 }
 
 /// Returns the final message of a drain, or an error if metrics were lost during the drain.
-fn farewell(status: &Status) -> Result<String> {
-    let is_during_drain = |time: Wall| status.draining_since_ms.is_none_or(|start| time >= start);
+fn summarize_drain(status: &NodeStatus) -> Result<String> {
+    let is_during_drain = |time: WallTime| status.draining_since_ms.is_none_or(|start| time >= start);
 
-    let (discards, unintended_losses): (Vec<&Loss>, Vec<&Loss>) = status
+    let (discards, unintended_losses): (Vec<&LossEntry>, Vec<&LossEntry>) = status
         .losses
         .iter()
         .filter(|loss| is_during_drain(loss.ended_ms))
-        .partition(|loss| losses::reason(loss) == Some(DropReason::Discarded));
+        .partition(|loss| losses::drop_reason(loss) == Some(DropReason::Discarded));
     if !unintended_losses.is_empty() {
         let descriptions: Vec<_> = unintended_losses
             .iter()
-            .map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss)))
+            .map(|loss| format!("{} ({})", losses::format_lost_count(loss), losses::loss_cause(loss)))
             .collect();
         bail!(
             "the backlog is empty, but metrics were lost: {}. Run `packetboat outages` before shutting down the host",
@@ -354,6 +365,6 @@ fn farewell(status: &Status) -> Result<String> {
     }
     Ok(format!(
         "{message}; if you delete its spool, {} held metrics can no longer be replayed",
-        grouped(held_lines)
+        format_thousands(held_lines)
     ))
 }

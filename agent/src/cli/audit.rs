@@ -9,34 +9,34 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use forwarder::humanize::grouped;
+use forwarder::humanize::format_thousands;
 use serde::Serialize;
-use spool::NumberSet;
+use spool::SeqRangeSet;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::reach::{self, Options, parse_timeout, parse_url};
+use crate::cli::escape::EscapedLine;
+use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{Failure, TOPOLOGY, load};
-use crate::delivery::watermark::Unverified;
-use crate::status::losses::unverified_range;
-use crate::survey::fetch::Patience;
-use comparison::{Comparison, Finding, origins};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
+use crate::delivery::watermark::UnverifiedRange;
+use crate::status::losses::format_unverified_range;
+use crate::survey::fetch::QueryTimeouts;
+use comparison::{AuditComparison, AuditFinding, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.
-const WORK: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of epochs per origin and finding in the text output.
-const EPOCHS_SHOWN: usize = 3;
+const MAX_LISTED_EPOCHS: usize = 3;
 
 #[derive(Debug, Args)]
 pub(super) struct AuditArguments {
     /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
     /// Override a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
-    #[arg(long, value_name = "AGENT=URL", value_parser = parse_url)]
+    #[arg(long, value_name = "AGENT=URL", value_parser = parse_url_override)]
     url: Vec<(String, String)>,
     /// Treat an agent as unreachable if it does not respond within this time
-    #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", default_value = query::DEFAULT_QUERY_TIMEOUT, value_parser = parse_timeout)]
     timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
@@ -47,78 +47,84 @@ pub(super) struct AuditArguments {
 
 /// The whole result, as `--json` prints it.
 #[derive(Debug, Serialize)]
-struct Audit {
-    findings: Vec<Finding>,
+struct AuditReport {
+    findings: Vec<AuditFinding>,
     /// The origin of each epoch.
     origins: BTreeMap<String, String>,
     /// The error for each unreachable agent, by name.
     unreachable: BTreeMap<String, String>,
     /// The time ranges that no record covers, such as those of replaced spools.
-    unverified: Vec<Unverified>,
+    unverified: Vec<UnverifiedRange>,
 }
 
 /// A node's response from `/numbers.json`.
 #[derive(serde::Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-struct Numbers {
+struct NodeAuditResponse {
     #[serde(flatten)]
-    account: spool::NumberAccount,
+    account: spool::AuditRecords,
     /// The ranges for which senders no longer have records.
     #[serde(default)]
-    unverified: Vec<Unverified>,
+    unverified: Vec<UnverifiedRange>,
 }
 
-pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
-    let mesh = load(&arguments.topology)?;
+pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
+    let mesh = load_topology(&arguments.topology)?;
     for (name, _) in &arguments.url {
         if mesh.consumer(name).is_err() {
-            mesh.agent(name).map_err(|error| Failure::wrong_node(&arguments.topology, &error))?;
+            mesh.agent(name).map_err(|error| CliError::no_such_node(&arguments.topology, &error))?;
         }
     }
 
-    let timeouts = Patience { silence: arguments.timeout, work: WORK };
-    let options = Options { patience: timeouts, urls: &arguments.url, tls: &arguments.tls };
+    let timeouts = QueryTimeouts { liveness: arguments.timeout, response: RESPONSE_TIMEOUT };
+    let options = NodeQueryOptions { timeouts, url_overrides: &arguments.url, tls: &arguments.tls };
 
     // The first round shows what the agents have sent.
     let (consumers, mut nodes): (Vec<_>, _) =
         mesh.roster().members.into_iter().partition(|member| member.is_consumer);
-    let (sender_records, mut unreachable) = options.ask_all(&mesh, &nodes, "numbers.json")?;
+    let (sender_records, mut unreachable) = options.query_all(&mesh, &nodes, "numbers.json")?;
 
     // The second round shows what their next hops have accepted.
     nodes.retain(|agent| sender_records.contains_key(&agent.name));
     nodes.extend(consumers);
-    let (responses, errors) = options.ask_all::<Numbers>(&mesh, &nodes, "numbers.json")?;
+    let (responses, errors) = options.query_all::<NodeAuditResponse>(&mesh, &nodes, "numbers.json")?;
     // An unreachable consumer is reported in the finding for the link that leads to it.
     unreachable.extend(errors.into_iter().filter(|(name, _)| sender_records.contains_key(name)));
 
-    let unverified = Unverified::merged(responses.values().flat_map(|response| response.unverified.clone()));
+    let unverified =
+        UnverifiedRange::sort_and_dedup(responses.values().flat_map(|response| response.unverified.clone()));
     let receiver_records = responses.into_iter().map(|(node, response)| (node, response.account)).collect();
-    let findings = Comparison::new(&mesh, &sender_records, &receiver_records).findings();
-    let audit = Audit { findings, origins: origins(receiver_records.values()), unreachable, unverified };
+    let findings = AuditComparison::new(&mesh, &sender_records, &receiver_records).findings();
+    let audit = AuditReport {
+        findings,
+        origins: origins_by_epoch(receiver_records.values()),
+        unreachable,
+        unverified,
+    };
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         serde_json::to_writer_pretty(&mut out, &audit)?;
         writeln!(out)?;
     } else {
-        audit.show(&mut out)?;
+        audit.write_text(&mut out)?;
     }
     out.flush()?;
 
-    audit.verdict()
+    audit.ensure_passed()
 }
 
-impl Audit {
+impl AuditReport {
     /// Prints one line per agent and per link, each followed by any sequence numbers that need investigating.
-    fn show(&self, out: &mut impl Write) -> io::Result<()> {
-        for Finding { agent, to, summary, unexplained, not_provable } in &self.findings {
+    fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
+        for AuditFinding { agent, to, summary, unexplained, not_provable } in &self.findings {
             match to.as_deref() {
                 None => writeln!(out, "{agent}: {summary}")?,
                 Some("") => writeln!(out, "{agent} -> Graphite or a client: {summary}")?,
                 Some(to) => writeln!(out, "{agent} -> {to}: {summary}")?,
             }
-            self.show_numbers(out, "UNEXPLAINED", unexplained)?;
-            self.show_numbers(out, "not provable", not_provable)?;
+            self.write_sequence_numbers(out, "UNEXPLAINED", unexplained)?;
+            self.write_sequence_numbers(out, "not provable", not_provable)?;
         }
 
         for (agent, error) in &self.unreachable {
@@ -127,11 +133,11 @@ impl Audit {
 
         for gap in &self.unverified {
             let reason = gap.describe();
-            let range = unverified_range(gap, "");
+            let range = format_unverified_range(gap, "");
             writeln!(
                 out,
                 "{}: UNVERIFIED: {reason}, so metrics accepted {range} UTC may be missing",
-                OneLine(&gap.node)
+                EscapedLine(&gap.node)
             )?;
         }
 
@@ -140,7 +146,7 @@ impl Audit {
 
     /// Prints that every batch is accounted for, or advice for the unexplained batches.
     fn write_conclusion(&self, out: &mut impl Write) -> io::Result<()> {
-        if self.unexplained() == 0 {
+        if self.unexplained_batch_count() == 0 {
             let conclusion = if !self.unverified.is_empty() {
                 "The remaining records account for every batch, but do not cover the unverified ranges."
             } else if self.unreachable.is_empty() {
@@ -152,16 +158,21 @@ impl Audit {
         }
 
         if self.findings.iter().any(|finding| finding.to.is_none() && !finding.unexplained.is_empty()) {
-            writeln!(out, "{GONE}")?;
+            writeln!(out, "{MISSING_FROM_SPOOL_ADVICE}")?;
         }
         if self.findings.iter().any(|finding| finding.to.is_some() && !finding.unexplained.is_empty()) {
-            writeln!(out, "{NOT_TAKEN}")?;
+            writeln!(out, "{MISSING_AT_NEXT_HOP_ADVICE}")?;
         }
         Ok(())
     }
 
     /// Prints one line per epoch, or one summary line for an origin with many epochs (after a spool loss, for example).
-    fn show_numbers(&self, out: &mut impl Write, label: &str, numbers: &NumberSet) -> io::Result<()> {
+    fn write_sequence_numbers(
+        &self,
+        out: &mut impl Write,
+        label: &str,
+        numbers: &SeqRangeSet,
+    ) -> io::Result<()> {
         let mut origins: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for (epoch, ranges) in numbers.epochs() {
             let origin = self.origins.get(epoch).map_or("unknown", String::as_str);
@@ -169,8 +180,8 @@ impl Audit {
         }
 
         for (origin, epochs) in origins {
-            if epochs.len() > EPOCHS_SHOWN {
-                let batches = grouped(epochs.iter().map(|(_, ranges)| ranges.count()).sum());
+            if epochs.len() > MAX_LISTED_EPOCHS {
+                let batches = format_thousands(epochs.iter().map(|(_, ranges)| ranges.count()).sum());
                 writeln!(
                     out,
                     "    {label}: origin {origin}, {batches} batches in {} epochs; use --json to list them",
@@ -185,31 +196,31 @@ impl Audit {
         Ok(())
     }
 
-    fn unexplained(&self) -> u64 {
+    fn unexplained_batch_count(&self) -> u64 {
         self.findings.iter().map(|finding| finding.unexplained.count()).sum()
     }
 
     /// Fails if any batch is unexplained or no agent responded.
-    fn verdict(&self) -> Result<(), Failure> {
+    fn ensure_passed(&self) -> Result<(), CliError> {
         if self.findings.is_empty() {
             return Err(anyhow!("no agent can be reached").into());
         }
 
-        match self.unexplained() {
+        match self.unexplained_batch_count() {
             0 => Ok(()),
             1 => Err(anyhow!("1 batch is unexplained").into()),
-            count => Err(anyhow!("{} batches are unexplained", grouped(count)).into()),
+            count => Err(anyhow!("{} batches are unexplained", format_thousands(count)).into()),
         }
     }
 }
 
 /// Advice for batches that are missing from a spool.
-const GONE: &str = "\
+const MISSING_FROM_SPOOL_ADVICE: &str = "\
 Batches are missing from a spool, with no record that they were sent or dropped. If the spool file was corrupt,
 `packetboat outages` shows the loss. If it was edited or restored, an older copy may still contain them:
 `packetboat spool export --numbers --dir COPY`.";
 /// Advice for batches that a next hop confirmed but has no record of.
-const NOT_TAKEN: &str = "\
+const MISSING_AT_NEXT_HOP_ADVICE: &str = "\
 A next hop has confirmed batches that it has no record of. If its spool was deleted, replaced or restored, the metrics
 queued there are lost, unless an older copy contains them: `packetboat spool export --numbers --dir COPY`. If one of
 your own clients subscribes to the same queue as a collecting node, that client consumed them. If the next hop ran with
@@ -222,20 +233,20 @@ mod tests {
     #[test]
     fn the_numbers_of_many_epochs_take_one_line() {
         let numbers =
-            |epochs: u64| (0..epochs).map(|epoch| (epoch.to_string(), vec![(1, 7)])).collect::<NumberSet>();
-        let finding = |agent: &str, to: Option<&str>, unexplained| Finding {
+            |epochs: u64| (0..epochs).map(|epoch| (epoch.to_string(), vec![(1, 7)])).collect::<SeqRangeSet>();
+        let finding = |agent: &str, to: Option<&str>, unexplained| AuditFinding {
             agent: agent.to_owned(),
             to: to.map(str::to_owned),
             summary: "7 batches confirmed: 7 UNEXPLAINED".to_owned(),
             unexplained,
-            ..Finding::default()
+            ..AuditFinding::default()
         };
         let findings = vec![finding("us", Some("eu"), numbers(1)), finding("us", Some("hub"), numbers(4))];
         let origins = (0..4).map(|epoch: u64| (epoch.to_string(), "us".to_owned())).collect();
-        let audit = Audit { findings, origins, unreachable: BTreeMap::new(), unverified: Vec::new() };
+        let audit = AuditReport { findings, origins, unreachable: BTreeMap::new(), unverified: Vec::new() };
 
         let mut output = Vec::new();
-        audit.show(&mut output).unwrap();
+        audit.write_text(&mut output).unwrap();
         let output = String::from_utf8(output).unwrap();
 
         let expected = "us -> eu: 7 batches confirmed: 7 UNEXPLAINED
@@ -244,11 +255,11 @@ us -> hub: 7 batches confirmed: 7 UNEXPLAINED
     UNEXPLAINED: origin us, 28 batches in 4 epochs; use --json to list them
 A next hop has confirmed";
         assert!(output.starts_with(expected), "{output}");
-        assert!(audit.verdict().is_err());
+        assert!(audit.ensure_passed().is_err());
     }
 
     #[test]
     fn sequence_numbers_keep_their_format() {
-        crate::formats::assert_round_trip::<super::Numbers>("numbers");
+        crate::formats::assert_round_trip::<super::NodeAuditResponse>("numbers");
     }
 }

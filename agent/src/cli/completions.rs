@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-use crate::cli::{Arguments, Failure};
+use crate::cli::{CliArguments, CliError};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct CompletionsArguments {
@@ -14,8 +14,8 @@ pub(super) struct CompletionsArguments {
     shell: Shell,
 }
 
-pub(super) fn run(arguments: &CompletionsArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &CompletionsArguments) -> Result<(), CliError> {
     let mut completions = Vec::new();
-    clap_complete::generate(arguments.shell, &mut Arguments::command(), "packetboat", &mut completions);
+    clap_complete::generate(arguments.shell, &mut CliArguments::command(), "packetboat", &mut completions);
     Ok(io::stdout().write_all(&completions)?)
 }

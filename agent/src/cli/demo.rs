@@ -11,10 +11,10 @@ use clap::{Args, value_parser};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::{EXIT_FAILURE, log, print_error, runtime_beside_a_spool, until_told_to_stop};
+use crate::cli::{EXIT_FAILURE, agent_runtime_builder, log, print_error, run_until_stop_signal};
 use crate::demo::log_tail::LogTail;
+use crate::demo::outcome::DemoOutcome;
 use crate::demo::plain;
-use crate::demo::verdict::DemoVerdict;
 
 #[derive(Debug, Args)]
 pub(super) struct DemoArguments {
@@ -36,15 +36,17 @@ pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     let result = if is_plain {
         log::to_stderr("error");
         let duration = Duration::from_secs(arguments.seconds.into());
-        until_hangup(async |quit| plain::run(arguments.rate, duration, &quit, &mut io::stdout()).await)
+        run_until_hangup(async |quit| {
+            plain::run_scripted_demo(arguments.rate, duration, &quit, &mut io::stdout()).await
+        })
     } else {
         let tail = LogTail::default();
         let writer = tail.clone();
         log::start("info", move || writer.clone(), log::Style::default());
 
-        let result = until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
-        if !result.as_ref().is_ok_and(DemoVerdict::is_good) {
-            repeat(&tail);
+        let result = run_until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
+        if !result.as_ref().is_ok_and(DemoOutcome::is_success) {
+            print_log_tail(&tail);
         }
         result
     };
@@ -55,13 +57,13 @@ pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     }
 }
 
-fn exit_code(outcome: &DemoVerdict) -> u8 {
-    if outcome.is_good() { 0 } else { EXIT_FAILURE }
+fn exit_code(outcome: &DemoOutcome) -> u8 {
+    if outcome.is_success() { 0 } else { EXIT_FAILURE }
 }
 
 /// Runs the demo. On SIGHUP, which is sent when the terminal window closes, it exits and removes its spools.
-fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>) -> Result<DemoVerdict> {
-    until_told_to_stop(runtime_beside_a_spool(), async |quit| {
+fn run_until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoOutcome>) -> Result<DemoOutcome> {
+    run_until_stop_signal(agent_runtime_builder(), async |quit| {
         let mut hangup = signal(SignalKind::hangup())?;
         tokio::select! {
             result = demo(quit) => result,
@@ -71,7 +73,7 @@ fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>
 }
 
 /// Prints the last log lines on standard error, because the screen that showed them is gone.
-fn repeat(log: &LogTail) {
+fn print_log_tail(log: &LogTail) {
     for line in log.lines() {
         // If the terminal is closed as well, nobody can read the line.
         drop(writeln!(io::stderr(), "{line}"));
@@ -83,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_code_is_the_verdict() {
-        let outcome = |missing| DemoVerdict { accepted: 10, arrived: 10 - missing, missing, twice: 3 };
+    fn the_exit_code_reflects_the_outcome() {
+        let outcome = |missing| DemoOutcome { accepted: 10, arrived: 10 - missing, missing, duplicates: 3 };
         assert_eq!([outcome(0), outcome(1), outcome(10)].map(|outcome| exit_code(&outcome)), [0, 1, 1]);
     }
 }

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use forwarder::{Clock, Rounded};
-use line::{Checked, Reason};
+use forwarder::{Clock, RoundedDuration};
+use line::{RejectionReason, ValidatedLines};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
 use topology::text::BYTE_ORDER_MARK;
 
-use crate::cli::emit::producer::Producer;
-use crate::cli::emit::stream::stream;
-use crate::cli::one_line::OneLine;
-use crate::cli::reach::block_on;
+use crate::cli::emit::producer::ProducerSession;
+use crate::cli::emit::stream::stream_lines;
+use crate::cli::escape::EscapedLine;
+use crate::cli::query::block_on;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{EXIT_FAILURE, EXIT_USAGE, print_error};
 
@@ -40,8 +40,8 @@ pub(super) struct EmitArguments {
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
     /// The agent or broker to send to; the default port is 61613, or 61614 over TLS
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = address)]
-    to: Address,
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = parse_address)]
+    to: TargetAddress,
     /// Connect over TLS; implied by `--ca` and `--cert`
     #[arg(long)]
     tls: bool,
@@ -51,7 +51,7 @@ pub(super) struct EmitArguments {
     #[arg(long, value_name = "QUEUE", default_value = "/queue/graphite")]
     destination: String,
     /// Prefix every metric name with NAME and a dot, instead of the host name
-    #[arg(long, value_name = "NAME", value_parser = name_part)]
+    #[arg(long, value_name = "NAME", value_parser = parse_prefix)]
     prefix: Option<String>,
     /// Do not prefix the metric name with the host name
     #[arg(long, conflicts_with = "prefix")]
@@ -73,14 +73,14 @@ enum EmitError {
     #[error("{0}")]
     Usage(&'static str),
     #[error("the value `{0}` is not a decimal number")]
-    Value(String),
+    InvalidValue(String),
     #[error(
         "the name `{0}` is empty or too long, contains whitespace or invisible characters, or starts with a comment \
          or quote character"
     )]
-    Name(String),
+    InvalidName(String),
     #[error("the system clock is set to before the year 2000; correct it")]
-    Clock,
+    InvalidClock,
     /// The connection failed, or a line was rejected.
     #[error(transparent)]
     Sending(#[from] anyhow::Error),
@@ -109,7 +109,7 @@ pub(super) fn run(args: &EmitArguments) -> ExitCode {
         }
         Err(error) => {
             let code = if matches!(error, EmitError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILURE };
-            print_error(&format!("packetboat: {}", OneLine(error)), code)
+            print_error(&format!("packetboat: {}", EscapedLine(error)), code)
         }
     }
 }
@@ -124,20 +124,20 @@ async fn emit(
     match (args.name.as_str(), args.value.as_deref()) {
         ("-", None) => {
             let producer = args.connect().await?;
-            let counts = stream(producer, args.prefix.as_deref(), clock, input).await?;
+            let counts = stream_lines(producer, args.prefix.as_deref(), clock, input).await?;
             Ok(Some(counts.to_string()))
         }
         ("-", Some(_)) => {
             Err(EmitError::Usage("with `-`, values are read from standard input; remove the value argument"))
         }
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
-        ("", _) => Err(EmitError::Name(String::new())),
+        ("", _) => Err(EmitError::InvalidName(String::new())),
         (name, Some(value)) => {
             let full_name = args.full_name(trim_argument(name), host);
-            let line = metric_line(&full_name, trim_argument(value), clock.now_seconds())?;
+            let line = build_metric_line(&full_name, trim_argument(value), clock.now_seconds())?;
 
-            timeout(args.timeout, send_one(args, &line)).await.map_err(|_| {
-                let limit = Rounded(args.timeout);
+            timeout(args.timeout, send_single_metric(args, &line)).await.map_err(|_| {
+                let limit = RoundedDuration(args.timeout);
                 anyhow!(
                     "no receipt from {} within {limit}; the metric may still have been accepted",
                     args.endpoint()
@@ -153,12 +153,12 @@ fn trim_argument(argument: &str) -> &str {
     argument.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r')
 }
 
-async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<()> {
+async fn send_single_metric(args: &EmitArguments, line: &[u8]) -> Result<()> {
     let mut producer = args.connect().await?;
     producer.send(line);
-    producer.all_answered().await?;
-    let rejected_lines = producer.refused;
-    producer.leave().await;
+    producer.wait_for_all_receipts().await?;
+    let rejected_lines = producer.rejected_lines;
+    producer.close().await;
 
     let endpoint = args.endpoint();
     ensure!(
@@ -169,23 +169,23 @@ async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<()> {
 }
 
 /// Builds and validates the line for one metric, with the timestamp `now_seconds`.
-fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, EmitError> {
+fn build_metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, EmitError> {
     // Whitespace in the name or value would split it into two fields.
     let is_field = |text: &str| !text.is_empty() && !text.contains(char::is_whitespace);
     if !is_field(value) {
-        return Err(EmitError::Value(value.to_owned()));
+        return Err(EmitError::InvalidValue(value.to_owned()));
     }
     if !is_field(name) {
-        return Err(EmitError::Name(name.to_owned()));
+        return Err(EmitError::InvalidName(name.to_owned()));
     }
 
-    let mut validated = Checked::default();
-    line::check(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut validated);
-    match validated.refused.first().map(|rejection| rejection.reason) {
-        None if validated.count() == 1 => Ok(validated.lines),
-        None | Some(Reason::Value) => Err(EmitError::Value(value.to_owned())),
-        Some(Reason::Timestamp) => Err(EmitError::Clock),
-        Some(_) => Err(EmitError::Name(name.to_owned())),
+    let mut validated = ValidatedLines::default();
+    line::validate_lines(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut validated);
+    match validated.rejected.first().map(|rejection| rejection.reason) {
+        None if validated.valid_count() == 1 => Ok(validated.lines),
+        None | Some(RejectionReason::Value) => Err(EmitError::InvalidValue(value.to_owned())),
+        Some(RejectionReason::Timestamp) => Err(EmitError::InvalidClock),
+        Some(_) => Err(EmitError::InvalidName(name.to_owned())),
     }
 }
 
@@ -201,7 +201,7 @@ impl EmitArguments {
     }
 
     fn is_tls(&self) -> bool {
-        self.tls || self.tls_files.is_used()
+        self.tls || self.tls_files.has_files()
     }
 
     fn endpoint(&self) -> Endpoint {
@@ -209,29 +209,29 @@ impl EmitArguments {
         Endpoint { host: self.to.host.clone(), port: self.to.port.map_or(default_port, NonZero::get) }
     }
 
-    async fn connect(&self) -> Result<Producer> {
+    async fn connect(&self) -> Result<ProducerSession> {
         let upstream = StompUpstream {
             endpoints: vec![self.endpoint()],
             vhost: "/".to_owned(),
             login: self.login.clone(),
             passcode_file: self.passcode_file.clone(),
             is_agent: true,
-            tls: if self.is_tls() { Some(self.tls_files.client()) } else { None },
+            tls: if self.is_tls() { Some(self.tls_files.client_config()) } else { None },
             ..StompUpstream::default()
         };
-        Producer::connect(&upstream, &self.destination, self.timeout).await
+        ProducerSession::connect(&upstream, &self.destination, self.timeout).await
     }
 }
 
 /// The address in `--to`, as the user typed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Address {
+struct TargetAddress {
     host: String,
     port: Option<NonZero<u16>>,
 }
 
 /// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.
-fn address(text: &str) -> Result<Address, String> {
+fn parse_address(text: &str) -> Result<TargetAddress, String> {
     let syntax_error =
         || "expected HOST:PORT, such as packetboat-1.us.example.net:61613 or [::1]:61613".to_owned();
     let (host, rest) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -249,11 +249,11 @@ fn address(text: &str) -> Result<Address, String> {
             Some(digits.parse().map_err(|_| syntax_error())?)
         }
     };
-    Ok(Address { host: host.to_owned(), port })
+    Ok(TargetAddress { host: host.to_owned(), port })
 }
 
-fn name_part(text: &str) -> Result<String, String> {
-    match metric_line(text, "0", line::TIMESTAMP_MIN) {
+fn parse_prefix(text: &str) -> Result<String, String> {
+    match build_metric_line(text, "0", line::MIN_TIMESTAMP) {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => Err("expected a name without whitespace or control characters".to_owned()),
     }

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::cli::one_line;
+use crate::cli::escape;
 
 /// Formatting options for log lines.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) fn start(level: &str, writer: impl for<'a> MakeWriter<'a> + Send + Sy
     let asked = std::env::var_os("PACKETBOAT_LOG").filter(|asked| !asked.is_empty());
     let filter = asked.as_deref().and_then(OsStr::to_str).and_then(parse_log_filter);
     let invalid = asked.filter(|_| filter.is_none());
-    let log = one_line::log()
+    let log = escape::subscriber_builder()
         .with_env_filter(filter.unwrap_or_else(|| EnvFilter::new(level)))
         .with_writer(writer)
         // The subscriber would report its own write errors to standard error, and panic if that is closed.

@@ -9,18 +9,21 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use forwarder::humanize::grouped;
-use forwarder::{Clock, Rounded, Wall};
+use forwarder::humanize::format_thousands;
+use forwarder::{Clock, RoundedDuration, WallTime};
 use serde::Serialize;
-use spool::{Inspection, LinkReport, Loss, Refusal};
+use spool::{LinkReport, LossEntry, ReadOnlySpool, RejectionSummary};
 
-use crate::cli::status::screen::{Cell, Screen, Tone};
+use crate::cli::status::screen::{OutputScreen, TableCell, TextTone};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{Failure, STATE_ROOT_DIR, status};
+use crate::cli::{CliError, STATE_ROOT_DIR, status};
 use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
-use crate::delivery::watermark::{self, Gap, Saved, Unverified};
-use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
-use crate::status::{OutageShown, Status};
+use crate::delivery::watermark::{self, DeliveryGap, UnverifiedRange, WatermarkSnapshot};
+use crate::status::losses::{
+    format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
+    format_time_range, format_unverified_range, loss_cause,
+};
+use crate::status::{NodeStatus, OutageView};
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
@@ -42,30 +45,30 @@ pub(super) struct OutagesArguments {
 
 /// The outage history of a node, newest first.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    outages: Vec<OutageShown>,
-    gaps: Vec<Gap>,
-    losses: Vec<Loss>,
-    refused: Vec<Refused>,
-    unverified: Vec<Unverified>,
+pub(super) struct OutageHistory {
+    outages: Vec<OutageView>,
+    gaps: Vec<DeliveryGap>,
+    losses: Vec<LossEntry>,
+    rejections: Vec<LinkRejection>,
+    unverified: Vec<UnverifiedRange>,
     restarts: Vec<DatabaseRestart>,
     /// The history begins at this time.
-    spool_created: Option<Wall>,
+    spool_created_at: Option<WallTime>,
 }
 
 /// Metrics that a link's database rejected and that are set aside.
 #[derive(Debug, Serialize)]
-struct Refused {
+struct LinkRejection {
     link: String,
     #[serde(flatten)]
-    refusal: Refusal,
+    refusal: RejectionSummary,
 }
 
-fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
+fn collect_rejections(links: Vec<LinkReport>) -> Vec<LinkRejection> {
     let mut rejections = Vec::new();
     for link in links {
-        for rejection in link.refused {
-            rejections.push(Refused { link: link.name.clone(), refusal: rejection });
+        for rejection in link.rejections {
+            rejections.push(LinkRejection { link: link.name.clone(), refusal: rejection });
         }
     }
     rejections
@@ -74,23 +77,23 @@ fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
 /// A line of `--json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Entry<'a> {
-    Outage(&'a OutageShown),
+enum OutageHistoryEntry<'a> {
+    Outage(&'a OutageView),
     #[serde(rename = "hole")]
-    Gap(&'a Gap),
-    Loss(&'a Loss),
-    Refused(&'a Refused),
-    Unverified(&'a Unverified),
+    Gap(&'a DeliveryGap),
+    Loss(&'a LossEntry),
+    Refused(&'a LinkRejection),
+    Unverified(&'a UnverifiedRange),
     #[serde(rename = "database_restart")]
     Restart(&'a DatabaseRestart),
 }
 
-pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
     let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
     let mut history = match (&arguments.dir, &arguments.url) {
-        (Some(dir), _) => History::of_spool(dir)?,
-        (None, Some(url)) => History::of(status::status(url, &arguments.tls)?),
-        (None, None) => History::of_this_host(&arguments.tls)?,
+        (Some(dir), _) => OutageHistory::read_from_spool(dir)?,
+        (None, Some(url)) => OutageHistory::from_status(status::fetch_status(url, &arguments.tls)?),
+        (None, None) => OutageHistory::load_for_local_host(&arguments.tls)?,
     };
     history.remove_events_before(since);
 
@@ -101,55 +104,58 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
             writeln!(out)?;
         }
     } else {
-        out.write_all(history.page(&Screen::of_stdout()).as_bytes())?;
+        out.write_all(history.render(&OutputScreen::from_stdout()).as_bytes())?;
     }
     out.flush()?;
     Ok(())
 }
 
-impl History {
-    fn of_spool(dir: &Path) -> anyhow::Result<Self> {
-        let spool = Inspection::open(dir)?;
+impl OutageHistory {
+    fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
+        let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
-        let watermarks = fs::read(dir.join(watermark::FILE)).unwrap_or_default();
-        let watermarks: Saved = serde_json::from_slice(&watermarks).unwrap_or_default();
-        let spool_ranges =
-            spool.unverified()?.into_iter().map(|range| Unverified::of_spool(&watermarks.name, range));
+        let watermarks = fs::read(dir.join(watermark::SNAPSHOT_FILE)).unwrap_or_default();
+        let watermarks: WatermarkSnapshot = serde_json::from_slice(&watermarks).unwrap_or_default();
+        let spool_ranges = spool
+            .unverified_metrics()?
+            .into_iter()
+            .map(|range| UnverifiedRange::from_evicted_metrics(&watermarks.name, range));
 
         Ok(Self {
-            outages: OutageShown::all(spool.outages()?, &losses),
-            unverified: Unverified::merged(spool_ranges.chain(watermarks.unverified())),
-            spool_created: watermarks.spool_created_ms,
+            outages: OutageView::attribute_losses(spool.outages()?, &losses),
+            unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
+            spool_created_at: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
             restarts: ReplayState::load(dir).restarts,
             losses,
-            refused: refused(spool.links()?),
+            rejections: collect_rejections(spool.link_reports()?),
         })
     }
 
-    pub(super) fn of(status: Status) -> Self {
+    pub(super) fn from_status(status: NodeStatus) -> Self {
         Self {
             outages: status.outages,
             gaps: status.gaps,
             restarts: status.database_restarts,
             unverified: status.unverified,
-            spool_created: status.spool_created_ms,
+            spool_created_at: status.spool_created_ms,
             losses: status.losses,
-            refused: refused(status.spool.links),
+            rejections: collect_rejections(status.spool.links),
         }
     }
 
     /// Queries the local node. Falls back to the spools in [`STATE_ROOT_DIR`] if it does not respond.
-    fn of_this_host(tls: &TlsArguments) -> anyhow::Result<Self> {
-        let query_error = match status::status(status::DEFAULT_URL, tls) {
-            Ok(status) => return Ok(Self::of(status)),
+    fn load_for_local_host(tls: &TlsArguments) -> anyhow::Result<Self> {
+        let query_error = match status::fetch_status(status::DEFAULT_URL, tls) {
+            Ok(status) => return Ok(Self::from_status(status)),
             Err(error) => error,
         };
-        Self::of_stopped().map_err(|error| anyhow!("{query_error:#}; {error:#}; specify one with --dir"))
+        Self::read_from_local_spools()
+            .map_err(|error| anyhow!("{query_error:#}; {error:#}; specify one with --dir"))
     }
 
     /// Reads the spools in [`STATE_ROOT_DIR`].
-    pub(super) fn of_stopped() -> anyhow::Result<Self> {
+    pub(super) fn read_from_local_spools() -> anyhow::Result<Self> {
         let mut spools: Vec<PathBuf> = match fs::read_dir(STATE_ROOT_DIR) {
             Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
             Err(_) => Vec::new(),
@@ -159,18 +165,18 @@ impl History {
 
         let mut merged = Self::default();
         for dir in spools {
-            let history = Self::of_spool(&dir)?;
+            let history = Self::read_from_spool(&dir)?;
             merged.outages.extend(history.outages);
             merged.gaps.extend(history.gaps);
             merged.restarts.extend(history.restarts);
             merged.unverified.extend(history.unverified);
             merged.losses.extend(history.losses);
-            merged.refused.extend(history.refused);
+            merged.rejections.extend(history.rejections);
 
-            if let Some(created_at) = history.spool_created
-                && merged.spool_created.is_none_or(|latest| created_at > latest)
+            if let Some(created_at) = history.spool_created_at
+                && merged.spool_created_at.is_none_or(|latest| created_at > latest)
             {
-                merged.spool_created = Some(created_at);
+                merged.spool_created_at = Some(created_at);
             }
         }
 
@@ -180,30 +186,30 @@ impl History {
     }
 
     /// Removes the events that had ended before `cutoff`.
-    fn remove_events_before(&mut self, cutoff: Wall) {
+    fn remove_events_before(&mut self, cutoff: WallTime) {
         self.losses.retain(|loss| loss.ended_ms >= cutoff);
         self.outages.retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
         self.gaps.retain(|gap| gap.filled_ms.is_none_or(|time| time >= cutoff));
         self.unverified.retain(|range| range.detected_ms >= cutoff);
         self.restarts.retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
 
-        if self.spool_created.is_some_and(|time| time < cutoff) {
-            self.spool_created = None;
+        if self.spool_created_at.is_some_and(|time| time < cutoff) {
+            self.spool_created_at = None;
         }
     }
 
-    fn json_entries(&self) -> Vec<Entry<'_>> {
+    fn json_entries(&self) -> Vec<OutageHistoryEntry<'_>> {
         let mut entries = Vec::new();
-        entries.extend(self.outages.iter().map(Entry::Outage));
-        entries.extend(self.gaps.iter().map(Entry::Gap));
-        entries.extend(self.unverified.iter().map(Entry::Unverified));
-        entries.extend(self.losses.iter().map(Entry::Loss));
-        entries.extend(self.refused.iter().map(Entry::Refused));
-        entries.extend(self.restarts.iter().map(Entry::Restart));
+        entries.extend(self.outages.iter().map(OutageHistoryEntry::Outage));
+        entries.extend(self.gaps.iter().map(OutageHistoryEntry::Gap));
+        entries.extend(self.unverified.iter().map(OutageHistoryEntry::Unverified));
+        entries.extend(self.losses.iter().map(OutageHistoryEntry::Loss));
+        entries.extend(self.rejections.iter().map(OutageHistoryEntry::Refused));
+        entries.extend(self.restarts.iter().map(OutageHistoryEntry::Restart));
         entries
     }
 
-    pub(super) fn page(&self, screen: &Screen) -> String {
+    pub(super) fn render(&self, screen: &OutputScreen) -> String {
         let mut sections = Vec::new();
 
         if self.outages.is_empty() {
@@ -212,127 +218,135 @@ impl History {
             let headings =
                 ["LINK", "OUTAGE (UTC)", "LASTED", "WAITED", "DRAINED", "LOST", "STATE", "LAST ERROR"];
             let rows: Vec<_> = self.outages.iter().map(outage_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            sections.push(screen.format_table(&headings, &rows));
         }
 
         if !self.restarts.is_empty() {
             let headings = ["DATABASE RESTART", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
             let rows: Vec<_> = self.restarts.iter().map(restart_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            sections.push(screen.format_table(&headings, &rows));
         }
 
         if !self.gaps.is_empty() {
             let headings = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
             let rows: Vec<_> = self.gaps.iter().map(gap_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            sections.push(screen.format_table(&headings, &rows));
         }
 
         if self.losses.is_empty() {
             let since = self
-                .spool_created
-                .map(|time| format!(" since this spool was created at {} UTC", minute(time)));
+                .spool_created_at
+                .map(|time| format!(" since this spool was created at {} UTC", format_date_time(time)));
             sections.push(format!("Packetboat dropped no metrics{}\n", since.unwrap_or_default()));
         } else {
             let headings = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
             let rows: Vec<_> = self.losses.iter().map(loss_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            sections.push(screen.format_table(&headings, &rows));
         }
 
-        if !self.refused.is_empty() {
+        if !self.rejections.is_empty() {
             let headings = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
-            let rows: Vec<_> = self.refused.iter().map(refused_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            let rows: Vec<_> = self.rejections.iter().map(rejection_row).collect();
+            sections.push(screen.format_table(&headings, &rows));
         }
 
         if !self.unverified.is_empty() {
             let headings = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
             let rows: Vec<_> = self.unverified.iter().map(unverified_row).collect();
-            sections.push(screen.table(&headings, &rows));
+            sections.push(screen.format_table(&headings, &rows));
         }
 
         sections.join(&screen.separator())
     }
 }
 
-fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
+fn outage_row(OutageView { outage, lost_lines }: &OutageView) -> Vec<TableCell> {
     let began_at = outage.began_ms;
-    let duration = outage.ended_ms.map(|ended_at| Rounded(ended_at.since(began_at)).to_string());
+    let duration = outage.ended_ms.map(|ended_at| RoundedDuration(ended_at.since(began_at)).to_string());
     let period = match outage.ended_ms {
-        Some(ended_at) => range(began_at, ended_at, ""),
-        None => format!("since {}", minute(began_at)),
+        Some(ended_at) => format_time_range(began_at, ended_at, ""),
+        None => format!("since {}", format_date_time(began_at)),
     };
-    let drained_at = outage.drained_ms.map(|drained_at| range(drained_at, drained_at, &day(began_at)));
-    let lines = |lines: i64| grouped(lines.max(0).unsigned_abs());
-    let lost_tone = if *lost_lines > 0 { Tone::Bad } else { Tone::Plain };
+    let drained_at =
+        outage.drained_ms.map(|drained_at| format_time_range(drained_at, drained_at, &format_date(began_at)));
+    let lines = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
+    let lost_tone = if *lost_lines > 0 { TextTone::Bad } else { TextTone::Plain };
 
     vec![
-        Cell::text(if outage.link.is_empty() { "(producers)" } else { &outage.link }),
-        Cell::text(period),
-        Cell::number(duration.unwrap_or_default()),
-        Cell::number(lines(outage.waited_lines)),
-        Cell::number(drained_at.unwrap_or_else(|| "not yet".to_owned())),
-        Cell::number(lines(*lost_lines)).tone(lost_tone),
-        Cell::text(&outage.state),
-        Cell::text(outage.error.as_deref().unwrap_or_default()),
+        TableCell::text(if outage.link.is_empty() { "(producers)" } else { &outage.link }),
+        TableCell::text(period),
+        TableCell::number(duration.unwrap_or_default()),
+        TableCell::number(lines(outage.waited_lines)),
+        TableCell::number(drained_at.unwrap_or_else(|| "not yet".to_owned())),
+        TableCell::number(lines(*lost_lines)).with_tone(lost_tone),
+        TableCell::text(&outage.state),
+        TableCell::text(outage.error.as_deref().unwrap_or_default()),
     ]
 }
 
-fn gap_row(Gap { origin, database, first_ms, last_ms, filled_ms }: &Gap) -> Vec<Cell> {
+fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &DeliveryGap) -> Vec<TableCell> {
     let filled_at = match *filled_ms {
-        Some(filled_at) => Cell::number(range(filled_at, filled_at, &day(*first_ms))),
-        None => Cell::number("not yet").tone(Tone::Doubtful),
+        Some(filled_at) => {
+            TableCell::number(format_time_range(filled_at, filled_at, &format_date(*first_ms)))
+        }
+        None => TableCell::number("not yet").with_tone(TextTone::Warning),
     };
-    vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled_at]
+    vec![
+        TableCell::text(origin),
+        TableCell::text(database),
+        TableCell::text(format_time_range(*first_ms, *last_ms, "")),
+        filled_at,
+    ]
 }
 
-fn restart_row(restart: &DatabaseRestart) -> Vec<Cell> {
-    let tone = if restart.state == RestartState::Replayed { Tone::Plain } else { Tone::Doubtful };
+fn restart_row(restart: &DatabaseRestart) -> Vec<TableCell> {
+    let tone = if restart.state == RestartState::Replayed { TextTone::Plain } else { TextTone::Warning };
     let mut explanation = restart.evidence.describe().to_owned();
     if let Some(reason) = &restart.reason {
         explanation += &format!("; {reason}");
     }
 
     vec![
-        Cell::text(&restart.server),
-        Cell::text(range(restart.first_ms, restart.last_ms, "")),
-        Cell::text(restart.state).tone(tone),
-        Cell::text(explanation),
+        TableCell::text(&restart.server),
+        TableCell::text(format_time_range(restart.first_ms, restart.last_ms, "")),
+        TableCell::text(restart.state).with_tone(tone),
+        TableCell::text(explanation),
     ]
 }
 
-fn unverified_row(range: &Unverified) -> Vec<Cell> {
+fn unverified_row(range: &UnverifiedRange) -> Vec<TableCell> {
     vec![
-        Cell::text(&range.node),
-        Cell::text(unverified_range(range, "")).tone(Tone::Doubtful),
-        Cell::text(range.describe()),
+        TableCell::text(&range.node),
+        TableCell::text(format_unverified_range(range, "")).with_tone(TextTone::Warning),
+        TableCell::text(range.describe()),
     ]
 }
 
-fn refused_row(Refused { link, refusal: rejection }: &Refused) -> Vec<Cell> {
+fn rejection_row(LinkRejection { link, refusal: rejection }: &LinkRejection) -> Vec<TableCell> {
     vec![
-        Cell::text(link),
-        Cell::text(range(rejection.first_ms, rejection.last_ms, "")),
-        Cell::text(&rejection.site),
-        Cell::number(grouped(rejection.lines.unsigned_abs())).tone(Tone::Bad),
-        Cell::text(&rejection.reason),
+        TableCell::text(link),
+        TableCell::text(format_time_range(rejection.first_ms, rejection.last_ms, "")),
+        TableCell::text(&rejection.site),
+        TableCell::number(format_thousands(rejection.lines.unsigned_abs())).with_tone(TextTone::Bad),
+        TableCell::text(&rejection.reason),
     ]
 }
 
-fn loss_row(loss: &Loss) -> Vec<Cell> {
+fn loss_row(loss: &LossEntry) -> Vec<TableCell> {
     let link = if loss.link.is_empty() { "-" } else { &loss.link };
-    let cause = cause(loss);
+    let cause = loss_cause(loss);
     vec![
-        Cell::text(link),
-        Cell::text(accepted(loss, "")),
-        Cell::number(count(loss)),
-        Cell::text(began(loss)),
-        Cell::text(cause),
+        TableCell::text(link),
+        TableCell::text(format_accepted_range(loss, "")),
+        TableCell::number(format_lost_count(loss)),
+        TableCell::text(format_loss_start(loss)),
+        TableCell::text(cause),
     ]
 }
 
 #[cfg(test)]
 mod tests {
-    use forwarder::Wall;
+    use forwarder::WallTime;
     use spool::Outage;
 
     use super::*;
@@ -358,21 +372,24 @@ mod tests {
             ..outage.clone()
         };
 
-        let gap = Gap {
+        let gap = DeliveryGap {
             origin: "us".to_owned(),
             database: "graphite:2003".to_owned(),
-            first_ms: Wall(outage.began_ms),
-            last_ms: Wall(outage.ended_ms.unwrap()),
-            filled_ms: outage.drained_ms.map(Wall),
+            first_ms: WallTime(outage.began_ms),
+            last_ms: WallTime(outage.ended_ms.unwrap()),
+            filled_ms: outage.drained_ms.map(WallTime),
         };
-        assert!(serde_json::json!(Entry::Gap(&gap))["hole"].is_object(), "the JSON key of 0.2.0");
+        assert!(
+            serde_json::json!(OutageHistoryEntry::Gap(&gap))["hole"].is_object(),
+            "the JSON key of 0.2.0"
+        );
 
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
-            outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });
-        let history = History { outages: outages.into(), gaps: vec![gap], ..History::default() };
+            outages.map(|(outage, lost_lines)| OutageView { outage: outage.map_times(WallTime), lost_lines });
+        let history = OutageHistory { outages: outages.into(), gaps: vec![gap], ..OutageHistory::default() };
 
-        insta::assert_snapshot!(history.page(&Screen::default()), @r"
+        insta::assert_snapshot!(history.render(&OutputScreen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled
         eu    2026-12-17 07:02 to 09:02      2h  3,100,000    10:02  367,095  down     Connection refused
@@ -390,12 +407,15 @@ mod tests {
 
         let snapshot = read_snapshot("outages");
         let entries = [
-            Entry::Outage(&deserialize(&snapshot[0]["outage"])),
-            Entry::Gap(&deserialize(&snapshot[1]["hole"])),
-            Entry::Loss(&deserialize(&snapshot[2]["loss"])),
-            Entry::Refused(&Refused { link: "eu".to_owned(), refusal: deserialize(&snapshot[3]["refused"]) }),
-            Entry::Unverified(&deserialize(&snapshot[4]["unverified"])),
-            Entry::Restart(&deserialize(&snapshot[5]["database_restart"])),
+            OutageHistoryEntry::Outage(&deserialize(&snapshot[0]["outage"])),
+            OutageHistoryEntry::Gap(&deserialize(&snapshot[1]["hole"])),
+            OutageHistoryEntry::Loss(&deserialize(&snapshot[2]["loss"])),
+            OutageHistoryEntry::Refused(&LinkRejection {
+                link: "eu".to_owned(),
+                refusal: deserialize(&snapshot[3]["refused"]),
+            }),
+            OutageHistoryEntry::Unverified(&deserialize(&snapshot[4]["unverified"])),
+            OutageHistoryEntry::Restart(&deserialize(&snapshot[5]["database_restart"])),
         ];
 
         assert_eq!(serde_json::json!(entries), snapshot);

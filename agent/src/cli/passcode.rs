@@ -2,69 +2,71 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
-use forwarder::dial::passcode::trim;
+use forwarder::connect::passcode::trim_invisible;
 use topology::text::{SAVE_AS_UTF8, is_utf16};
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::users::hash_passcode;
 
 /// Minimum passcode length. A shorter passcode is easy to brute-force from its hash.
-const CHARACTERS_MIN: usize = 8;
+const MIN_PASSCODE_CHARACTERS: usize = 8;
 /// Maximum passcode length. Longer input is probably a mistake, such as a whole file.
-const BYTES_MAX: usize = 1024;
+const MAX_PASSCODE_BYTES: usize = 1024;
 
 /// An error reading or validating the passcode.
 #[derive(Debug, thiserror::Error)]
 enum PasscodeError {
     #[error("the passcode is empty")]
     Empty,
-    #[error("the passcode has fewer than {CHARACTERS_MIN} characters: choose a longer one")]
-    Short,
-    #[error("the passcode has more than {BYTES_MAX} bytes: pass it as the first line of standard input")]
-    Long,
+    #[error("the passcode has fewer than {MIN_PASSCODE_CHARACTERS} characters: choose a longer one")]
+    TooShort,
+    #[error(
+        "the passcode has more than {MAX_PASSCODE_BYTES} bytes: pass it as the first line of standard input"
+    )]
+    TooLong,
     #[error("the passcode contains control characters, which STOMP headers do not allow: remove them")]
-    Control,
+    ControlCharacter,
     #[error("the passcode is not UTF-8, which STOMP headers require")]
     NotUtf8,
     #[error("the passcode is UTF-16: {SAVE_AS_UTF8}")]
     Utf16,
     #[error("the passcodes do not match: try again")]
-    Differ,
+    Mismatch,
     #[error("cannot read the passcode: {0}")]
     Read(#[from] io::Error),
 }
 
-pub(super) fn run() -> Result<(), Failure> {
+pub(super) fn run() -> Result<(), CliError> {
     let stdin = io::stdin();
     let passcode = if stdin.is_terminal() {
-        ask(|prompt| rpassword::prompt_password(prompt))?
+        prompt_for_passcode(|prompt| rpassword::prompt_password(prompt))?
     } else {
-        read(stdin.lock())?
+        read_passcode(stdin.lock())?
     };
 
-    if trim(&passcode) != passcode {
+    if trim_invisible(&passcode) != passcode {
         let note = "ignoring whitespace or a byte-order mark around the passcode";
         writeln!(io::stderr(), "packetboat: {note}")?;
     }
 
-    writeln!(io::stdout(), "{}", hash_passcode(trim(&passcode).as_bytes())?)?;
+    writeln!(io::stdout(), "{}", hash_passcode(trim_invisible(&passcode).as_bytes())?)?;
     Ok(())
 }
 
 /// Prompts twice. The prompts go to the terminal, because standard output is reserved for the hash.
-fn ask(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Result<String, PasscodeError> {
-    let passcode = checked(prompt("Passcode: ")?)?;
+fn prompt_for_passcode(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Result<String, PasscodeError> {
+    let passcode = validate_passcode(prompt("Passcode: ")?)?;
     if prompt("Confirm passcode: ")? != passcode {
-        return Err(PasscodeError::Differ);
+        return Err(PasscodeError::Mismatch);
     }
     Ok(passcode)
 }
 
 /// Reads the passcode from the first line.
-fn read(input: impl BufRead) -> Result<String, PasscodeError> {
+fn read_passcode(input: impl BufRead) -> Result<String, PasscodeError> {
     let mut line = Vec::new();
     // Allow for CRLF, plus one byte to detect a passcode that is too long.
-    input.take(BYTES_MAX as u64 + 3).read_until(b'\n', &mut line)?;
+    input.take(MAX_PASSCODE_BYTES as u64 + 3).read_until(b'\n', &mut line)?;
     if is_utf16(&line) {
         return Err(PasscodeError::Utf16);
     }
@@ -72,22 +74,22 @@ fn read(input: impl BufRead) -> Result<String, PasscodeError> {
     let line = line.strip_suffix(b"\n").unwrap_or(&line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let passcode = String::from_utf8(line.to_vec()).map_err(|_| PasscodeError::NotUtf8)?;
-    checked(passcode)
+    validate_passcode(passcode)
 }
 
-fn checked(passcode: String) -> Result<String, PasscodeError> {
-    let trimmed = trim(&passcode);
+fn validate_passcode(passcode: String) -> Result<String, PasscodeError> {
+    let trimmed = trim_invisible(&passcode);
     if trimmed.is_empty() {
         return Err(PasscodeError::Empty);
     }
-    if passcode.len() > BYTES_MAX {
-        return Err(PasscodeError::Long);
+    if passcode.len() > MAX_PASSCODE_BYTES {
+        return Err(PasscodeError::TooLong);
     }
     if trimmed.contains(char::is_control) {
-        return Err(PasscodeError::Control);
+        return Err(PasscodeError::ControlCharacter);
     }
-    if trimmed.chars().count() < CHARACTERS_MIN {
-        return Err(PasscodeError::Short);
+    if trimmed.chars().count() < MIN_PASSCODE_CHARACTERS {
+        return Err(PasscodeError::TooShort);
     }
     Ok(passcode)
 }
@@ -98,8 +100,8 @@ mod tests {
 
     #[test]
     fn the_first_line_of_the_input_is_the_passcode() {
-        let check = |input: &[u8], expected: &str| match read(input) {
-            Ok(passcode) => assert_eq!(trim(&passcode), expected),
+        let check = |input: &[u8], expected: &str| match read_passcode(input) {
+            Ok(passcode) => assert_eq!(trim_invisible(&passcode), expected),
             Err(error) => assert!(error.to_string().contains(expected), "{error}, not {expected}"),
         };
 
@@ -125,7 +127,7 @@ mod tests {
         let enter = |inputs: &[&'static str]| {
             let mut inputs = inputs.iter().map(|&input| input.to_owned());
             let end_of_input = || io::Error::from(io::ErrorKind::UnexpectedEof);
-            ask(|_| inputs.next().ok_or_else(end_of_input)).map_err(|error| error.to_string())
+            prompt_for_passcode(|_| inputs.next().ok_or_else(end_of_input)).map_err(|error| error.to_string())
         };
 
         assert_eq!(enter(&["correct horse", "correct horse"]).as_deref(), Ok("correct horse"));

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use forwarder::humanize::grouped;
-use forwarder::{Clock, Rounded};
+use forwarder::humanize::format_thousands;
+use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::admin::{ask, may_run};
-use crate::cli::reach::block_on;
-use crate::cli::replay_range::{ReplayRange, warn_if_old};
-use crate::cli::{Failure, STATE_ROOT_DIR, TOPOLOGY, load};
-use crate::delivery::replay::AGE_MAX;
-use crate::delivery::replay::state::{Replay, SourceProgress, SourceState};
-use crate::node::control::Request;
-use crate::status::Status;
-use crate::status::losses::{minute, range};
+use crate::cli::admin::{may_be_running, query_agent_with_retry};
+use crate::cli::query::block_on;
+use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology};
+use crate::delivery::replay::MAX_REPLAY_AGE;
+use crate::delivery::replay::state::{ReplaySourceProgress, ReplaySourceState, RequestedReplay};
+use crate::node::control::ControlRequest;
+use crate::status::NodeStatus;
+use crate::status::losses::{format_date_time, format_time_range};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between progress lines about a site that is not finished.
@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Args)]
 pub(super) struct ReplayArguments {
     #[command(flatten)]
-    range: ReplayRange,
+    range: ReplayRangeArguments,
     /// Ask only this agent
     #[arg(long, value_name = "NAME")]
     site: Option<String>,
@@ -40,45 +40,49 @@ pub(super) struct ReplayArguments {
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     node: Option<String>,
     /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
     /// That node's directory; with this option, no topology file is needed
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-pub(super) fn run(arguments: &ReplayArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     let now = Clock::system().now();
-    let period = arguments.range.checked(now)?;
-    let dir = arguments.dir()?;
-    if !may_run(&dir) {
+    let period = arguments.range.to_period(now)?;
+    let dir = arguments.find_node_dir()?;
+    if !may_be_running(&dir) {
         return Err(anyhow!("no node is running with the directory {}; start it first", dir.display()).into());
     }
     warn_if_old(period.first, now, false)?;
 
-    let request = Request::Replay {
+    let request = ControlRequest::Replay {
         first_ms: period.first,
         last_ms: period.last.min(now),
         site: arguments.site.clone(),
     };
     block_on(async {
-        let id = ask(&dir, &request).await?;
-        writeln!(io::stdout(), "replaying the deliveries of {} UTC", range(period.first, period.last, ""))?;
+        let id = query_agent_with_retry(&dir, &request).await?;
+        writeln!(
+            io::stdout(),
+            "replaying the deliveries of {} UTC",
+            format_time_range(period.first, period.last, "")
+        )?;
 
-        let replay = follow(&dir, id, arguments.timeout).await?;
-        conclude(&replay)
+        let replay = wait_for_replay(&dir, id, arguments.timeout).await?;
+        report_outcome(&replay)
     })??;
     Ok(())
 }
 
 impl ReplayArguments {
     /// The directory of the local node that writes to the database.
-    fn dir(&self) -> Result<PathBuf, Failure> {
+    fn find_node_dir(&self) -> Result<PathBuf, CliError> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }
 
-        let mesh = load(&self.topology)?;
+        let mesh = load_topology(&self.topology)?;
         let mut writers = Vec::new();
         for consumer in &mesh.consumers {
             writers.push((&*consumer.name, Path::new(STATE_ROOT_DIR).join(&consumer.name)));
@@ -88,7 +92,8 @@ impl ReplayArguments {
                 writers.push((&*agent.name, agent.spool.dir.clone()));
             }
         }
-        writers.retain(|(name, dir)| self.node.as_ref().is_none_or(|node| node == name) && may_run(dir));
+        writers
+            .retain(|(name, dir)| self.node.as_ref().is_none_or(|node| node == name) && may_be_running(dir));
 
         let error = match &writers[..] {
             [(_, dir)] => return Ok(dir.clone()),
@@ -108,12 +113,12 @@ impl ReplayArguments {
 }
 
 /// Prints the progress of each site until the replay ends or times out.
-async fn follow(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<Replay> {
+async fn wait_for_replay(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<RequestedReplay> {
     let started_at = Instant::now();
     let mut printed_at = started_at;
     let mut printed_states = Vec::new();
     loop {
-        let status: Status = ask(dir, &Request::Status).await?;
+        let status: NodeStatus = query_agent_with_retry(dir, &ControlRequest::Status).await?;
         let replay = status.replays.into_iter().find(|replay| replay.id == id);
         let replay =
             replay.context("the node has restarted and forgotten the replay; run the command again")?;
@@ -122,16 +127,16 @@ async fn follow(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<Replay
         if is_progress_due {
             printed_at = Instant::now();
         }
-        printed_states.resize(replay.sources.len(), SourceState::Requested);
+        printed_states.resize(replay.sources.len(), ReplaySourceState::Requested);
         for (source, printed_state) in replay.sources.iter().zip(&mut printed_states) {
             let has_changed = source.state != *printed_state;
             if has_changed || (is_progress_due && source.state.is_pending()) {
-                writeln!(io::stdout(), "{}", describe(source))?;
+                writeln!(io::stdout(), "{}", describe_progress(source))?;
                 *printed_state = source.state;
             }
         }
 
-        let is_sending = printed_states.contains(&SourceState::Sending);
+        let is_sending = printed_states.contains(&ReplaySourceState::Sending);
         let has_timed_out = match timeout {
             Some(timeout) => started_at.elapsed() >= timeout,
             None => !is_sending && started_at.elapsed() >= RESPONSE_TIMEOUT,
@@ -143,15 +148,18 @@ async fn follow(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<Replay
     }
 }
 
-fn describe(source: &SourceProgress) -> String {
-    let metrics = grouped(source.metrics);
+fn describe_progress(source: &ReplaySourceProgress) -> String {
+    let metrics = format_thousands(source.metrics);
     let details = match (source.state, source.covered_since_ms) {
-        (SourceState::Sending, _) if source.metrics > 0 => {
-            format!(": {} of {metrics} metrics left", grouped(source.remaining))
+        (ReplaySourceState::Sending, _) if source.metrics > 0 => {
+            format!(": {} of {metrics} metrics left", format_thousands(source.remaining))
         }
-        (SourceState::Done, _) => format!(": {metrics} metrics"),
-        (SourceState::Partial, Some(since)) => {
-            format!(": replayed {metrics} metrics, but deliveries until {} UTC may be missing", minute(since))
+        (ReplaySourceState::Done, _) => format!(": {metrics} metrics"),
+        (ReplaySourceState::Partial, Some(since)) => {
+            format!(
+                ": replayed {metrics} metrics, but deliveries until {} UTC may be missing",
+                format_date_time(since)
+            )
         }
         _ => String::new(),
     };
@@ -159,8 +167,8 @@ fn describe(source: &SourceProgress) -> String {
 }
 
 /// Fails unless every site has replayed the whole range.
-fn conclude(replay: &Replay) -> Result<()> {
-    let list_agents = |is_listed: fn(SourceState) -> bool| {
+fn report_outcome(replay: &RequestedReplay) -> Result<()> {
+    let list_agents = |is_listed: fn(ReplaySourceState) -> bool| {
         let sources = replay.sources.iter().filter(|source| is_listed(source.state));
         let mut names: Vec<_> = sources.map(|source| &*source.agent).collect();
         names.dedup();
@@ -170,14 +178,14 @@ fn conclude(replay: &Replay) -> Result<()> {
     if replay.is_pending() {
         bail!(
             "still waiting for {}. The request stays active for {}; check the links with `packetboat status`",
-            list_agents(SourceState::is_pending),
-            Rounded(AGE_MAX)
+            list_agents(ReplaySourceState::is_pending),
+            RoundedDuration(MAX_REPLAY_AGE)
         );
     }
-    let failed_agents = list_agents(|state| state != SourceState::Done);
+    let failed_agents = list_agents(|state| state != ReplaySourceState::Done);
     ensure!(failed_agents.is_empty(), "{failed_agents} could not replay the whole range");
 
     let metrics = replay.sources.iter().map(|source| source.metrics).fold(0, u64::saturating_add);
-    writeln!(io::stdout(), "done: {} metrics", grouped(metrics))?;
+    writeln!(io::stdout(), "done: {} metrics", format_thousands(metrics))?;
     Ok(())
 }

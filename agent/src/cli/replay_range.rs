@@ -5,44 +5,44 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use forwarder::{Clock, Period, Rounded, Wall};
+use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
 use tokio::time::sleep;
 
-use crate::cli::reach::block_on;
-use crate::delivery::replay::AGE_MAX;
-use crate::status::losses::{day, minute};
+use crate::cli::query::block_on;
+use crate::delivery::replay::MAX_REPLAY_AGE;
+use crate::status::losses::{format_date, format_date_time};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// How long an operator at a terminal has to cancel an old replay.
-const CANCEL_TIME: Duration = Duration::from_secs(10);
+const OLD_REPLAY_START_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
-pub(super) struct ReplayRange {
+pub(super) struct ReplayRangeArguments {
     /// Replay metrics that were delivered since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or 2h
     /// for two hours ago
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    from: Wall,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    from: WallTime,
     /// Replay metrics that were delivered up to this time; defaults to now
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    to: Option<Wall>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
+    to: Option<WallTime>,
 }
 
-impl ReplayRange {
-    pub(super) fn checked(&self, now: Wall) -> Result<Period> {
+impl ReplayRangeArguments {
+    pub(super) fn to_period(&self, now: WallTime) -> Result<TimeRange> {
         let to = self.to.unwrap_or(now);
         ensure!(
             self.from <= to,
             "`--from` ({} UTC) is after `--to` ({}); include the date",
-            minute(self.from),
-            minute(to)
+            format_date_time(self.from),
+            format_date_time(to)
         );
-        Ok(Period { first: self.from, last: to })
+        Ok(TimeRange { first: self.from, last: to })
     }
 }
 
 /// Warns if a replay starts earlier than an automatic one would.
-pub(super) fn warn_if_old(from: Wall, now: Wall, is_dry_run: bool) -> Result<()> {
-    if now.since(from) <= AGE_MAX {
+pub(super) fn warn_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Result<()> {
+    if now.since(from) <= MAX_REPLAY_AGE {
         return Ok(());
     }
 
@@ -51,35 +51,35 @@ pub(super) fn warn_if_old(from: Wall, now: Wall, is_dry_run: bool) -> Result<()>
         out,
         "warning: this replay goes back {}. In Graphite, points that are older than the finest archive overwrite correct \
          rollups; check the first retention in storage-schemas.conf",
-        Rounded(now.since(from))
+        RoundedDuration(now.since(from))
     )?;
 
     if out.is_terminal() && !is_dry_run {
-        writeln!(out, "starting in {}; press Ctrl-C to cancel", Rounded(CANCEL_TIME))?;
-        block_on(async { sleep(CANCEL_TIME).await })?;
+        writeln!(out, "starting in {}; press Ctrl-C to cancel", RoundedDuration(OLD_REPLAY_START_DELAY))?;
+        block_on(async { sleep(OLD_REPLAY_START_DELAY).await })?;
     }
     Ok(())
 }
 
 /// Parses the value of `--from` or `--to`.
-fn time(text: &str) -> Result<Wall, &'static str> {
+fn parse_time_argument(text: &str) -> Result<WallTime, &'static str> {
     parse_time(text, Clock::system().now())
         .ok_or("expected a UTC time such as 09:10 or \"2026-12-18 09:10\", or a duration such as 2h for two hours ago")
 }
 
-fn parse_time(text: &str, now: Wall) -> Option<Wall> {
+fn parse_time(text: &str, now: WallTime) -> Option<WallTime> {
     if let Ok(age) = humantime::parse_duration(text) {
         return Some(now - age);
     }
 
     let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
-    let date_time = if is_time_of_day { format!("{} {text}", day(now)) } else { text.to_owned() };
+    let date_time = if is_time_of_day { format!("{} {text}", format_date(now)) } else { text.to_owned() };
     let system_time = match humantime::parse_rfc3339_weak(&date_time) {
         Ok(time) => time,
         // The seconds are optional.
         Err(_) => humantime::parse_rfc3339_weak(&format!("{date_time}:00")).ok()?,
     };
-    let time = Wall::EPOCH + system_time.duration_since(UNIX_EPOCH).ok()?;
+    let time = WallTime::EPOCH + system_time.duration_since(UNIX_EPOCH).ok()?;
 
     // A time of day later than now refers to yesterday.
     if is_time_of_day && time > now {
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn a_time_is_of_today_or_yesterday_or_has_a_date() {
-        let now_ms = parse_time("2026-12-18T09:30:00Z", Wall(0)).unwrap();
+        let now_ms = parse_time("2026-12-18T09:30:00Z", WallTime(0)).unwrap();
         let check = |text, expected| {
-            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, Wall(0)).unwrap()), "{text}");
+            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, WallTime(0)).unwrap()), "{text}");
         };
 
         check("09:10", "2026-12-18 09:10:00");

@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use topology::text::Visible;
+use topology::text::EscapedBytes;
 
-use crate::cli::reach::block_on;
-use crate::cli::{Failure, StopSignals};
+use crate::cli::query::block_on;
+use crate::cli::{CliError, StopSignals};
 use crate::clients::bind;
 
 /// Maximum number of distinct lines tracked for duplicate detection. Duplicates of later lines are not counted.
-const KNOWN_MAX: usize = 10_000_000;
+const MAX_TRACKED_LINES: usize = 10_000_000;
 
 #[derive(Debug, Args)]
 pub(super) struct SinkArguments {
@@ -33,30 +33,30 @@ pub(super) struct SinkArguments {
 
 /// The lines received so far.
 #[derive(Default)]
-struct Received {
+struct ReceivedLineStats {
     metrics: u64,
-    copies: u64,
+    duplicates: u64,
     hasher: RandomState,
-    known: HashSet<u64>,
+    line_hashes: HashSet<u64>,
 }
 
-pub(super) fn run(arguments: &SinkArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &SinkArguments) -> Result<(), CliError> {
     let listen = arguments.listen;
     let stats = block_on(async {
         let mut signals = StopSignals::new()?;
-        let listener = bind::tcp("the sink", listen)?;
+        let listener = bind::bind_tcp("the sink", listen)?;
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
-        serve(&listener, signals.next()).await
+        serve(&listener, signals.wait_for_signal()).await
     })??;
 
-    writeln!(io::stdout(), "{} metrics, {} of them duplicates", stats.metrics, stats.copies)?;
+    writeln!(io::stdout(), "{} metrics, {} of them duplicates", stats.metrics, stats.duplicates)?;
     Ok(())
 }
 
 /// Prints the lines of every connection until `shutdown`.
-async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<Received> {
+async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<ReceivedLineStats> {
     let mut shutdown = pin!(shutdown);
-    let stats = Arc::<Mutex<Received>>::default();
+    let stats = Arc::<Mutex<ReceivedLineStats>>::default();
     let mut connections = JoinSet::new();
 
     loop {
@@ -64,7 +64,7 @@ async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Re
             () = &mut shutdown => break,
             connection = listener.accept() => {
                 let (stream, _) = connection?;
-                connections.spawn(print(stream, Arc::clone(&stats)));
+                connections.spawn(print_received_lines(stream, Arc::clone(&stats)));
             }
             Some(result) = connections.join_next() => result??,
         }
@@ -74,30 +74,30 @@ async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Re
 }
 
 /// Prints the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last line.
-async fn print(stream: TcpStream, stats: Arc<Mutex<Received>>) -> io::Result<()> {
+async fn print_received_lines(stream: TcpStream, stats: Arc<Mutex<ReceivedLineStats>>) -> io::Result<()> {
     let mut lines = BufReader::new(stream).split(b'\n');
     // A broken connection gets no FIN, so its sender sends the lines again.
     while let Ok(Some(line)) = lines.next_segment().await {
-        let is_duplicate = stats.lock().is_copy(&line);
+        let is_duplicate = stats.lock().record_line(&line);
         let note = if is_duplicate { "  (duplicate)" } else { "" };
-        writeln!(io::stdout(), "{}{note}", Visible(line.trim_ascii_end()))?;
+        writeln!(io::stdout(), "{}{note}", EscapedBytes(line.trim_ascii_end()))?;
     }
     Ok(())
 }
 
-impl Received {
+impl ReceivedLineStats {
     /// Counts a line. Returns whether it is a duplicate.
-    fn is_copy(&mut self, line: &[u8]) -> bool {
+    fn record_line(&mut self, line: &[u8]) -> bool {
         self.metrics += 1;
 
         let hash = self.hasher.hash_one(line);
-        if self.known.contains(&hash) {
-            self.copies += 1;
+        if self.line_hashes.contains(&hash) {
+            self.duplicates += 1;
             return true;
         }
 
-        if self.known.len() < KNOWN_MAX {
-            self.known.insert(hash);
+        if self.line_hashes.len() < MAX_TRACKED_LINES {
+            self.line_hashes.insert(hash);
         }
         false
     }
@@ -124,6 +124,6 @@ mod tests {
 
         let stats = serve(&listener, send_twice).await.unwrap();
         assert_eq!(stats.metrics, 4);
-        assert_eq!(stats.copies, 2);
+        assert_eq!(stats.duplicates, 2);
     }
 }

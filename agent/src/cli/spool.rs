@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Subcommand;
-use forwarder::humanize::grouped;
-use forwarder::{Clock, Wall};
-use spool::{BatchFilter, ChangeError, DeadLetter, Inspection, RestingBatch, StoredBatch};
+use forwarder::humanize::format_thousands;
+use forwarder::{Clock, WallTime};
+use spool::{BatchFilter, BatchInBackoff, ChangeError, DeadLetter, ReadOnlySpool, StoredBatch};
 
-use crate::cli::Failure;
-use crate::cli::one_line::OneLine;
+use crate::cli::CliError;
+use crate::cli::escape::EscapedLine;
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
-pub(super) use crate::cli::spool::change::{answer_of, ask_agent};
-use crate::cli::spool::replay::ReplayArguments;
-use crate::node::control::Request;
+pub(super) use crate::cli::spool::change::{query_agent, unpack_response};
+use crate::cli::spool::replay::SpoolReplayArguments;
+use crate::node::control::ControlRequest;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {
@@ -31,7 +31,7 @@ pub(super) enum SpoolCommand {
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
     Retry(RetryArguments),
     /// Resend the metrics delivered in a time range; requires `hold` on the link
-    Replay(ReplayArguments),
+    Replay(SpoolReplayArguments),
     /// Move the backlog of one link to another link
     Move(MoveArguments),
     /// Delete set-aside or queued batches; their metrics count as dropped
@@ -84,24 +84,24 @@ pub(in crate::cli) struct ExportArguments {
     numbers: bool,
 }
 
-pub(super) fn run(command: &SpoolCommand) -> Result<(), Failure> {
+pub(super) fn run(command: &SpoolCommand) -> Result<(), CliError> {
     match command {
-        SpoolCommand::Status(spool) => status(&Inspection::open(&spool.dir)?),
-        SpoolCommand::Verify(spool) => verify(&Inspection::open(&spool.dir)?),
+        SpoolCommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.dir)?),
+        SpoolCommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.dir)?),
         SpoolCommand::Export(arguments) => export(arguments),
         SpoolCommand::Retry(arguments) => arguments.run(),
         SpoolCommand::Replay(arguments) => arguments.run(),
         SpoolCommand::Move(arguments) => arguments.run(),
         SpoolCommand::Discard(arguments) => arguments.run(),
-        SpoolCommand::Downgrade(spool) => Ok(change::downgrade(&spool.dir)?),
+        SpoolCommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.dir)?),
         SpoolCommand::DeadLetters { spool, since, json } => {
-            dead_letters(&Inspection::open(&spool.dir)?, since.unwrap_or(Duration::MAX), *json)
+            print_dead_letters(&ReadOnlySpool::open(&spool.dir)?, since.unwrap_or(Duration::MAX), *json)
         }
     }
 }
 
-fn status(spool: &Inspection) -> Result<(), Failure> {
-    let format_count = |count: i64| grouped(count.unsigned_abs());
+fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
+    let format_count = |count: i64| format_thousands(count.unsigned_abs());
 
     let mut out = io::stdout().lock();
     writeln!(
@@ -109,7 +109,7 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
         "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
         "link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped", "unacked"
     )?;
-    for link in spool.links()? {
+    for link in spool.link_reports()? {
         writeln!(
             out,
             "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
@@ -119,7 +119,7 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
             format_count(link.backlog.bytes),
             format_count(link.delivered.lines),
             format_count(link.held.lines),
-            format_count(link.aside.lines),
+            format_count(link.set_aside.lines),
             format_count(link.dropped_lines()),
             format_count(link.unacknowledged_lines())
         )?;
@@ -127,7 +127,7 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
     Ok(())
 }
 
-fn verify(spool: &Inspection) -> Result<(), Failure> {
+fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
     let errors = spool.verify()?;
     let mut out = io::stdout().lock();
     if errors.is_empty() {
@@ -144,12 +144,12 @@ fn verify(spool: &Inspection) -> Result<(), Failure> {
     Err(anyhow!("found {} errors in the spool", errors.len()).into())
 }
 
-fn export(arguments: &ExportArguments) -> Result<(), Failure> {
+fn export(arguments: &ExportArguments) -> Result<(), CliError> {
     let ExportArguments { spool, link, waiting, unacknowledged, set_aside, resting, numbers } = arguments;
-    let spool_file = Inspection::open(&spool.dir)?;
+    let spool_file = ReadOnlySpool::open(&spool.dir)?;
     if let Some(name) = link {
         // An empty export would suggest that the link has no backlog.
-        let known_links: Vec<String> = spool_file.links()?.into_iter().map(|link| link.name).collect();
+        let known_links: Vec<String> = spool_file.link_reports()?.into_iter().map(|link| link.name).collect();
         if !known_links.contains(name) {
             return Err(anyhow::Error::from(ChangeError::NoSuchLink {
                 name: name.clone(),
@@ -161,35 +161,38 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
 
     let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
-    let batches_in_backoff: Option<Vec<RestingBatch>> =
-        if *resting { ask_agent(&spool.dir, &Request::Resting)? } else { None };
+    let batches_in_backoff: Option<Vec<BatchInBackoff>> =
+        if *resting { query_agent(&spool.dir, &ControlRequest::ListBatchesInBackoff)? } else { None };
     let filter = BatchFilter {
         link: link.as_deref(),
-        waiting: *waiting || exports_all,
+        queued: *waiting || exports_all,
         unacknowledged: *unacknowledged || *waiting || exports_all,
         set_aside: *set_aside || exports_all,
-        resting: batches_in_backoff.as_deref().unwrap_or_default(),
+        in_backoff: batches_in_backoff.as_deref().unwrap_or_default(),
     };
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     let mut unreadable_batches = 0_u64;
-    let result = spool_file.batches(&filter, |StoredBatch { number, queue, lines, .. }| match lines {
-        Ok(lines) if *numbers => {
-            let number = number.shown();
-            for line in lines.split_inclusive(|&byte| byte == b'\n') {
-                write!(out, "{number}\t{queue}\t")?;
-                out.write_all(line)?;
+    let result = spool_file.visit_batches(
+        &filter,
+        |StoredBatch { global_id: number, queue, lines, .. }| match lines {
+            Ok(lines) if *numbers => {
+                let number = number.to_public_string();
+                for line in lines.split_inclusive(|&byte| byte == b'\n') {
+                    write!(out, "{number}\t{queue}\t")?;
+                    out.write_all(line)?;
+                }
+                Ok(())
             }
-            Ok(())
-        }
-        Ok(lines) => out.write_all(&lines),
-        Err(error) => {
-            unreadable_batches += 1;
-            // If standard error is closed, the exit code still reports the failure.
-            drop(writeln!(io::stderr(), "batch {} cannot be read: {error}", number.shown()));
-            Ok(())
-        }
-    });
+            Ok(lines) => out.write_all(&lines),
+            Err(error) => {
+                unreadable_batches += 1;
+                // If standard error is closed, the exit code still reports the failure.
+                drop(writeln!(io::stderr(), "batch {} cannot be read: {error}", number.to_public_string()));
+                Ok(())
+            }
+        },
+    );
 
     // Report corruption even if writing has failed too.
     if unreadable_batches > 0 {
@@ -206,14 +209,14 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), Failure> {
+fn print_dead_letters(spool: &ReadOnlySpool, since: Duration, json: bool) -> Result<(), CliError> {
     let mut out = io::BufWriter::new(io::stdout().lock());
-    spool.dead_letters(Clock::system().now() - since, |letter| {
+    spool.visit_dead_letters(Clock::system().now() - since, |letter| {
         if json {
             serde_json::to_writer(&mut out, &letter)?;
             writeln!(out)
         } else {
-            show(&mut out, &letter)
+            write_dead_letter(&mut out, &letter)
         }
     })?;
     out.flush()?;
@@ -221,12 +224,13 @@ fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), F
 }
 
 /// Writes the timestamp, input, sender, reason, line and optional hint, tab-separated for use with `cut`.
-fn show(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
-    let timestamp = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(Wall::EPOCH));
+fn write_dead_letter(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
+    let timestamp =
+        humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(WallTime::EPOCH));
     let DeadLetter { input, sender, reason, line, hint, .. } = letter;
-    let sender = OneLine(sender);
-    let reason = OneLine(reason);
-    let line = OneLine(line);
+    let sender = EscapedLine(sender);
+    let reason = EscapedLine(reason);
+    let line = EscapedLine(line);
     let hint = hint.map(|hint| format!("\t({hint})")).unwrap_or_default();
 
     writeln!(out, "{timestamp}\t{input}\t{sender}\t{reason}\t{line}{hint}")

@@ -15,29 +15,29 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::tls::TlsOnce;
+use forwarder::tls::LazyTlsCredentials;
 use tokio::runtime::Builder;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::reach::{self, Options, parse_timeout, parse_url};
+use crate::cli::escape::EscapedLine;
+use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{Failure, load};
-use crate::status::Status;
+use crate::cli::{CliError, load_topology};
+use crate::status::NodeStatus;
 use crate::survey;
-use crate::survey::fetch::{Fetcher, NoAnswer, Patience, page_url};
-use crate::survey::overview::Overview;
-use crate::survey::seen::Seen;
-use check::{State, Verdict};
+use crate::survey::fetch::{EndpointFetcher, NodeQueryError, QueryTimeouts, endpoint_url};
+use crate::survey::overview::MeshOverview;
+use crate::survey::results::SurveyResults;
+use check::{NagiosResult, NagiosState};
 use mesh_page::MeshStatus;
-use node_page::node_page;
-use screen::Screen;
+use node_page::render_node_status;
+use screen::OutputScreen;
 
 /// The HTTP address of a node in a default package installation.
 pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
 /// Response timeout when querying a single node.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Refresh interval for `--watch`.
-const WATCH_EVERY: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
@@ -50,7 +50,7 @@ pub(super) struct StatusArguments {
     #[arg(long)]
     url: Vec<String>,
     /// With `-t`, treat a node as unreachable if it does not respond within this time
-    #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout, requires = "topology")]
+    #[arg(long, value_name = "DURATION", default_value = query::DEFAULT_QUERY_TIMEOUT, value_parser = parse_timeout, requires = "topology")]
     timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
@@ -67,131 +67,143 @@ pub(super) struct StatusArguments {
 }
 
 /// Returns the result of `--check`.
-pub(super) fn check(arguments: &StatusArguments) -> Verdict {
+pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
     if let Err(error) = arguments.tls.check_files() {
-        return Verdict::new(State::Unknown, format_args!("{error:#}"));
+        return NagiosResult::new(NagiosState::Unknown, format_args!("{error:#}"));
     }
 
     let Some(topology) = &arguments.topology else {
-        return check_node(arguments.only_url(), &arguments.tls);
+        return check_node(arguments.single_node_url(), &arguments.tls);
     };
-    match mesh(topology, arguments) {
-        Ok(mesh) => Verdict::of_mesh(&mesh.overview),
-        Err(Failure::Topology(errors)) => {
-            Verdict::new(State::Unknown, errors.lines().next().unwrap_or_default())
+    match fetch_mesh_status(topology, arguments) {
+        Ok(mesh) => NagiosResult::from_overview(&mesh.overview),
+        Err(CliError::InvalidTopology(errors)) => {
+            NagiosResult::new(NagiosState::Unknown, errors.lines().next().unwrap_or_default())
         }
-        Err(Failure::Other(error)) => Verdict::new(State::Unknown, format_args!("{error:#}")),
+        Err(CliError::Other(error)) => NagiosResult::new(NagiosState::Unknown, format_args!("{error:#}")),
     }
 }
 
 /// Returns the result of `--check` for the node at `url`.
-fn check_node(url: &str, tls: &TlsArguments) -> Verdict {
-    match status(url, tls) {
+fn check_node(url: &str, tls: &TlsArguments) -> NagiosResult {
+    match fetch_status(url, tls) {
         Ok(node) => {
             let target = format!("{} {}", node.kind, node.name);
-            Verdict::of(&target, node.problems.iter(), Some(node.spool.waiting_lines()))
+            NagiosResult::from_problems(&target, node.problems.iter(), Some(node.spool.backlog_lines()))
         }
         Err(error) => {
             // An invalid URL says nothing about the node.
-            let is_valid_url = page_url(&tls.with_scheme(url), "").is_ok();
-            let state = if error.is::<NoAnswer>() && is_valid_url { State::Critical } else { State::Unknown };
-            Verdict::new(state, format_args!("{error:#}"))
+            let is_valid_url = endpoint_url(&tls.url_with_scheme(url), "").is_ok();
+            let state = if error.is::<NodeQueryError>() && is_valid_url {
+                NagiosState::Critical
+            } else {
+                NagiosState::Unknown
+            };
+            NagiosResult::new(state, format_args!("{error:#}"))
         }
     }
 }
 
 impl StatusArguments {
     /// The node to query when no topology is given.
-    fn only_url(&self) -> &str {
+    fn single_node_url(&self) -> &str {
         self.url.last().map_or(DEFAULT_URL, String::as_str)
     }
 }
 
-pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &StatusArguments) -> Result<(), CliError> {
     if !arguments.watch {
-        let page = page(arguments, &Screen::of_stdout())?;
+        let page = fetch_and_render(arguments, &OutputScreen::from_stdout())?;
         io::stdout().lock().write_all(page.as_bytes())?;
         return Ok(());
     }
 
     let runtime = Builder::new_current_thread().enable_time().build()?;
     loop {
-        let screen = Screen::of_stdout();
-        let page = match page(arguments, &screen) {
+        let screen = OutputScreen::from_stdout();
+        let page = match fetch_and_render(arguments, &screen) {
             // Keep watching, because the node may just be restarting.
-            Err(Failure::Other(error)) => format!("packetboat: {}\n", OneLine(format_args!("{error:#}"))),
+            Err(CliError::Other(error)) => {
+                format!("packetboat: {}\n", EscapedLine(format_args!("{error:#}")))
+            }
             page => page?,
         };
 
         let mut out = io::stdout().lock();
-        out.write_all(screen.replace(&page).as_bytes())?;
+        out.write_all(screen.format_redraw(&page).as_bytes())?;
         out.flush()?;
-        runtime.block_on(async { tokio::time::sleep(WATCH_EVERY).await });
+        runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
     }
 }
 
-fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure> {
+fn fetch_and_render(arguments: &StatusArguments, screen: &OutputScreen) -> Result<String, CliError> {
     let max_rows = if arguments.watch { screen.usable_rows() } else { None };
 
     if let Some(topology) = &arguments.topology {
-        let mesh = mesh(topology, arguments)?;
+        let mesh = fetch_mesh_status(topology, arguments)?;
         if arguments.json {
             return Ok(serde_json::to_string_pretty(&mesh)? + "\n");
         }
-        return Ok(mesh.page(screen, max_rows));
+        return Ok(mesh.render(screen, max_rows));
     }
 
-    let url = arguments.only_url();
+    let url = arguments.single_node_url();
     if arguments.json {
-        return Ok(fetch(url, &arguments.tls, "status.json")?);
+        return Ok(fetch_endpoint(url, &arguments.tls, "status.json")?);
     }
-    let status = status(url, &arguments.tls)?;
-    Ok(node_page(&status, screen, max_rows))
+    let status = fetch_status(url, &arguments.tls)?;
+    Ok(render_node_status(&status, screen, max_rows))
 }
 
 /// Fetches the status of the node at `url`.
-pub(super) fn status(url: &str, tls: &TlsArguments) -> anyhow::Result<Status> {
-    let page = fetch(url, tls, "status.json")?;
+pub(super) fn fetch_status(url: &str, tls: &TlsArguments) -> anyhow::Result<NodeStatus> {
+    let page = fetch_endpoint(url, tls, "status.json")?;
     serde_json::from_str(&page).with_context(|| format!("{url} did not return a valid packetboat status"))
 }
 
 /// Fetches the endpoint `page` from the node at `url`.
-pub(super) fn fetch(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
-    let fetcher = Fetcher::new(Patience { silence: TIMEOUT, work: TIMEOUT }, TlsOnce::new(tls.client()));
-    let url = tls.only_url(url)?;
-    let body = reach::block_on(fetcher.page(&url, page))??;
+pub(super) fn fetch_endpoint(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
+    let fetcher = EndpointFetcher::new(
+        QueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
+        LazyTlsCredentials::new(tls.client_config()),
+    );
+    let url = tls.single_node_url(url)?;
+    let body = query::block_on(fetcher.fetch(&url, page))??;
     Ok(body)
 }
 
 /// Queries all nodes in a mesh.
-fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Failure> {
-    let mesh = load(topology)?;
+fn fetch_mesh_status(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, CliError> {
+    let mesh = load_topology(topology)?;
     let roster = mesh.roster();
 
     let mut urls = Vec::new();
     for url in &arguments.url {
-        let (name, url) = parse_url(url).map_err(|error| anyhow!("--url {url}: with -t, {error}"))?;
+        let (name, url) =
+            parse_url_override(url).map_err(|error| anyhow!("--url {url}: with -t, {error}"))?;
         if roster.members.iter().all(|member| member.name != name) {
             return Err(anyhow!("--url {name}={url}: {} has no such node", topology.display()).into());
         }
         urls.push((name, url));
     }
 
-    let timeouts = Patience { silence: arguments.timeout, ..survey::PATIENCE };
-    let client =
-        Options { patience: timeouts, urls: &urls, tls: &arguments.tls }.asker(&mesh, &roster.members);
+    let timeouts = QueryTimeouts { liveness: arguments.timeout, ..survey::STATUS_TIMEOUTS };
+    let client = NodeQueryOptions { timeouts, url_overrides: &urls, tls: &arguments.tls }
+        .build_client(&mesh, &roster.members);
 
-    let mut responses = Seen::new(&roster);
+    let mut responses = SurveyResults::new(&roster);
     let mut nodes = BTreeMap::new();
-    let on_status = |status: Status| {
+    let on_status = |status: NodeStatus| {
         if arguments.json {
             nodes.insert(status.name.clone(), status);
         }
     };
-    reach::block_on(responses.ask(&client, roster.members.iter().collect(), on_status))?;
+    query::block_on(responses.query_mesh(&client, roster.members.iter().collect(), on_status))?;
 
-    let unreachable =
-        responses.failures().map(|(name, error)| (name.to_owned(), reach::explain(error))).collect();
-    let overview = Overview::of(&mesh.name, responses, Clock::system().now());
+    let unreachable = responses
+        .failures()
+        .map(|(name, error)| (name.to_owned(), query::format_query_error(error)))
+        .collect();
+    let overview = MeshOverview::from_results(&mesh.name, responses, Clock::system().now());
     Ok(MeshStatus { mesh: mesh.name, now_ms: overview.now_ms, nodes, unreachable, overview })
 }

@@ -14,17 +14,17 @@ use serde_json::Value;
 use topology::Topology;
 use topology::redact::{self, Redactor};
 
-use crate::cli::one_line::OneLine;
-use crate::cli::outages::History;
-use crate::cli::status::node_page::node_page;
-use crate::cli::status::screen::Screen;
-use crate::cli::status::{DEFAULT_URL, fetch};
+use crate::cli::escape::EscapedLine;
+use crate::cli::outages::OutageHistory;
+use crate::cli::status::node_page::render_node_status;
+use crate::cli::status::screen::OutputScreen;
+use crate::cli::status::{DEFAULT_URL, fetch_endpoint};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{Failure, TOPOLOGY};
-use crate::status::losses::minute;
-use crate::status::{RELEASE, Status};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE};
+use crate::status::losses::format_date_time;
+use crate::status::{NodeStatus, RELEASE};
 
-const LOG_LINES: &str = "1000";
+const MAX_JOURNAL_LINES: &str = "1000";
 
 #[derive(Debug, Args)]
 pub(super) struct SupportArguments {
@@ -32,7 +32,7 @@ pub(super) struct SupportArguments {
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
     /// The node's HTTP address
     #[arg(long, default_value = DEFAULT_URL)]
@@ -41,42 +41,47 @@ pub(super) struct SupportArguments {
     tls: TlsArguments,
 }
 
-pub(super) fn run(arguments: &SupportArguments) -> Result<(), Failure> {
+pub(super) fn run(arguments: &SupportArguments) -> Result<(), CliError> {
     let SupportArguments { output, topology, url, tls } = arguments;
     let now = Clock::system().now();
 
-    let topology_text = Topology::read(topology).map_err(anyhow::Error::from);
+    let topology_text = Topology::read_text(topology).map_err(anyhow::Error::from);
     let raw_status = fetch_status_json(url, tls);
-    let metrics = fetch(url, tls, "metrics");
+    let metrics = fetch_endpoint(url, tls, "metrics");
 
     // A secret from one section can appear in another, so collect them all first.
     let mut redactor = Redactor::new(topology, url);
     if let Ok(text) = &topology_text {
-        redactor.learn_topology(text);
+        redactor.collect_topology_secrets(text);
     }
     if let Ok(json) = &raw_status {
-        redactor.learn_status(json);
+        redactor.collect_status_secrets(json);
     }
     if let Ok(text) = &metrics {
-        redactor.learn_metrics(text);
+        redactor.collect_metrics_secrets(text);
     }
 
     // The status page is rendered from the redacted JSON, so it needs no redaction of its own.
-    let status_json = raw_status.and_then(|json| Ok(serde_json::to_string_pretty(&redactor.status(json))?));
+    let status_json =
+        raw_status.and_then(|json| Ok(serde_json::to_string_pretty(&redactor.redact_status(json))?));
     let status = match &status_json {
-        Ok(json) => serde_json::from_str::<Status>(json).ok(),
+        Ok(json) => serde_json::from_str::<NodeStatus>(json).ok(),
         Err(_) => None,
     };
-    let status_page = status.as_ref().map(|status| node_page(status, &Screen::default(), None));
+    let status_page =
+        status.as_ref().map(|status| render_node_status(status, &OutputScreen::default(), None));
 
     let sections = [
-        ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),
+        (
+            "version",
+            Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", describe_system(), format_date_time(now))),
+        ),
         ("status", status_page.with_context(|| format!("no status from {url}"))),
         ("outages", render_outages(status, &redactor)),
-        ("topology", redacted(topology_text)),
-        ("log", log(&redactor)),
+        ("topology", render_topology(topology_text)),
+        ("log", read_redacted_journal(&redactor)),
         ("status.json", status_json),
-        ("gauges", metrics.map(|text| redactor.metrics(&text))),
+        ("gauges", metrics.map(|text| redactor.redact_metrics(&text))),
     ];
 
     let mut stdout = io::stdout().lock();
@@ -85,9 +90,9 @@ pub(super) fn run(arguments: &SupportArguments) -> Result<(), Failure> {
         let content = match section {
             Ok(content) => content,
             Err(error) => {
-                let message = format!("cannot be read: {}", OneLine(format_args!("{error:#}")));
+                let message = format!("cannot be read: {}", EscapedLine(format_args!("{error:#}")));
                 writeln!(stdout, "{name} {message}")?;
-                redactor.message(&message)
+                redactor.redact_message(&message)
             }
         };
         bundle += &format!("===== {name}\n{}\n\n", content.trim_end());
@@ -106,19 +111,19 @@ pub(super) fn run(arguments: &SupportArguments) -> Result<(), Failure> {
 }
 
 fn fetch_status_json(url: &str, tls: &TlsArguments) -> Result<Value> {
-    let response = fetch(url, tls, "status.json")?;
+    let response = fetch_endpoint(url, tls, "status.json")?;
     Ok(serde_json::from_str(&response)?)
 }
 
 /// Renders the outage history from the status, or from the local spools if there is no status.
-fn render_outages(status: Option<Status>, redactor: &Redactor) -> Result<String> {
+fn render_outages(status: Option<NodeStatus>, redactor: &Redactor) -> Result<String> {
     let history = match status {
-        Some(status) => History::of(status),
-        None => History::of_stopped()?,
+        Some(status) => OutageHistory::from_status(status),
+        None => OutageHistory::read_from_local_spools()?,
     };
 
-    let page = history.page(&Screen::default());
-    Ok(page.lines().map(|line| redactor.message(line) + "\n").collect())
+    let page = history.render(&OutputScreen::default());
+    Ok(page.lines().map(|line| redactor.redact_message(line) + "\n").collect())
 }
 
 fn write_private_file(path: &Path, content: &str) -> io::Result<()> {
@@ -126,7 +131,7 @@ fn write_private_file(path: &Path, content: &str) -> io::Result<()> {
     file.write_all(content.as_bytes())
 }
 
-fn system() -> String {
+fn describe_system() -> String {
     let kernel = rustix::system::uname();
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
@@ -138,20 +143,27 @@ fn system() -> String {
     )
 }
 
-fn redacted(source: Result<String>) -> Result<String> {
-    redact::topology(&source?).context("invalid YAML; run `packetboat topology check` for details")
+fn render_topology(source: Result<String>) -> Result<String> {
+    redact::redact_topology(&source?).context("invalid YAML; run `packetboat topology check` for details")
 }
 
 /// Returns the most recent journal lines of all nodes on this host.
-fn log(redactor: &Redactor) -> Result<String> {
-    let arguments =
-        ["--unit=packetboat*", "--lines", LOG_LINES, "--output=short-iso", "--utc", "--no-pager", "--quiet"];
+fn read_redacted_journal(redactor: &Redactor) -> Result<String> {
+    let arguments = [
+        "--unit=packetboat*",
+        "--lines",
+        MAX_JOURNAL_LINES,
+        "--output=short-iso",
+        "--utc",
+        "--no-pager",
+        "--quiet",
+    ];
     let journal =
         Command::new("journalctl").args(arguments).stdin(Stdio::null()).output().context("journalctl")?;
     ensure!(!journal.stdout.is_empty(), "no Packetboat journal entries are visible to this user; try sudo");
 
     let text = String::from_utf8_lossy(&journal.stdout);
-    Ok(text.lines().map(|line| redactor.log_line(line) + "\n").collect())
+    Ok(text.lines().map(|line| redactor.redact_log_line(line) + "\n").collect())
 }
 
 #[cfg(test)]

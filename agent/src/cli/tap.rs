@@ -4,24 +4,26 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::humanize::grouped;
-use forwarder::remote_write::{Item, Message, Sender, Version, is_request};
-use topology::exporter_label::{sample::Shortest, write_for_graphite};
-use topology::model::Pattern;
+use forwarder::humanize::format_thousands;
+use forwarder::remote_write::{
+    RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
+};
+use topology::exporter_label::{sample::ShortestFloat, write_graphite_name};
+use topology::model::NamePattern;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::admin::AgentArguments;
-use crate::cli::one_line::OneLine;
-use crate::cli::spool::answer_of;
-use crate::ingest::taps::CopyHead;
-use crate::node::control::{self, Request};
+use crate::cli::escape::EscapedLine;
+use crate::cli::spool::unpack_response;
+use crate::ingest::taps::TapRecordHeader;
+use crate::node::control::{self, ControlRequest};
 
 #[derive(Debug, Args)]
 pub(super) struct TapArguments {
     /// Show metrics whose names match this pattern after rules are applied, such as 'web.*.load'; `**` also matches
     /// dots
-    #[arg(value_parser = Pattern::parse)]
-    pattern: Pattern,
+    #[arg(value_parser = NamePattern::parse)]
+    pattern: NamePattern,
     /// Show only metrics from this sender, as named in the first output column
     #[arg(long, value_name = "SENDER")]
     from: Option<String>,
@@ -29,24 +31,24 @@ pub(super) struct TapArguments {
     agent: AgentArguments,
 }
 
-pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
-    let dir = arguments.agent.dir()?;
-    let response = answer_of(&dir, control::open::<()>(&dir, &Request::Tap))?;
+pub(super) fn run(arguments: &TapArguments) -> Result<(), CliError> {
+    let dir = arguments.agent.find_spool_dir()?;
+    let response = unpack_response(&dir, control::send_streaming_request::<()>(&dir, &ControlRequest::Tap))?;
     let Some(((), mut stream)) = response else {
         return Err(anyhow!("no agent is running with spool {}", dir.display()).into());
     };
     writeln!(io::stderr(), "waiting for metrics that match {}; press Ctrl-C to stop", arguments.pattern)?;
 
     let mut out = BufWriter::new(io::stdout().lock());
-    while let Some((header, content)) = next_copy(&mut stream) {
+    while let Some((header, content)) = read_tap_chunk(&mut stream) {
         if header.missed_metrics > 0 {
-            let missed_metrics = grouped(header.missed_metrics);
+            let missed_metrics = format_thousands(header.missed_metrics);
             writeln!(
                 io::stderr(),
                 "output is too slow: skipped {missed_metrics} metrics; delivery is not affected"
             )?;
         }
-        arguments.print(&header, content, &mut out)?;
+        arguments.print_matching_lines(&header, content, &mut out)?;
         out.flush()?;
     }
 
@@ -54,10 +56,10 @@ pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
 }
 
 /// Reads the next chunk of tapped metrics. Returns `None` at the end of the stream.
-fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
+fn read_tap_chunk(stream: &mut impl BufRead) -> Option<(TapRecordHeader, Vec<u8>)> {
     let mut line = String::new();
     stream.read_line(&mut line).ok()?;
-    let header: CopyHead = serde_json::from_str(&line).ok()?;
+    let header: TapRecordHeader = serde_json::from_str(&line).ok()?;
 
     let mut content = Vec::new();
     let length = stream.take(header.bytes).read_to_end(&mut content).ok()?;
@@ -68,17 +70,17 @@ fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
 }
 
 /// Formats part of a remote write request as one line per sample.
-fn lines_of(chunk: &[u8]) -> Result<Vec<u8>> {
-    let (_, body) = Sender::of(chunk)?;
-    let mut message = Message::new(body, Version::One)?;
+fn remote_write_to_lines(chunk: &[u8]) -> Result<Vec<u8>> {
+    let (_, body) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
+    let mut message = RemoteWriteParser::new(body, RemoteWriteVersion::V1)?;
 
     let mut lines = Vec::new();
     while let Some(item) = message.next_item()? {
-        let Item::Series(series) = item else { continue };
+        let RemoteWriteItem::Series(series) = item else { continue };
         for point in &series.points {
-            lines.extend_from_slice(series.name().unwrap_or_default().as_bytes());
-            let value = match point.float {
-                Some(bits) => Shortest(f64::from_bits(bits)).to_string(),
+            lines.extend_from_slice(series.tagged_name().unwrap_or_default().as_bytes());
+            let value = match point.float_bits {
+                Some(bits) => ShortestFloat(f64::from_bits(bits)).to_string(),
                 None => "histogram".to_owned(),
             };
             writeln!(lines, " {value} {}.{:03}", point.time_ms / 1000, point.time_ms % 1000)?;
@@ -88,9 +90,9 @@ fn lines_of(chunk: &[u8]) -> Result<Vec<u8>> {
 }
 
 impl TapArguments {
-    fn print(
+    fn print_matching_lines(
         &self,
-        CopyHead { sender, input, .. }: &CopyHead,
+        TapRecordHeader { sender, input, .. }: &TapRecordHeader,
         content: Vec<u8>,
         out: &mut impl Write,
     ) -> Result<()> {
@@ -98,14 +100,14 @@ impl TapArguments {
             return Ok(());
         }
 
-        let lines = if is_request(&content) { lines_of(&content)? } else { content };
+        let lines = if is_remote_write_chunk(&content) { remote_write_to_lines(&content)? } else { content };
         for line in String::from_utf8_lossy(&lines).lines() {
             let (name, rest) = line.split_at(line.find(' ').unwrap_or(line.len()));
             if self.pattern.matches(name) {
                 let mut graphite_name = Vec::new();
-                write_for_graphite(name, &mut graphite_name);
+                write_graphite_name(name, &mut graphite_name);
                 let line = String::from_utf8_lossy(&graphite_name) + rest;
-                writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(&line))?;
+                writeln!(out, "{}\t{}\t{}", EscapedLine(sender), EscapedLine(input), EscapedLine(&line))?;
             }
         }
         Ok(())

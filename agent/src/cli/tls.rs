@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use topology::Mesh;
-use topology::model::{TlsClient, TlsIdentity};
+use topology::model::{TlsClientSettings, TlsIdentity};
 
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
@@ -24,7 +24,7 @@ pub(super) struct TlsArguments {
 
 impl TlsArguments {
     /// Whether any TLS file was given. The files have no effect without TLS.
-    pub(super) fn is_used(&self) -> bool {
+    pub(super) fn has_files(&self) -> bool {
         self.ca.is_some() || self.cert.is_some()
     }
 
@@ -37,18 +37,18 @@ impl TlsArguments {
         Ok(())
     }
 
-    pub(super) fn client(&self) -> TlsClient {
+    pub(super) fn client_config(&self) -> TlsClientSettings {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Some(TlsIdentity { cert: cert.clone(), key: key.clone() }),
             _ => None,
         };
-        TlsClient { ca: self.ca.clone(), identity }
+        TlsClientSettings { ca: self.ca.clone(), identity }
     }
 
     /// Returns the TLS settings for querying a whole `mesh`. Unset options default to the settings of the first node
     /// whose files are readable on this host.
-    pub(super) fn client_in(&self, mesh: &Mesh) -> TlsClient {
-        let mut client = self.client();
+    pub(super) fn client_config_for_mesh(&self, mesh: &Mesh) -> TlsClientSettings {
+        let mut client = self.client_config();
         let local_tls = mesh.nodes().map(|node| node.client_tls()).find(|tls| has_readable_identity(tls));
 
         if client.ca.is_none() {
@@ -67,32 +67,32 @@ impl TlsArguments {
     }
 
     /// Adds a scheme to `address` if it has none: `https://` if any TLS file was given, otherwise `http://`.
-    pub(super) fn with_scheme(&self, address: &str) -> String {
+    pub(super) fn url_with_scheme(&self, address: &str) -> String {
         if address.contains("://") {
             address.to_owned()
-        } else if self.is_used() {
+        } else if self.has_files() {
             format!("https://{address}")
         } else {
             format!("http://{address}")
         }
     }
 
-    /// Like [`Self::with_scheme`], for a command that queries one node. Fails if the TLS options would be ignored.
-    pub(super) fn only_url(&self, address: &str) -> Result<String> {
-        let url = self.with_scheme(address);
+    /// Like [`Self::url_with_scheme`], for a command that queries one node. Fails if the TLS options would be ignored.
+    pub(super) fn single_node_url(&self, address: &str) -> Result<String> {
+        let url = self.url_with_scheme(address);
         ensure!(
-            !self.is_used() || url.starts_with("https://"),
+            !self.has_files() || url.starts_with("https://"),
             "`--ca` and `--cert` require an https:// URL, not {url}"
         );
         Ok(url)
     }
 }
 
-fn has_readable_identity(tls: &TlsClient) -> bool {
+fn has_readable_identity(tls: &TlsClientSettings) -> bool {
     tls.identity.as_ref().is_some_and(|identity| is_readable(&identity.cert) && is_readable(&identity.key))
 }
 
-fn readable_ca_file(tls: &TlsClient) -> Option<PathBuf> {
+fn readable_ca_file(tls: &TlsClientSettings) -> Option<PathBuf> {
     tls.ca.clone().filter(|file| is_readable(file))
 }
 
@@ -109,10 +109,10 @@ mod tests {
         let without_ca = TlsArguments::default();
         let with_ca = TlsArguments { ca: Some("/ca".into()), ..Default::default() };
 
-        assert_eq!(without_ca.only_url("eu:9613").unwrap(), "http://eu:9613");
-        assert_eq!(with_ca.only_url("eu:9613").unwrap(), "https://eu:9613");
-        assert_eq!(without_ca.only_url("https://eu:9613").unwrap(), "https://eu:9613");
-        let error = with_ca.only_url("http://eu:9613").unwrap_err().to_string();
+        assert_eq!(without_ca.single_node_url("eu:9613").unwrap(), "http://eu:9613");
+        assert_eq!(with_ca.single_node_url("eu:9613").unwrap(), "https://eu:9613");
+        assert_eq!(without_ca.single_node_url("https://eu:9613").unwrap(), "https://eu:9613");
+        let error = with_ca.single_node_url("http://eu:9613").unwrap_err().to_string();
         assert!(error.contains("require an https:// URL"), "{error}");
     }
 }

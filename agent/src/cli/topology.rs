@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use ::topology::Mesh;
 use clap::{Args, Subcommand};
 
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
@@ -24,7 +24,7 @@ pub(super) enum TopologyCommand {
     /// Convert a Graphite relay configuration to a topology; exits with 1 if any part cannot be translated
     Convert(convert::ConvertArguments),
     /// Validate a topology and print all errors; exits with 78 if it is invalid
-    Check(CheckArguments),
+    Check(TopologyCheckArguments),
     /// Trace the route of a metric, hop by hop
     Route(route::RouteArguments),
     /// Preview a topology change: what it drops, orphans, rejects or reroutes, and which nodes need a restart
@@ -34,64 +34,66 @@ pub(super) enum TopologyCommand {
     /// Generate scrape targets for Prometheus file-based service discovery
     Targets(targets::TargetsArguments),
     /// Render the mesh as an SVG diagram
-    Graph(TopologyFile),
+    Graph(TopologyFileArguments),
     /// Print the JSON Schema for topology files, for use in editors
     Schema,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct CheckArguments {
+pub(super) struct TopologyCheckArguments {
     #[command(flatten)]
-    topology: TopologyFile,
+    topology: TopologyFileArguments,
     /// Also check that this agent or consumer can run on this host: files, ports, disk space and upstream connections
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct TopologyFile {
+pub(super) struct TopologyFileArguments {
     /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
     /// The topology file (same as -t FILE)
-    #[arg(default_value = TOPOLOGY, conflicts_with = "topology")]
+    #[arg(default_value = DEFAULT_TOPOLOGY_FILE, conflicts_with = "topology")]
     file: PathBuf,
 }
 
-impl TopologyFile {
+impl TopologyFileArguments {
     fn path(&self) -> &Path {
-        if self.file == Path::new(TOPOLOGY) { &self.topology } else { &self.file }
+        if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) { &self.topology } else { &self.file }
     }
 
     /// Fails unless `mesh` has an agent or a consumer of that name.
-    fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), Failure> {
+    fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), CliError> {
         if mesh.consumer(name).is_err() {
-            mesh.agent(name).map_err(|error| Failure::wrong_node(self.path(), &error))?;
+            mesh.agent(name).map_err(|error| CliError::no_such_node(self.path(), &error))?;
         }
         Ok(())
     }
 }
 
-pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
+pub(super) fn run(command: &TopologyCommand) -> Result<(), CliError> {
     match command {
         TopologyCommand::Init(arguments) => Ok(init::run(arguments)?),
         TopologyCommand::Convert(arguments) => Ok(convert::run(arguments)?),
-        TopologyCommand::Check(arguments) => check(arguments),
+        TopologyCommand::Check(arguments) => check_topology(arguments),
         TopologyCommand::Route(arguments) => route::run(arguments),
         TopologyCommand::Plan(arguments) => plan::run(arguments),
         TopologyCommand::Flows(arguments) => flows::run(arguments),
         TopologyCommand::Targets(arguments) => targets::run(arguments),
         TopologyCommand::Graph(topology) => {
-            let mesh = load(topology.path())?;
-            Ok(io::stdout().write_all(::topology::graph::svg(&mesh).as_bytes())?)
+            let mesh = load_topology(topology.path())?;
+            Ok(io::stdout().write_all(::topology::graph::render_svg(&mesh).as_bytes())?)
         }
-        TopologyCommand::Schema => Ok(writeln!(io::stdout(), "{:#}", ::topology::schema::schema())?),
+        TopologyCommand::Schema => Ok(writeln!(io::stdout(), "{:#}", ::topology::schema::json_schema())?),
     }
 }
 
-fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failure> {
+fn check_topology(
+    TopologyCheckArguments { topology, node }: &TopologyCheckArguments,
+) -> Result<(), CliError> {
     let file = topology.path();
-    let mesh = load(file)?;
+    let mesh = load_topology(file)?;
     if let Some(name) = node {
         topology.require_node(&mesh, name)?;
     }
@@ -115,7 +117,7 @@ fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failu
     if let Some(name) = node
         && let Some(local_node) = mesh.nodes().find(|candidate| candidate.name == name)
     {
-        host::check(&mesh, local_node)?;
+        host::run_preflight_checks(&mesh, local_node)?;
     }
     Ok(())
 }

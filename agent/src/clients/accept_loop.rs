@@ -7,71 +7,71 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use forwarder::{LogThrottle, Rounded};
+use forwarder::{LogThrottle, RoundedDuration};
 use tokio::time::{Instant, sleep_until};
 
 /// The pause between a failed accept and the next attempt.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The listeners of one protocol.
-pub(crate) trait Accept: Send + Sync {
+pub(crate) trait ConnectionAcceptor: Send + Sync {
     /// An accepted connection and its peer.
-    type Accepted: Send;
+    type Connection: Send;
 
     /// Waits for the next client. Cancel-safe.
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
+    fn accept(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 }
 
 /// Accepts connections and throttles the logging of failures.
 #[derive(Debug)]
 pub(super) struct AcceptLoop {
     input: &'static str,
-    again_at: Option<Instant>,
-    outage: LogThrottle,
+    retry_at: Option<Instant>,
+    log_throttle: LogThrottle,
 }
 
 impl AcceptLoop {
     /// `input` names the protocol in log lines.
     pub(super) fn new(input: &'static str) -> Self {
-        Self { input, again_at: None, outage: LogThrottle::default() }
+        Self { input, retry_at: None, log_throttle: LogThrottle::default() }
     }
 
     /// Waits for the next connection, and retries while accept fails. Cancel-safe.
-    pub(super) async fn accept<L: Accept>(&mut self, listeners: &L) -> L::Accepted {
+    pub(super) async fn accept<L: ConnectionAcceptor>(&mut self, listeners: &L) -> L::Connection {
         loop {
-            self.pause().await;
+            self.wait_for_retry().await;
 
             let result = listeners.accept().await;
-            if let Some(connection) = self.judge(result) {
+            if let Some(connection) = self.on_accept_result(result) {
                 return connection;
             }
         }
     }
 
     /// Waits for the retry delay if the last attempt failed. After cancellation, the next call waits for the remainder.
-    async fn pause(&mut self) {
-        if let Some(retry_at) = self.again_at {
+    async fn wait_for_retry(&mut self) {
+        if let Some(retry_at) = self.retry_at {
             sleep_until(retry_at).await;
-            self.again_at = None;
+            self.retry_at = None;
         }
     }
 
     /// Returns the connection, if there is one. Records whether accept failed.
-    fn judge<T>(&mut self, result: io::Result<T>) -> Option<T> {
+    fn on_accept_result<T>(&mut self, result: io::Result<T>) -> Option<T> {
         match &result {
-            Ok(_) => self.is_over(Instant::now()),
-            Err(error) if is_the_clients(error) => {}
-            Err(error) => self.goes_on(error, Instant::now()),
+            Ok(_) => self.on_success(Instant::now()),
+            Err(error) if is_client_disconnect(error) => {}
+            Err(error) => self.on_failure(error, Instant::now()),
         }
         result.ok()
     }
 
-    fn goes_on(&mut self, error: &io::Error, now: Instant) {
-        self.again_at = Some(now + ACCEPT_AGAIN);
+    fn on_failure(&mut self, error: &io::Error, now: Instant) {
+        self.retry_at = Some(now + ACCEPT_RETRY_DELAY);
 
-        if let Some(outage) = self.outage.failed(now, &error.to_string()) {
+        if let Some(outage) = self.log_throttle.record_failure(now, &error.to_string()) {
             let times = outage.attempts;
-            let lasted = Rounded(outage.lasted);
+            let lasted = RoundedDuration(outage.duration);
             tracing::warn!(
                 input = self.input, %error, times, %lasted,
                 "accept failed, retrying; if file descriptors ran out, raise LimitNOFILE"
@@ -79,17 +79,17 @@ impl AcceptLoop {
         }
     }
 
-    fn is_over(&mut self, now: Instant) {
-        if let Some(outage) = self.outage.recovered(now) {
+    fn on_success(&mut self, now: Instant) {
+        if let Some(outage) = self.log_throttle.record_recovery(now) {
             let times = outage.attempts;
-            let lasted = Rounded(outage.lasted);
+            let lasted = RoundedDuration(outage.duration);
             tracing::info!(input = self.input, times, %lasted, "accepting connections again");
         }
     }
 }
 
 /// Whether the error affects only one connection, whose client has already disconnected.
-fn is_the_clients(error: &io::Error) -> bool {
+fn is_client_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused
@@ -103,12 +103,12 @@ mod tests {
     use super::*;
 
     /// Retries an accept that fails with EMFILE until `end`, and counts the attempts in `attempts`.
-    async fn overcome(accept_loop: &mut AcceptLoop, end: Instant, attempts: &mut u32) {
+    async fn retry_until_accepted(accept_loop: &mut AcceptLoop, end: Instant, attempts: &mut u32) {
         loop {
-            accept_loop.pause().await;
+            accept_loop.wait_for_retry().await;
             *attempts += 1;
             let result = if Instant::now() < end { Err(io::Error::from_raw_os_error(24)) } else { Ok(()) };
-            if accept_loop.judge(result).is_some() {
+            if accept_loop.on_accept_result(result).is_some() {
                 return;
             }
         }
@@ -120,16 +120,16 @@ mod tests {
         let mut attempts = 0;
         let mut accept_loop = AcceptLoop::new("stomp");
 
-        overcome(&mut accept_loop, begin + Duration::from_secs(90), &mut attempts).await;
+        retry_until_accepted(&mut accept_loop, begin + Duration::from_secs(90), &mut attempts).await;
 
         assert_eq!((begin.elapsed(), attempts), (Duration::from_secs(90), 901));
         let same_error = io::Error::from_raw_os_error(24).to_string();
         assert!(
-            accept_loop.outage.failed(Instant::now(), &same_error).is_none(),
+            accept_loop.log_throttle.record_failure(Instant::now(), &same_error).is_none(),
             "the second minute is not over"
         );
         assert!(
-            accept_loop.outage.failed(Instant::now(), "another").is_some(),
+            accept_loop.log_throttle.record_failure(Instant::now(), "another").is_some(),
             "a new kind of error is logged at once"
         );
     }
@@ -142,7 +142,9 @@ mod tests {
         let mut accept_loop = AcceptLoop::new("stomp");
 
         let mut interruptions = 0;
-        while timeout(Duration::from_millis(7), overcome(&mut accept_loop, end, &mut attempts)).await.is_err()
+        while timeout(Duration::from_millis(7), retry_until_accepted(&mut accept_loop, end, &mut attempts))
+            .await
+            .is_err()
         {
             interruptions += 1;
         }
@@ -154,7 +156,7 @@ mod tests {
     #[test]
     fn an_aborted_connection_is_no_shortage() {
         let mut accept_loop = AcceptLoop::new("stomp");
-        assert_eq!(accept_loop.judge::<()>(Err(ErrorKind::ConnectionAborted.into())), None);
-        assert_eq!(accept_loop.again_at, None);
+        assert_eq!(accept_loop.on_accept_result::<()>(Err(ErrorKind::ConnectionAborted.into())), None);
+        assert_eq!(accept_loop.retry_at, None);
     }
 }

@@ -15,7 +15,7 @@ const MIN_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// A listener could not be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address} for {purpose}: {}", explain(.cause, *.address))]
+#[error("cannot listen on {address} for {purpose}: {}", explain_bind_error(.cause, *.address))]
 pub(crate) struct BindError {
     purpose: &'static str,
     address: SocketAddr,
@@ -23,7 +23,7 @@ pub(crate) struct BindError {
 }
 
 /// Binds a TCP listener. `purpose` names it in an error. Must be called within a tokio runtime.
-pub(crate) fn tcp(purpose: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
+pub(crate) fn bind_tcp(purpose: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
@@ -35,8 +35,8 @@ pub(crate) fn tcp(purpose: &'static str, address: SocketAddr) -> Result<TcpListe
     bind().map_err(|cause| BindError { purpose, address, cause })
 }
 
-/// Like [`tcp`], for a UDP socket.
-pub(crate) fn udp(purpose: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
+/// Like [`bind_tcp`], for a UDP socket.
+pub(crate) fn bind_udp(purpose: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES)?;
@@ -48,7 +48,7 @@ pub(crate) fn udp(purpose: &'static str, address: SocketAddr) -> Result<UdpSocke
 }
 
 /// The cause of a failed bind, and its remedy.
-pub(crate) fn explain(error: &io::Error, address: SocketAddr) -> String {
+pub(crate) fn explain_bind_error(error: &io::Error, address: SocketAddr) -> String {
     let ip = address.ip();
     let port = address.port();
 
@@ -78,16 +78,16 @@ mod tests {
 
     #[tokio::test]
     async fn each_cause_has_its_own_remedy() {
-        let listener = tcp("stomp", ([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = bind_tcp("stomp", ([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
 
-        let message = tcp("post", address).unwrap_err().to_string();
+        let message = bind_tcp("post", address).unwrap_err().to_string();
         assert!(
             message.starts_with(&format!("cannot listen on {address} for post: the port is already in use")),
             "{message}"
         );
 
-        let explanation = |kind: ErrorKind| explain(&kind.into(), ([192, 0, 2, 1], 80).into());
+        let explanation = |kind: ErrorKind| explain_bind_error(&kind.into(), ([192, 0, 2, 1], 80).into());
         assert!(
             explanation(ErrorKind::AddrNotAvailable).starts_with("192.0.2.1 is not an address of this host")
         );

@@ -11,48 +11,48 @@ use tokio::sync::Notify;
 
 /// A budget shared by all connections. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Budget(Arc<Shared>);
+pub(crate) struct ResourceBudget(Arc<ResourceBudgetState>);
 
 #[derive(Debug)]
-struct Shared {
-    most: usize,
-    in_use: Mutex<InUse>,
+struct ResourceBudgetState {
+    capacity: usize,
+    usage: Mutex<BudgetUsage>,
     /// Notified when a share shrinks.
-    returned: Notify,
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct InUse {
-    all: usize,
+struct BudgetUsage {
+    total: usize,
     /// Current usage of each client that is subject to the per-client limit.
     by_client: HashMap<IpAddr, usize>,
 }
 
-/// A part of a [`Budget`], returned on drop.
+/// A part of a [`ResourceBudget`], returned on drop.
 #[derive(Debug)]
-pub(crate) struct Share {
-    budget: Budget,
+pub(crate) struct BudgetShare {
+    budget: ResourceBudget,
     client: Option<IpAddr>,
     amount: usize,
 }
 
-impl Budget {
+impl ResourceBudget {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self(Arc::new(Shared { most: capacity, in_use: Mutex::default(), returned: Notify::new() }))
+        Self(Arc::new(ResourceBudgetState { capacity, usage: Mutex::default(), released: Notify::new() }))
     }
 
     /// Returns an empty share. A `client` may use a quarter of the budget; `None` may use all of it.
-    pub(crate) fn share(&self, client: Option<IpAddr>) -> Share {
-        Share { budget: self.clone(), client, amount: 0 }
+    pub(crate) fn empty_share(&self, client: Option<IpAddr>) -> BudgetShare {
+        BudgetShare { budget: self.clone(), client, amount: 0 }
     }
 
     /// Waits until `amount` is available for `client`. Cancel-safe.
-    pub(crate) async fn wait_for(&self, client: Option<IpAddr>, amount: usize) -> Share {
-        let mut share = self.share(client);
+    pub(crate) async fn wait_for_share(&self, client: Option<IpAddr>, amount: usize) -> BudgetShare {
+        let mut share = self.empty_share(client);
         loop {
             // Register first, so that a release right after the attempt is not missed.
-            let released = self.0.returned.notified();
-            if share.resize(amount) {
+            let released = self.0.released.notified();
+            if share.try_resize(amount) {
                 return share;
             }
             released.await;
@@ -60,31 +60,31 @@ impl Budget {
     }
 }
 
-impl Share {
+impl BudgetShare {
     /// Changes the size of the share to `amount`. Returns `false` and changes nothing if too little is left.
-    pub(crate) fn resize(&mut self, amount: usize) -> bool {
+    pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
         }
 
         let budget = &*self.budget.0;
-        let mut usage = budget.in_use.lock();
+        let mut usage = budget.usage.lock();
         let old_client_total = match self.client {
             Some(client) => usage.by_client.get(&client).copied().unwrap_or(self.amount),
             None => self.amount,
         };
         let client_total = old_client_total - self.amount + amount;
-        let total = usage.all - self.amount + amount;
+        let total = usage.total - self.amount + amount;
 
-        let client_quota = budget.most / 4;
+        let client_quota = budget.capacity / 4;
         let exceeds_quota = self.client.is_some() && client_total > client_quota;
         let is_growing = amount > self.amount;
-        if is_growing && (total > budget.most || exceeds_quota) {
+        if is_growing && (total > budget.capacity || exceeds_quota) {
             return false;
         }
 
         self.amount = amount;
-        usage.all = total;
+        usage.total = total;
         if let Some(client) = self.client {
             if client_total > 0 {
                 usage.by_client.insert(client, client_total);
@@ -94,13 +94,13 @@ impl Share {
         }
 
         if !is_growing {
-            budget.returned.notify_waiters();
+            budget.released.notify_waiters();
         }
         true
     }
 
     /// Splits `amount` off into a share that is released independently.
-    pub(crate) fn split(&mut self, amount: usize) -> Self {
+    pub(crate) fn split_off(&mut self, amount: usize) -> Self {
         let amount = amount.min(self.amount);
         self.amount -= amount;
         Self { budget: self.budget.clone(), client: self.client, amount }
@@ -111,9 +111,9 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for BudgetShare {
     fn drop(&mut self) {
-        self.resize(0);
+        self.try_resize(0);
     }
 }
 
@@ -123,47 +123,47 @@ mod tests {
 
     #[test]
     fn shares_never_exceed_the_budget_and_are_returned() {
-        let budget = Budget::new(10);
-        let mut first = budget.share(None);
-        let mut second = budget.share(None);
+        let budget = ResourceBudget::new(10);
+        let mut first = budget.empty_share(None);
+        let mut second = budget.empty_share(None);
 
-        assert!(first.resize(6));
-        assert!(!second.resize(5), "only four units are left");
-        assert!(second.resize(4));
+        assert!(first.try_resize(6));
+        assert!(!second.try_resize(5), "only four units are left");
+        assert!(second.try_resize(4));
 
-        assert!(first.resize(3));
-        assert!(second.resize(7));
+        assert!(first.try_resize(3));
+        assert!(second.try_resize(7));
         assert_eq!(second.amount(), 7);
 
-        drop(second.split(5));
-        assert!(first.resize(8));
-        assert!(!first.resize(9));
+        drop(second.split_off(5));
+        assert!(first.try_resize(8));
+        assert!(!first.try_resize(9));
 
         drop(second);
-        assert!(first.resize(10));
+        assert!(first.try_resize(10));
     }
 
     #[test]
     fn all_sessions_of_a_client_share_a_quarter_of_the_budget() {
-        let budget = Budget::new(40);
+        let budget = ResourceBudget::new(40);
         let client = |number: u8| Some(IpAddr::from([192, 0, 2, number]));
-        let mut first = budget.share(client(1));
-        let mut second = budget.share(client(1));
+        let mut first = budget.empty_share(client(1));
+        let mut second = budget.empty_share(client(1));
 
-        assert!(first.resize(6));
-        assert!(second.resize(4));
-        assert!(!first.resize(7));
-        assert!(!budget.share(client(1)).resize(1));
+        assert!(first.try_resize(6));
+        assert!(second.try_resize(4));
+        assert!(!first.try_resize(7));
+        assert!(!budget.empty_share(client(1)).try_resize(1));
 
-        let mut other = budget.share(client(2));
-        assert!(other.resize(10));
-        assert!(budget.share(None).resize(20), "loopback has no limit of its own");
+        let mut other = budget.empty_share(client(2));
+        assert!(other.try_resize(10));
+        assert!(budget.empty_share(None).try_resize(20), "loopback has no limit of its own");
 
-        drop(first.split(5));
-        assert!(second.resize(9));
+        drop(first.split_off(5));
+        assert!(second.try_resize(9));
 
         drop((first, second, other));
-        let usage = budget.0.in_use.lock();
-        assert_eq!((usage.all, usage.by_client.len()), (0, 0));
+        let usage = budget.0.usage.lock();
+        assert_eq!((usage.total, usage.by_client.len()), (0, 0));
     }
 }

@@ -5,36 +5,36 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Peer {
+pub enum ClientAddress {
     /// A host.
     Address(IpAddr),
     /// A local user on a Unix socket, identified by uid.
     User(u32),
 }
 
-impl Peer {
+impl ClientAddress {
     /// The client that the peer belongs to: a network or a user.
-    pub(crate) fn client(self) -> Self {
+    pub(crate) fn quota_key(self) -> Self {
         match self {
-            Self::Address(address) => Self::Address(network(address)),
+            Self::Address(address) => Self::Address(client_network(address)),
             user @ Self::User(_) => user,
         }
     }
 }
 
-impl From<IpAddr> for Peer {
+impl From<IpAddr> for ClientAddress {
     fn from(address: IpAddr) -> Self {
         Self::Address(address.to_canonical())
     }
 }
 
-impl From<SocketAddr> for Peer {
+impl From<SocketAddr> for ClientAddress {
     fn from(address: SocketAddr) -> Self {
         address.ip().into()
     }
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for ClientAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.fmt(f),
@@ -44,7 +44,7 @@ impl fmt::Display for Peer {
 }
 
 /// Returns the part of an address that a client cannot choose freely: the whole IPv4 address, or the IPv6 /64 prefix.
-pub(crate) fn network(peer: IpAddr) -> IpAddr {
+pub(crate) fn client_network(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V6(address) => {
             let [a, b, c, d, ..] = address.segments();
@@ -56,11 +56,11 @@ pub(crate) fn network(peer: IpAddr) -> IpAddr {
 
 /// Returns the network to which per-client quotas apply. Returns `None` for loopback, which is exempt because a local
 /// proxy or tunnel may carry a whole fleet's traffic.
-pub(crate) fn with_a_share(peer: IpAddr) -> Option<IpAddr> {
+pub(crate) fn quota_network(peer: IpAddr) -> Option<IpAddr> {
     if peer.to_canonical().is_loopback() {
         return None;
     }
-    Some(network(peer))
+    Some(client_network(peer))
 }
 
 #[cfg(test)]
@@ -68,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ipv6_network_is_a_64_bit_prefix_and_loopback_has_no_share() {
+    fn an_ipv6_network_is_a_64_bit_prefix_and_loopback_has_no_quota() {
         let check = |peer: &str, expected: &str, has_quota| {
             let peer: IpAddr = peer.parse().unwrap();
-            assert_eq!(network(peer).to_string(), expected);
-            assert_eq!(with_a_share(peer).is_some(), has_quota);
+            assert_eq!(client_network(peer).to_string(), expected);
+            assert_eq!(quota_network(peer).is_some(), has_quota);
         };
 
         check("192.0.2.1", "192.0.2.1", true);

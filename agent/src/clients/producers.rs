@@ -5,49 +5,49 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Reading, Steady};
-use line::{Input, Sender};
+use forwarder::{ClockReading, SteadyTime};
+use line::{InputKind, SenderIdentity};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::ExpectedSenders;
 
-use crate::clients::habits::{Habits, OddProducer, SendAnomaly};
+use crate::clients::send_pattern::{AnomalousProducer, SendAnomaly, SendPattern};
 
-const SHOWN_MAX: usize = 10;
-const ODD_SHOWN_MAX: usize = 100;
+const MAX_PRODUCERS_SHOWN: usize = 10;
+const MAX_ANOMALIES_SHOWN: usize = 100;
 /// At this many producers, the lower-volume half is evicted.
-const KNOWN_MAX: usize = 16_384;
+const MAX_TRACKED_PRODUCERS: usize = 16_384;
 /// Rates cover the current and the previous period.
-const PERIOD: Duration = Duration::from_secs(150);
-const EXAMPLE_BYTES_MAX: usize = 100;
+const RATE_PERIOD: Duration = Duration::from_secs(150);
+const MAX_EXAMPLE_BYTES: usize = 100;
 /// A quiet input is attributed to the clients that used it within this time before its last metric.
-const RECENT: Duration = Duration::from_secs(3600);
+const RECENT_CLIENT_WINDOW: Duration = Duration::from_secs(3600);
 
 /// The producers of one agent.
 #[derive(Debug)]
-pub(crate) struct Producers(Mutex<Known>);
+pub(crate) struct ProducerTracker(Mutex<ProducerTable>);
 
 #[derive(Debug)]
-struct Known {
-    counts: HashMap<Sender, Count>,
+struct ProducerTable {
+    producers: HashMap<SenderIdentity, ProducerStats>,
     /// The lines of all producers, including evicted producers.
     lines: RecentLineCount,
-    period_started_at: Steady,
-    previous_period_started_at: Steady,
-    started: Steady,
+    period_started_at: SteadyTime,
+    previous_period_started_at: SteadyTime,
+    started_at: SteadyTime,
     /// The time of the last tick, cached to avoid reading the clock on every socket read.
-    now: Reading,
+    now: ClockReading,
     expected: ExpectedSenders,
     /// Per input, the last metric of any evicted producer that was not expected to stop.
-    evicted_sent: [Option<Steady>; Input::ALL.len()],
+    evicted_last_sent_at: [Option<SteadyTime>; InputKind::ALL.len()],
 }
 
 /// What is known about one producer.
 #[derive(Debug)]
-struct Count {
+struct ProducerStats {
     lines: RecentLineCount,
     example: String,
-    habits: Habits,
+    pattern: SendPattern,
 }
 
 /// The number of lines in the current and the previous period.
@@ -60,7 +60,7 @@ struct RecentLineCount {
 /// A producer in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ProducerShown {
+pub(crate) struct ProducerView {
     /// The client's address or uid. For batches from another node, their origin.
     pub(crate) client: String,
     pub(crate) input: String,
@@ -71,29 +71,35 @@ pub(crate) struct ProducerShown {
     pub(crate) example: String,
 }
 
-impl Producers {
-    pub(crate) fn new(now: Reading) -> Self {
+impl ProducerTracker {
+    pub(crate) fn new(now: ClockReading) -> Self {
         let started_at = now.steady();
-        Self(Mutex::new(Known {
-            counts: HashMap::new(),
+        Self(Mutex::new(ProducerTable {
+            producers: HashMap::new(),
             lines: RecentLineCount::default(),
             period_started_at: started_at,
             previous_period_started_at: started_at,
-            started: started_at,
+            started_at,
             now,
             expected: ExpectedSenders::default(),
-            evicted_sent: Default::default(),
+            evicted_last_sent_at: Default::default(),
         }))
     }
 
     /// Sets the warnings that are suppressed.
-    pub(crate) fn set_expected(&self, expected: ExpectedSenders) {
+    pub(crate) fn set_expected_senders(&self, expected: ExpectedSenders) {
         self.0.lock().expected = expected;
     }
 
     /// Counts `lines` sent by `from`. `text` contains the valid lines, and `timestamps` their minimum and maximum
     /// timestamps.
-    pub(crate) fn sent(&self, from: &Sender, lines: u64, text: &[u8], timestamps: Option<(i64, i64)>) {
+    pub(crate) fn record_lines(
+        &self,
+        from: &SenderIdentity,
+        lines: u64,
+        text: &[u8],
+        timestamps: Option<(i64, i64)>,
+    ) {
         if lines == 0 {
             return;
         }
@@ -102,67 +108,67 @@ impl Producers {
         table.lines.current += lines;
 
         let now = table.now;
-        let stats = match table.counts.get_mut(from) {
+        let stats = match table.producers.get_mut(from) {
             Some(stats) => stats,
-            None => table.add(from.clone()),
+            None => table.insert(from.clone()),
         };
 
         // Refresh the example once per period.
         if stats.lines.current == 0 {
-            stats.example = first_name(text);
+            stats.example = first_metric_name(text);
         }
         stats.lines.current += lines;
-        stats.habits.sent(timestamps, now);
+        stats.pattern.record_send(timestamps, now);
     }
 
     /// Starts the next period when it is due. Call this about once per second.
-    pub(crate) fn tick(&self, reading: Reading) {
+    pub(crate) fn tick(&self, reading: ClockReading) {
         let now = reading.steady();
         let mut table = self.0.lock();
         table.now = reading;
-        if now.since(table.period_started_at) < PERIOD {
+        if now.since(table.period_started_at) < RATE_PERIOD {
             return;
         }
 
         table.previous_period_started_at = table.period_started_at;
         table.period_started_at = now;
         table.lines.start_next_period();
-        for stats in table.counts.values_mut() {
+        for stats in table.producers.values_mut() {
             stats.lines.start_next_period();
         }
 
-        table.retain(|stats| stats.habits.are_worth_keeping(now));
+        table.retain(|stats| stats.pattern.is_worth_keeping(now));
     }
 
     /// Whether all recent clients of `input` are expected to stop.
-    pub(crate) fn expects_silence(&self, input: Input, last_metric_at: Steady) -> bool {
+    pub(crate) fn is_silence_expected(&self, input: InputKind, last_metric_at: SteadyTime) -> bool {
         let table = self.0.lock();
         let expected_to_stop = &table.expected.stopped;
         if !has_clients(input) || expected_to_stop.is_empty() {
             return false;
         }
 
-        let is_recent = |sent_at: Steady| last_metric_at.since(sent_at) <= RECENT;
-        for (from, stats) in &table.counts {
+        let is_recent = |sent_at: SteadyTime| last_metric_at.since(sent_at) <= RECENT_CLIENT_WINDOW;
+        for (from, stats) in &table.producers {
             let should_keep_sending = from.input == input && !expected_to_stop.contains(&from.peer);
-            if should_keep_sending && is_recent(stats.habits.last_sent()) {
+            if should_keep_sending && is_recent(stats.pattern.last_sent_at()) {
                 return false;
             }
         }
 
-        let has_recent_evicted_client = table.evicted_sent[input as usize].is_some_and(is_recent);
+        let has_recent_evicted_client = table.evicted_last_sent_at[input as usize].is_some_and(is_recent);
         !has_recent_evicted_client
     }
 
     /// Returns the producers that have unexpectedly stopped or have skewed timestamps, most recent first.
-    pub(crate) fn odd(&self, now: Reading) -> Vec<OddProducer> {
+    pub(crate) fn anomalous_producers(&self, now: ClockReading) -> Vec<AnomalousProducer> {
         let table = self.0.lock();
-        let patterns = table.clients().map(|(_, stats)| &stats.habits);
-        let regular_after = Habits::regular_after(patterns, table.started, now.steady());
+        let patterns = table.clients().map(|(_, stats)| &stats.pattern);
+        let regular_after = SendPattern::min_duration_to_be_regular(patterns, table.started_at, now.steady());
 
         let mut producers = Vec::new();
         for (from, stats) in table.clients() {
-            let Some(anomaly) = stats.habits.oddity(regular_after, now.steady()) else { continue };
+            let Some(anomaly) = stats.pattern.detect_anomaly(regular_after, now.steady()) else { continue };
             if table.is_anomaly_expected(&from.peer, &anomaly) {
                 continue;
             }
@@ -173,7 +179,7 @@ impl Producers {
                 continue;
             }
 
-            producers.push(OddProducer {
+            producers.push(AnomalousProducer {
                 client: from.peer.to_string(),
                 input: from.input.as_str().to_owned(),
                 example: stats.example.clone(),
@@ -183,22 +189,23 @@ impl Producers {
         }
 
         producers.sort_unstable_by(|a, b| b.since_ms.cmp(&a.since_ms).then_with(|| a.client.cmp(&b.client)));
-        producers.truncate(ODD_SHOWN_MAX);
+        producers.truncate(MAX_ANOMALIES_SHOWN);
         producers
     }
 
     /// Returns the top producers, in descending order of volume.
-    pub(crate) fn shown(&self, now: Steady) -> Vec<ProducerShown> {
+    pub(crate) fn top_producers(&self, now: SteadyTime) -> Vec<ProducerView> {
         let table = self.0.lock();
         let seconds = now.since(table.previous_period_started_at).as_secs_f64().max(1.0);
 
-        let mut ranking: Vec<_> = table.counts.iter().filter(|(_, stats)| stats.lines.total() > 0).collect();
+        let mut ranking: Vec<_> =
+            table.producers.iter().filter(|(_, stats)| stats.lines.total() > 0).collect();
         ranking.sort_unstable_by_key(|&(from, stats)| (Reverse(stats.lines.total()), &from.peer));
 
         ranking
             .into_iter()
-            .take(SHOWN_MAX)
-            .map(|(from, stats)| ProducerShown {
+            .take(MAX_PRODUCERS_SHOWN)
+            .map(|(from, stats)| ProducerView {
                 client: from.peer.to_string(),
                 input: from.input.as_str().to_owned(),
                 metrics_per_second: stats.lines.total() as f64 / seconds,
@@ -209,10 +216,10 @@ impl Producers {
     }
 }
 
-impl Known {
+impl ProducerTable {
     /// The producers that connect to an input, without nodes and poll targets.
-    fn clients(&self) -> impl Iterator<Item = (&Sender, &Count)> {
-        self.counts.iter().filter(|(from, _)| has_clients(from.input))
+    fn clients(&self) -> impl Iterator<Item = (&SenderIdentity, &ProducerStats)> {
+        self.producers.iter().filter(|(from, _)| has_clients(from.input))
     }
 
     /// Whether `expected_senders` suppresses this kind of `anomaly` for `client`.
@@ -226,22 +233,22 @@ impl Known {
     }
 
     /// Whether `client` has sent metrics to any input after `time`.
-    fn has_sent_after(&self, client: &Arc<str>, time: Steady) -> bool {
-        Input::ALL.into_iter().any(|input| {
-            let sender = Sender { input, peer: Arc::clone(client) };
-            self.counts.get(&sender).is_some_and(|stats| stats.habits.last_sent() > time)
+    fn has_sent_after(&self, client: &Arc<str>, time: SteadyTime) -> bool {
+        InputKind::ALL.into_iter().any(|input| {
+            let sender = SenderIdentity { input, peer: Arc::clone(client) };
+            self.producers.get(&sender).is_some_and(|stats| stats.pattern.last_sent_at() > time)
         })
     }
 
     /// Evicts the producers that `should_keep` does not select, and remembers per input when they last sent.
-    fn retain(&mut self, should_keep: impl Fn(&Count) -> bool) {
-        for (from, stats) in self.counts.extract_if(|_, stats| !should_keep(stats)) {
+    fn retain(&mut self, should_keep: impl Fn(&ProducerStats) -> bool) {
+        for (from, stats) in self.producers.extract_if(|_, stats| !should_keep(stats)) {
             if self.expected.stopped.contains(&from.peer) {
                 continue;
             }
 
-            let sent_at = stats.habits.last_sent();
-            let latest = &mut self.evicted_sent[from.input as usize];
+            let sent_at = stats.pattern.last_sent_at();
+            let latest = &mut self.evicted_last_sent_at[from.input as usize];
             if latest.is_none_or(|latest| sent_at > latest) {
                 *latest = Some(sent_at);
             }
@@ -249,19 +256,19 @@ impl Known {
     }
 
     /// Adds a producer. If the table is full, first evicts the lower-volume half.
-    fn add(&mut self, from: Sender) -> &mut Count {
-        if self.counts.len() >= KNOWN_MAX {
-            let mut volumes: Vec<u64> = self.counts.values().map(|stats| stats.lines.total()).collect();
-            let (_, &mut median, _) = volumes.select_nth_unstable(KNOWN_MAX / 2);
+    fn insert(&mut self, from: SenderIdentity) -> &mut ProducerStats {
+        if self.producers.len() >= MAX_TRACKED_PRODUCERS {
+            let mut volumes: Vec<u64> = self.producers.values().map(|stats| stats.lines.total()).collect();
+            let (_, &mut median, _) = volumes.select_nth_unstable(MAX_TRACKED_PRODUCERS / 2);
             self.retain(|stats| stats.lines.total() > median);
         }
 
-        let stats = Count {
+        let stats = ProducerStats {
             lines: RecentLineCount::default(),
             example: String::new(),
-            habits: Habits::new(self.now.steady()),
+            pattern: SendPattern::new(self.now.steady()),
         };
-        self.counts.entry(from).or_insert(stats)
+        self.producers.entry(from).or_insert(stats)
     }
 }
 
@@ -277,12 +284,12 @@ impl RecentLineCount {
 }
 
 /// Whether producers connect to `input`. Problems with nodes and polls are reported separately.
-fn has_clients(input: Input) -> bool {
-    input.listener().is_some() || input == Input::Udp
+fn has_clients(input: InputKind) -> bool {
+    input.listener().is_some() || input == InputKind::Udp
 }
 
-fn first_name(text: &[u8]) -> String {
-    let name_len = text.iter().take(EXAMPLE_BYTES_MAX).take_while(|&&byte| byte != b' ').count();
+fn first_metric_name(text: &[u8]) -> String {
+    let name_len = text.iter().take(MAX_EXAMPLE_BYTES).take_while(|&&byte| byte != b' ').count();
     String::from_utf8_lossy(&text[..name_len]).into_owned()
 }
 
@@ -290,53 +297,53 @@ fn first_name(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn at(Steady(ms): Steady) -> Reading {
-        Reading { wall: forwarder::Wall(ms), stepped: forwarder::Offset(0) }
+    fn reading_at(SteadyTime(ms): SteadyTime) -> ClockReading {
+        ClockReading { wall: forwarder::WallTime(ms), wall_offset: forwarder::ClockOffset(0) }
     }
 
-    fn at_minute(minute: i64) -> Reading {
-        at(Steady(minute * 60_000))
+    fn at_minute(minute: i64) -> ClockReading {
+        reading_at(SteadyTime(minute * 60_000))
     }
 
-    fn from(client: impl ToString) -> Sender {
-        Sender { input: Input::Graphite, peer: client.to_string().into() }
+    fn graphite_sender(client: impl ToString) -> SenderIdentity {
+        SenderIdentity { input: InputKind::Graphite, peer: client.to_string().into() }
     }
 
     #[test]
     fn a_producer_is_shown_for_two_periods() {
-        let producers = Producers::new(at(Steady(0)));
-        producers.sent(&from("small"), 1500, b"a 1 1\n", None);
-        producers.sent(&from("large"), 4500, b"web.load 1 1\nb 1 1\n", None);
+        let producers = ProducerTracker::new(reading_at(SteadyTime(0)));
+        producers.record_lines(&graphite_sender("small"), 1500, b"a 1 1\n", None);
+        producers.record_lines(&graphite_sender("large"), 4500, b"web.load 1 1\nb 1 1\n", None);
 
-        producers.tick(at(Steady(0) + PERIOD));
-        let large = ProducerShown {
+        producers.tick(reading_at(SteadyTime(0) + RATE_PERIOD));
+        let large = ProducerView {
             client: "large".to_owned(),
             input: "graphite".to_owned(),
             metrics_per_second: 30.0,
             share: 0.75,
             example: "web.load".to_owned(),
         };
-        let views = producers.shown(Steady(0) + PERIOD);
+        let views = producers.top_producers(SteadyTime(0) + RATE_PERIOD);
         assert_eq!(views[0], large);
         assert_eq!(views.len(), 2);
 
-        producers.tick(at(Steady(0) + 2 * PERIOD));
-        assert_eq!(producers.shown(Steady(0) + 2 * PERIOD), []);
+        producers.tick(reading_at(SteadyTime(0) + 2 * RATE_PERIOD));
+        assert_eq!(producers.top_producers(SteadyTime(0) + 2 * RATE_PERIOD), []);
     }
 
     #[test]
     fn a_producer_that_has_stopped_is_reported_for_a_day() {
-        let producers = Producers::new(at_minute(0));
+        let producers = ProducerTracker::new(at_minute(0));
 
         let mut reports = Vec::new();
         for minute in 0..26 * 60 {
             producers.tick(at_minute(minute));
             let lines = if minute <= 60 { 1 } else { 0 };
-            producers.sent(&from("web"), lines, b"web.load 1 1\n", None);
-            let input = if minute < 60 { Input::Udp } else { Input::Graphite };
-            producers.sent(&Sender { input, ..from("moves") }, 1, b"", None);
+            producers.record_lines(&graphite_sender("web"), lines, b"web.load 1 1\n", None);
+            let input = if minute < 60 { InputKind::Udp } else { InputKind::Graphite };
+            producers.record_lines(&SenderIdentity { input, ..graphite_sender("moves") }, 1, b"", None);
 
-            for producer in producers.odd(at_minute(minute)) {
+            for producer in producers.anomalous_producers(at_minute(minute)) {
                 reports.push((minute, producer.example));
             }
         }
@@ -347,26 +354,26 @@ mod tests {
 
     #[test]
     fn only_the_listed_warning_of_a_listed_client_is_suppressed() {
-        let producers = Producers::new(at_minute(0));
+        let producers = ProducerTracker::new(at_minute(0));
         let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { stopped: uid 1, old_timestamps: [uid 2, uid 3, uid 4] } } }";
-        producers.set_expected(
+        producers.set_expected_senders(
             topology::Topology::parse(text).unwrap().agent("a").unwrap().expected_senders.clone(),
         );
         let senders = [
-            ("uid 1", Input::Unix, 0..60, 0),
-            ("uid 1", Input::Post, 0..60, 0),
-            ("uid 2", Input::Graphite, 0..60, 0),
-            ("uid 3", Input::Graphite, 0..90, -3600),
-            ("uid 4", Input::Graphite, 0..90, 3600),
-            ("short-lived", Input::Post, 30..32, 0),
+            ("uid 1", InputKind::Unix, 0..60, 0),
+            ("uid 1", InputKind::Post, 0..60, 0),
+            ("uid 2", InputKind::Graphite, 0..60, 0),
+            ("uid 3", InputKind::Graphite, 0..90, -3600),
+            ("uid 4", InputKind::Graphite, 0..90, 3600),
+            ("short-lived", InputKind::Post, 30..32, 0),
         ];
 
         for minute in 0..90 {
             producers.tick(at_minute(minute));
             for (client, input, active_minutes, ahead_seconds) in senders.clone() {
                 let timestamp = minute * 60 + ahead_seconds;
-                producers.sent(
-                    &Sender { input, ..from(client) },
+                producers.record_lines(
+                    &SenderIdentity { input, ..graphite_sender(client) },
                     active_minutes.contains(&minute).into(),
                     b"",
                     Some((timestamp, timestamp)),
@@ -374,28 +381,31 @@ mod tests {
             }
         }
 
-        let clients: Vec<_> =
-            producers.odd(at_minute(89)).into_iter().map(|producer| producer.client).collect();
+        let clients: Vec<_> = producers
+            .anomalous_producers(at_minute(89))
+            .into_iter()
+            .map(|producer| producer.client)
+            .collect();
         assert_eq!(clients, ["uid 2", "uid 4"]);
 
-        let inputs = [Input::Unix, Input::Post, Input::Graphite, Input::Queue];
+        let inputs = [InputKind::Unix, InputKind::Post, InputKind::Graphite, InputKind::Queue];
         assert_eq!(
-            inputs.map(|input| producers.expects_silence(input, at_minute(59).steady())),
+            inputs.map(|input| producers.is_silence_expected(input, at_minute(59).steady())),
             [true, false, false, false]
         );
     }
 
     #[test]
     fn many_small_producers_do_not_hide_a_large_one() {
-        let producers = Producers::new(at(Steady(0)));
-        for client in 0..10 * KNOWN_MAX {
-            producers.sent(&from(client), 1, b"", None);
-            producers.sent(&from(format!("large {}", client % 10)), 1, b"", None);
+        let producers = ProducerTracker::new(reading_at(SteadyTime(0)));
+        for client in 0..10 * MAX_TRACKED_PRODUCERS {
+            producers.record_lines(&graphite_sender(client), 1, b"", None);
+            producers.record_lines(&graphite_sender(format!("large {}", client % 10)), 1, b"", None);
         }
 
-        let views = producers.shown(Steady(1000));
+        let views = producers.top_producers(SteadyTime(1000));
         assert!(views.iter().all(|view| view.client.starts_with("large") && view.share == 0.05), "{views:?}");
-        assert_eq!(views.len(), SHOWN_MAX);
-        assert!(producers.0.lock().counts.len() <= KNOWN_MAX);
+        assert_eq!(views.len(), MAX_PRODUCERS_SHOWN);
+        assert!(producers.0.lock().producers.len() <= MAX_TRACKED_PRODUCERS);
     }
 }

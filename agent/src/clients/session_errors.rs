@@ -7,43 +7,43 @@ use std::sync::Arc;
 use forwarder::LogThrottle;
 use tokio::time::Instant;
 
-use crate::clients::network::Peer;
-use crate::clients::troubled_clients::TroubledClients;
+use crate::clients::client_errors::ClientErrorTracker;
+use crate::clients::network::ClientAddress;
 
 /// The session error log for one protocol.
 #[derive(Debug)]
-pub(crate) struct SessionErrors {
+pub(crate) struct SessionErrorLog {
     /// The protocol of the clients, such as `stomp`.
     pub(super) protocol: &'static str,
     throttle: LogThrottle,
-    noted_in: Option<Arc<TroubledClients>>,
+    tracker: Option<Arc<ClientErrorTracker>>,
 }
 
-impl SessionErrors {
+impl SessionErrorLog {
     /// Creates the log of `protocol`.
-    pub(crate) fn of(protocol: &'static str) -> Self {
-        Self { protocol, throttle: LogThrottle::default(), noted_in: None }
+    pub(crate) fn new(protocol: &'static str) -> Self {
+        Self { protocol, throttle: LogThrottle::default(), tracker: None }
     }
 
     /// Also records each error in `clients`.
-    pub(crate) fn noted_in(self, clients: Arc<TroubledClients>) -> Self {
-        Self { noted_in: Some(clients), ..self }
+    pub(crate) fn with_tracker(self, clients: Arc<ClientErrorTracker>) -> Self {
+        Self { tracker: Some(clients), ..self }
     }
 
     /// Logs that the session of `peer` closed because of `error`. A new error or client is logged immediately, and
     /// repeats once per minute.
-    pub(crate) fn log(&mut self, peer: impl Into<Peer> + Display + Copy, error: &dyn Display) {
+    pub(crate) fn log(&mut self, peer: impl Into<ClientAddress> + Display + Copy, error: &dyn Display) {
         let now = Instant::now();
         let error = error.to_string();
         let client = peer.into();
 
-        if let Some(clients) = &self.noted_in {
-            clients.session_refused(client, &error);
+        if let Some(clients) = &self.tracker {
+            clients.on_session_error(client, &error);
         }
 
-        let summary = self.throttle.failed(now, &format!("{client} {error}"));
+        let summary = self.throttle.record_failure(now, &format!("{client} {error}"));
         // Sessions are independent, so after a quiet minute any error is treated as new.
-        self.throttle.recovered(now);
+        self.throttle.record_recovery(now);
 
         match summary {
             Some(summary) => {

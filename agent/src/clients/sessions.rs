@@ -1,88 +1,99 @@
 //! Manages the sessions of one listener: accepts connections, enforces the connection limits, and logs why sessions
-//! close. Every server is a loop around [`Sessions::accept`].
+//! close. Every server is a loop around [`ListenerSessions::accept`].
 
 use std::fmt::Display;
 use std::sync::Weak;
 use std::time::Duration;
 
-use line::Input;
+use line::InputKind;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::accept_loop::{Accept, AcceptLoop};
-use crate::clients::network::Peer;
-use crate::clients::session_errors::SessionErrors;
+use crate::clients::accept_loop::{AcceptLoop, ConnectionAcceptor};
+use crate::clients::network::ClientAddress;
+use crate::clients::session_errors::SessionErrorLog;
 use crate::clients::silent::SilentConnections;
-use crate::clients::{Clients, ConnectionPermit};
+use crate::clients::{ClientLimiter, ConnectionPermit};
 
 /// The result of a session. `Some` contains the client and the error to log.
-pub(crate) type Ended<P> = Option<(P, String)>;
+pub(crate) type ClientSessionOutcome<P> = Option<(P, String)>;
 
 /// The limit that a connection would exceed.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-pub(crate) enum Limit {
+pub(crate) enum ConnectionLimitError {
     #[error("the connection limit of {0} has been reached")]
-    All(usize),
+    Total(usize),
     #[error("the per-client connection limit of {0} has been reached")]
-    OfClient(usize),
+    PerClient(usize),
 }
 
 /// The sessions of the listeners `L`. The log shows their clients as `P`.
-pub(crate) struct Sessions<L, P> {
+pub(crate) struct ListenerSessions<L, P> {
     listeners: L,
     accept_loop: AcceptLoop,
-    tasks: JoinSet<Ended<P>>,
-    silent: SilentConnections,
-    errors: SessionErrors,
+    tasks: JoinSet<ClientSessionOutcome<P>>,
+    silent_connections: SilentConnections,
+    errors: SessionErrorLog,
 }
 
-impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> {
-    pub(crate) fn new(listeners: L, errors: SessionErrors) -> Self {
+impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'static> ListenerSessions<L, P> {
+    pub(crate) fn new(listeners: L, errors: SessionErrorLog) -> Self {
         let accept_loop = AcceptLoop::new(errors.protocol);
-        Self { listeners, accept_loop, tasks: JoinSet::new(), silent: SilentConnections::default(), errors }
+        Self {
+            listeners,
+            accept_loop,
+            tasks: JoinSet::new(),
+            silent_connections: SilentConnections::default(),
+            errors,
+        }
     }
 
     /// Waits for the next connection. `None` after `stop`.
-    pub(crate) async fn accept(&mut self, stop: &CancellationToken) -> Option<L::Accepted> {
+    pub(crate) async fn accept(&mut self, stop: &CancellationToken) -> Option<L::Connection> {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return None,
-                Some(result) = self.tasks.join_next() => report(result, &mut self.errors),
+                Some(result) = self.tasks.join_next() => log_session_outcome(result, &mut self.errors),
                 connection = self.accept_loop.accept(&self.listeners) => return Some(connection),
             }
         }
     }
 
     /// Closes the oldest silent connection if `input` is at its connection limit.
-    pub(crate) async fn make_room(&mut self, clients: &Clients, input: Input) {
-        if self.tasks.len() < clients.connections_max(input) {
+    pub(crate) async fn evict_silent_if_full(&mut self, clients: &ClientLimiter, input: InputKind) {
+        if self.tasks.len() < clients.max_connections(input) {
             return;
         }
 
-        let has_closed_one = self.silent.close_oldest().await;
+        let has_closed_one = self.silent_connections.close_oldest().await;
         if has_closed_one {
-            self.wait_for_one().await;
+            self.wait_for_session_end().await;
         }
     }
 
     /// Admits a new connection from `peer`.
-    pub(crate) fn enter(&self, clients: &Clients, peer: P, input: Input) -> Result<ConnectionPermit, Limit> {
-        let max_connections = clients.connections_max(input);
+    pub(crate) fn admit_connection(
+        &self,
+        clients: &ClientLimiter,
+        peer: P,
+        input: InputKind,
+    ) -> Result<ConnectionPermit, ConnectionLimitError> {
+        let max_connections = clients.max_connections(input);
         if self.tasks.len() >= max_connections {
-            return Err(Limit::All(max_connections));
+            return Err(ConnectionLimitError::Total(max_connections));
         }
-        clients.enter(peer, input).map_err(Limit::OfClient)
+        clients.admit_connection(peer, input).map_err(ConnectionLimitError::PerClient)
     }
 
     /// Spawns `session`. It may be evicted for a new connection while `silence` is alive.
     pub(crate) fn spawn(
         &mut self,
         silence: Weak<()>,
-        session: impl Future<Output = Ended<P>> + Send + 'static,
+        session: impl Future<Output = ClientSessionOutcome<P>> + Send + 'static,
     ) {
         let abort_handle = self.tasks.spawn(session);
-        self.silent.add(silence, abort_handle);
+        self.silent_connections.add(silence, abort_handle);
     }
 
     /// Returns the number of running sessions.
@@ -91,25 +102,25 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
     }
 
     /// Waits until one session has ended.
-    pub(crate) async fn wait_for_one(&mut self) {
+    pub(crate) async fn wait_for_session_end(&mut self) {
         if let Some(result) = self.tasks.join_next().await {
-            report(result, &mut self.errors);
+            log_session_outcome(result, &mut self.errors);
         }
     }
 
     /// Logs why `peer` was rejected.
-    pub(crate) fn refused(&mut self, peer: P, reason: &dyn Display) {
+    pub(crate) fn log_rejection(&mut self, peer: P, reason: &dyn Display) {
         self.errors.log(peer, reason);
     }
 
     /// Stops listening, and waits for the sessions. Returns how many it had to close after `grace_period`.
-    pub(crate) async fn finish(self, grace_period: Duration) -> usize {
+    pub(crate) async fn shut_down(self, grace_period: Duration) -> usize {
         let Self { listeners, mut tasks, mut errors, .. } = self;
         drop(listeners);
 
         let wait_for_all = async {
             while let Some(result) = tasks.join_next().await {
-                report(result, &mut errors);
+                log_session_outcome(result, &mut errors);
             }
         };
         timeout(grace_period, wait_for_all).await.unwrap_or_default();
@@ -120,7 +131,10 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
     }
 }
 
-fn report<P: Into<Peer> + Display + Copy>(result: Result<Ended<P>, JoinError>, errors: &mut SessionErrors) {
+fn log_session_outcome<P: Into<ClientAddress> + Display + Copy>(
+    result: Result<ClientSessionOutcome<P>, JoinError>,
+    errors: &mut SessionErrorLog,
+) {
     match result {
         Ok(None) => {}
         Ok(Some((peer, reason))) => errors.log(peer, &reason),

@@ -10,22 +10,22 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 /// Grace period during which a new connection is never evicted.
-const GRACE: Duration = Duration::from_millis(250);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(250);
 /// A listener waits for a grace period to expire only if this many connections are silent, so that each wait frees many
 /// slots.
-const CROWD: usize = 32;
+const MIN_SILENT_CONNECTIONS_TO_WAIT: usize = 32;
 
 /// The silent connections of a listener, the oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct SilentConnections {
-    connections: VecDeque<Connection>,
-    log: LogThrottle,
+    connections: VecDeque<EvictableConnection>,
+    log_throttle: LogThrottle,
 }
 
 #[derive(Debug)]
-struct Connection {
-    accepted: Instant,
-    silence: Weak<()>,
+struct EvictableConnection {
+    accepted_at: Instant,
+    silence_token: Weak<()>,
     session: AbortHandle,
 }
 
@@ -34,11 +34,15 @@ impl SilentConnections {
     pub(crate) fn add(&mut self, silence: Weak<()>, session: AbortHandle) {
         // Prune only when the queue would have to grow, which amortizes the cost.
         if self.connections.len() == self.connections.capacity() {
-            self.connections.retain(Connection::is_silent);
+            self.connections.retain(EvictableConnection::is_silent);
             self.connections.reserve(self.connections.len());
         }
 
-        self.connections.push_back(Connection { accepted: Instant::now(), silence, session });
+        self.connections.push_back(EvictableConnection {
+            accepted_at: Instant::now(),
+            silence_token: silence,
+            session,
+        });
     }
 
     /// Closes the oldest silent connection once its grace period has expired. Returns whether a connection was closed.
@@ -49,10 +53,10 @@ impl SilentConnections {
                 continue;
             }
 
-            let grace_ends_at = oldest.accepted + GRACE;
+            let grace_ends_at = oldest.accepted_at + EVICTION_GRACE_PERIOD;
             if Instant::now() < grace_ends_at {
-                self.connections.retain(Connection::is_silent);
-                if self.connections.len() < CROWD {
+                self.connections.retain(EvictableConnection::is_silent);
+                if self.connections.len() < MIN_SILENT_CONNECTIONS_TO_WAIT {
                     return false;
                 }
                 tokio::time::sleep_until(grace_ends_at).await;
@@ -61,7 +65,7 @@ impl SilentConnections {
 
             oldest.session.abort();
             self.connections.pop_front();
-            if let Some(evictions) = self.log.failed(Instant::now(), "") {
+            if let Some(evictions) = self.log_throttle.record_failure(Instant::now(), "") {
                 tracing::warn!(
                     closed = evictions.attempts,
                     "connection limit reached; closing silent connections to accept new ones"
@@ -73,8 +77,8 @@ impl SilentConnections {
     }
 }
 
-impl Connection {
+impl EvictableConnection {
     fn is_silent(&self) -> bool {
-        self.silence.strong_count() > 0
+        self.silence_token.strong_count() > 0
     }
 }

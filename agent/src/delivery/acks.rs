@@ -33,30 +33,30 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::reply::Reply;
+use self::reply::AckReply;
 use self::window::{AckWindow, ReaderProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
-const SILENT_AFTER: Duration = Duration::from_secs(35);
+const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
 /// After this long, the readers have received a watermark and saved it.
-const ESTABLISHED_AFTER: Duration = Duration::from_secs(90);
+const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
-const COPIES_MAX: usize = 32;
+const MAX_WATERMARK_COPIES: usize = 32;
 
 /// The acknowledgement state of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Acks {
-    state: Arc<Mutex<State>>,
+pub(crate) struct AckTracker {
+    state: Arc<Mutex<AckTrackerState>>,
     /// Notified after each reply.
-    replied: Arc<Notify>,
+    reply_received: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct AckTrackerState {
     /// By backlog name.
-    links: BTreeMap<String, LinkAcks>,
+    links: BTreeMap<String, LinkAckState>,
     /// The broker's error, by broker and direction.
-    refusals: BTreeMap<(String, Direction), String>,
+    rejections: BTreeMap<(String, ReplyDirection), String>,
 }
 
 /// Whether a node sends replies or receives them.
@@ -65,7 +65,7 @@ struct State {
 )]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum Direction {
+pub(crate) enum ReplyDirection {
     Send,
     Receive,
 }
@@ -73,43 +73,43 @@ pub(crate) enum Direction {
 /// The acknowledgement state in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct AcksShown {
+pub(crate) struct AcksView {
     /// For each link that expects acknowledgements, the readers that are not sending any.
     pub(crate) silent_readers: BTreeMap<String, Vec<String>>,
     /// The links that are waiting for acknowledgements before they send more.
     pub(crate) paced_links: Vec<String>,
-    pub(crate) refusals: Vec<AckRefusal>,
+    pub(crate) refusals: Vec<ReplyQueueRejection>,
 }
 
 /// A broker that does not let this node use a reply queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AckRefusal {
+pub(crate) struct ReplyQueueRejection {
     pub(crate) broker: String,
-    pub(crate) direction: Direction,
+    pub(crate) direction: ReplyDirection,
     pub(crate) error: String,
 }
 
 /// The state of one backlog that expects acknowledgements.
 #[derive(Debug, Default)]
-struct LinkAcks {
+struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
     /// The current run, once the link has started.
     run: Option<Epoch>,
     window: AckWindow,
     /// When a message from this link last arrived at a reader.
-    arrived_at: Option<Instant>,
+    last_arrival_at: Option<Instant>,
     /// When a message with backlog priority, such as a watermark, first arrived.
     established_at: Option<Instant>,
     /// Whether a reader has reported that it gets no watermarks.
     is_watermark_wanted: bool,
     /// When heartbeats without a new watermark were last sent.
-    heartbeat_at: Option<Instant>,
+    last_heartbeat_at: Option<Instant>,
 }
 
-impl Acks {
+impl AckTracker {
     /// Applies a topology. `links` contains the readers of each backlog that expects acknowledgements.
-    pub(crate) fn follow(&self, links: &BTreeMap<String, Vec<String>>) {
+    pub(crate) fn reconfigure(&self, links: &BTreeMap<String, Vec<String>>) {
         let mut state = self.state.lock();
         state.links.retain(|name, _| links.contains_key(name));
 
@@ -125,12 +125,12 @@ impl Acks {
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
     pub(crate) fn is_established(&self, backlog: &str) -> bool {
         let established_at = self.state.lock().links.get(backlog).and_then(|link| link.established_at);
-        established_at.is_some_and(|time| time.elapsed() >= ESTABLISHED_AFTER)
+        established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
     }
 
-    pub(crate) fn shown(&self) -> AcksShown {
+    pub(crate) fn view(&self) -> AcksView {
         let state = self.state.lock();
-        let mut view = AcksShown::default();
+        let mut view = AcksView::default();
 
         for (name, link) in &state.links {
             if link.window.is_blocking(Instant::now()) {
@@ -139,33 +139,33 @@ impl Acks {
             view.silent_readers.insert(name.clone(), link.silent_readers().cloned().collect());
         }
 
-        for ((broker, direction), error) in state.refusals.clone() {
-            view.refusals.push(AckRefusal { broker, direction, error });
+        for ((broker, direction), error) in state.rejections.clone() {
+            view.refusals.push(ReplyQueueRejection { broker, direction, error });
         }
         view
     }
 
     /// Records or clears the `error` with which `broker` rejects the use of a reply queue.
-    fn set_refusal(&self, broker: &str, direction: Direction, error: Option<String>) {
+    fn set_rejection(&self, broker: &str, direction: ReplyDirection, error: Option<String>) {
         let mut state = self.state.lock();
         let key = (broker.to_owned(), direction);
         match error {
-            Some(error) => state.refusals.insert(key, error),
-            None => state.refusals.remove(&key),
+            Some(error) => state.rejections.insert(key, error),
+            None => state.rejections.remove(&key),
         };
     }
 
     /// Applies a `reply` to all links, and wakes those that are waiting for their window.
-    fn received(&self, reply: &Reply) {
+    fn on_reply(&self, reply: &AckReply) {
         for link in self.state.lock().links.values_mut() {
-            link.received(reply, Instant::now());
+            link.on_reply(reply, Instant::now());
         }
-        self.replied.notify_waiters();
+        self.reply_received.notify_waiters();
     }
 }
 
-impl LinkAcks {
-    fn received(&mut self, reply: &Reply, now: Instant) {
+impl LinkAckState {
+    fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
         let messages = &reply.messages;
         let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
@@ -183,7 +183,7 @@ impl LinkAcks {
             self.is_watermark_wanted = true;
         }
         if has_arrival {
-            self.arrived_at = Some(now);
+            self.last_arrival_at = Some(now);
         }
 
         // Watermarks have backlog priority, so only that lane shows that they reach a reader.
@@ -192,10 +192,10 @@ impl LinkAcks {
         }
 
         let progress = ReaderProgress {
-            done: messages.done.ranges(run),
-            arrived: latest_arrivals,
+            acked_ranges: messages.done.ranges(run),
+            latest_arrivals,
             is_busy: messages.pending.highest(run).is_some(),
-            has_mute_competitor: self.readers.values().any(Option::is_none),
+            has_competitor_without_replies: self.readers.values().any(Option::is_none),
         };
         self.window.on_reply(&progress, now);
     }
@@ -213,13 +213,13 @@ impl LinkAcks {
     ///
     /// A broker hands each message to one reader in turn, so consecutive copies reach all readers. Their number varies,
     /// so that a reader that is missing from the topology gets its turn too.
-    fn heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
-        let is_queue_read = is_recent(self.arrived_at);
+    fn take_due_heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
+        let is_queue_read = is_recent(self.last_arrival_at);
         let mut copies = if is_queue_read { self.readers.len() + fastrand::usize(..2) } else { 1 };
 
         if has_new_watermark {
             if self.is_watermark_wanted && is_queue_read {
-                copies = copies.max(COPIES_MAX);
+                copies = copies.max(MAX_WATERMARK_COPIES);
             }
             self.is_watermark_wanted = false;
 
@@ -232,15 +232,15 @@ impl LinkAcks {
         }
 
         // Heartbeats would only pile up in a queue that nobody reads.
-        if !is_queue_read && is_recent(self.heartbeat_at) {
+        if !is_queue_read && is_recent(self.last_heartbeat_at) {
             return Vec::new();
         }
 
-        self.heartbeat_at = Some(Instant::now());
+        self.last_heartbeat_at = Some(Instant::now());
         unacked_lanes.repeat(copies)
     }
 }
 
 fn is_recent(time: Option<Instant>) -> bool {
-    time.is_some_and(|time| time.elapsed() < SILENT_AFTER)
+    time.is_some_and(|time| time.elapsed() < READER_SILENCE_TIMEOUT)
 }

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::source::subscription::{BatchId, DeliveryObserver, MessageGuard, Numbers};
-use forwarder::stomp::Connection;
-use forwarder::wire::{Envelope, News};
-use forwarder::{Clock, Connect, Label};
+use forwarder::source::subscription::{DedupKey, DeliveryObserver, MessageGuard, MessageRecord};
+use forwarder::stomp::StompClientConnection;
+use forwarder::wire::{MessageEnvelope, SenderStatus};
+use forwarder::{BatchOrigin, Clock, Connect};
 use futures_util::future::BoxFuture;
 use spool::CommitObserver as _;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -18,22 +18,22 @@ use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::delivery::DeliveryState;
-use crate::delivery::acks::replier::Replier;
+use crate::delivery::acks::replier::AckReplier;
 use crate::delivery::watermark::WrittenMessage;
 use crate::ingest::intake::Intake;
-use crate::peers::Neighbours;
+use crate::peers::PeerTracker;
 
 pub(crate) mod written;
 
-use written::WrittenBatches;
+use written::WrittenBatchCache;
 
 /// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
-const RECORDED_WITHIN: Duration = Duration::from_secs(2);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of node that reads a queue.
 pub(crate) enum ReaderRole {
     /// Writes to a database, and skips the batches that it has written before.
-    Consumer(WrittenBatches),
+    Consumer(WrittenBatchCache),
     /// Writes to its spool, which deduplicates batches itself.
     Collector,
 }
@@ -45,9 +45,9 @@ pub(crate) struct ReaderDeliveryObserver {
     is_upstream_agent: bool,
     role: ReaderRole,
     intake: Intake,
-    peers: Neighbours,
+    peers: PeerTracker,
     delivery: DeliveryState,
-    replier: Replier,
+    replier: AckReplier,
     clock: Clock,
 }
 
@@ -58,11 +58,11 @@ impl ReaderDeliveryObserver {
         upstream: &StompUpstream,
         role: ReaderRole,
         intake: Intake,
-        peers: Neighbours,
+        peers: PeerTracker,
         delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
-        let replier = Replier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
+        let replier = AckReplier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
         Self {
             upstream_name: upstream_name.to_owned(),
             is_upstream_agent: upstream.is_agent,
@@ -76,109 +76,121 @@ impl ReaderDeliveryObserver {
     }
 
     /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.
-    pub(crate) async fn acknowledge<S: AsyncRead + AsyncWrite + Unpin>(
+    pub(crate) async fn run_with_acks<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         subscription: impl Future<Output = ()>,
-        broker: impl Connect<Session = Connection<S>>,
+        broker: impl Connect<Session = StompClientConnection<S>>,
     ) {
         self.replier
-            .run_beside(subscription, broker, &self.delivery.acks, self.intake.spool(), &self.clock)
+            .run_with_subscription(
+                subscription,
+                broker,
+                &self.delivery.acks,
+                self.intake.spool(),
+                &self.clock,
+            )
             .await;
     }
 
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
     /// upstream's name, which bounds the cardinality.
-    fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
-        if self.delivery.watermarks.expects(origin) { origin } else { &self.upstream_name }
+    fn origin_key<'a>(&'a self, origin: &'a str) -> &'a str {
+        if self.delivery.watermarks.is_expected_origin(origin) { origin } else { &self.upstream_name }
     }
 
     /// Reports to the watermark tracker that a consumer has written a message from a broker.
-    fn report_written_message(&self, record: &Numbers) {
+    fn report_written_message(&self, record: &MessageRecord) {
         let message = WrittenMessage {
             accepted_at: record.accepted_at.last,
             lines: record.lines,
-            sender_backlog: record.waiting.map(|backlog| backlog.lines.unsigned_abs()),
+            sender_backlog: record.sender_backlog.map(|backlog| backlog.lines.unsigned_abs()),
         };
-        self.delivery.watermarks.written(&record.label, message, self.clock.now());
+        self.delivery.watermarks.on_message_written(&record.origin, message, self.clock.now());
     }
 
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
     /// learns that the message was processed.
-    fn persist_record(&self, sender: Arc<str>, record: Numbers) -> BoxFuture<'static, ()> {
+    fn persist_record(&self, sender: Arc<str>, record: MessageRecord) -> BoxFuture<'static, ()> {
         let intake = self.intake.clone();
         let watermarks = self.delivery.watermarks.clone();
         let send_seq = record.send_seq;
 
         Box::pin(async move {
-            let result = timeout(RECORDED_WITHIN, intake.record(record)).await;
+            let result = timeout(RECORD_TIMEOUT, intake.record_processed_message(record)).await;
             let is_recorded = result == Ok(Ok(()));
             if !is_recorded && let Some(send_seq) = send_seq {
-                watermarks.redeem_unrecorded(&sender, send_seq);
+                watermarks.mark_processed_without_record(&sender, send_seq);
             }
         })
     }
 }
 
 impl DeliveryObserver for ReaderDeliveryObserver {
-    fn is_written(&self, origin: &str, batch: BatchId) -> bool {
+    fn is_written(&self, origin: &str, batch: DedupKey) -> bool {
         match &self.role {
-            ReaderRole::Consumer(written) => written.contains(self.known_as(origin), batch),
+            ReaderRole::Consumer(written) => written.contains(self.origin_key(origin), batch),
             ReaderRole::Collector => false,
         }
     }
 
     fn on_duplicate(&self, origin: &str) {
-        self.intake.metrics().duplicate(self.known_as(origin));
+        self.intake.metrics().on_duplicate(self.origin_key(origin));
     }
 
-    fn on_message_arrived(&self, envelope: Envelope<'_>) -> Option<MessageGuard> {
+    fn on_message_arrived(&self, envelope: MessageEnvelope<'_>) -> Option<MessageGuard> {
         let watermarks = &self.delivery.watermarks;
-        if self.is_upstream_agent || !watermarks.expects(envelope.sender) {
+        if self.is_upstream_agent || !watermarks.is_expected_origin(envelope.sender) {
             return None;
         }
 
         let guard: Option<MessageGuard> = if envelope.is_heartbeat {
             None
         } else {
-            Some(Box::new(watermarks.begin(envelope.sender, envelope.send_seq)))
+            Some(Box::new(watermarks.mark_in_progress(envelope.sender, envelope.send_seq)))
         };
-        self.replier.arrived(envelope);
+        self.replier.on_message_received(envelope);
         guard
     }
 
-    fn on_batch_arrived(&self, origin: &Label, sender_status: News) {
+    fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus) {
         let now = self.clock.read();
-        self.delivery.watermarks.received(origin, now.wall);
+        self.delivery.watermarks.on_batch_received(origin, now.wall);
 
         if self.is_upstream_agent {
-            self.peers.heard(&self.upstream_name, sender_status, now);
+            self.peers.on_direct_batch(&self.upstream_name, sender_status, now);
         } else if let Some(sender) = origin.hops.last()
             && let Some(sender_time) = sender_status.clock
         {
-            self.peers.clocks().heard_through(&self.upstream_name, sender, origin.lane, sender_time, now);
-            self.peers.heard_through_broker(sender, sender_status, now);
+            self.peers.clocks().on_frame_through_broker(
+                &self.upstream_name,
+                sender,
+                origin.lane,
+                sender_time,
+                now,
+            );
+            self.peers.on_status_through_broker(sender, sender_status, now);
         }
     }
 
-    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: News) {
+    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: SenderStatus) {
         if self.is_upstream_agent {
             return;
         }
 
-        if let Some(sender) = self.delivery.watermarks.received_watermark(watermark, self.clock.now()) {
-            self.peers.heard_through_broker(&sender, sender_status, self.clock.read());
+        if let Some(sender) = self.delivery.watermarks.record_watermark_arrival(watermark, self.clock.now()) {
+            self.peers.on_status_through_broker(&sender, sender_status, self.clock.read());
             self.delivery.replays.on_watermark(watermark, self.clock.now());
         }
     }
 
     fn apply_watermark(&self, watermark: &[u8]) {
         let direct_sender = if self.is_upstream_agent { Some(self.upstream_name.as_str()) } else { None };
-        self.delivery.watermarks.heard(direct_sender, watermark, self.clock.now());
+        self.delivery.watermarks.process_watermark(direct_sender, watermark, self.clock.now());
     }
 
-    fn record_message(&self, mut record: Numbers) -> Option<BoxFuture<'static, ()>> {
+    fn record_message(&self, mut record: MessageRecord) -> Option<BoxFuture<'static, ()>> {
         if let ReaderRole::Consumer(written) = &self.role {
-            written.insert(self.known_as(&record.label.origin), &record.parts);
+            written.insert(self.origin_key(&record.origin.node), &record.parts);
             if !self.is_upstream_agent {
                 self.report_written_message(&record);
             }
@@ -186,11 +198,11 @@ impl DeliveryObserver for ReaderDeliveryObserver {
 
         // Only senders and origins that the topology expects are recorded in the spool.
         let watermarks = &self.delivery.watermarks;
-        let sender = record.label.hops.last()?.clone();
-        if !watermarks.expects(&sender) {
+        let sender = record.origin.hops.last()?.clone();
+        if !watermarks.is_expected_origin(&sender) {
             return None;
         }
-        if !watermarks.expects(&record.label.origin) {
+        if !watermarks.is_expected_origin(&record.origin.node) {
             record.parts.clear();
         }
 
@@ -199,8 +211,8 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             record.send_seq = None;
         }
         if let Some(send_seq) = record.send_seq {
-            self.replier.done(&sender, send_seq);
-            watermarks.note_size(&sender, record.lines);
+            self.replier.on_message_processed(&sender, send_seq);
+            watermarks.record_message_size(&sender, record.lines);
         }
 
         if record.parts.is_empty() && record.send_seq.is_none() {

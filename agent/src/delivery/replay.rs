@@ -20,13 +20,13 @@ pub(crate) mod state;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Clock, Pace, Period, Wall};
+use forwarder::{Clock, LinkPacer, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::SpoolHandle;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use self::coordinator::Coordinator;
+use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayProgress, ReplayRequest};
 use self::plan::ReplayPlan;
@@ -34,26 +34,26 @@ use self::state::ReplayState;
 
 /// Older deliveries are not replayed automatically, and a request expires after this long. Whisper writes a point that
 /// has left its finest archive straight into a coarser one, where it overwrites a correct rollup.
-pub(crate) const AGE_MAX: Duration = Duration::from_secs(4 * 3600);
-const TICK: Duration = Duration::from_secs(1);
+pub(crate) const MAX_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The replays that one node requests and serves. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Replays {
-    coordinator: Arc<Mutex<Coordinator>>,
+pub(crate) struct ReplayManager {
+    coordinator: Arc<Mutex<ReplayCoordinator>>,
     jobs: ReplayJobs,
     /// Notified when the state should be saved at once.
-    changed: Arc<Notify>,
+    save_requested: Arc<Notify>,
 }
 
-impl Replays {
+impl ReplayManager {
     pub(crate) fn reconfigure(&self, plan: ReplayPlan) {
         self.coordinator.lock().reconfigure(plan);
     }
 
     /// Continues from the state that an earlier process has saved. Call this after [`Self::reconfigure`].
-    pub(crate) fn restore(&self, saved_state: ReplayState, boot_id: Option<String>, now: Wall) {
-        self.update(|coordinator| coordinator.restore(saved_state, boot_id, now));
+    pub(crate) fn restore(&self, saved_state: ReplayState, boot_id: Option<String>, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.restore(saved_state, boot_id, now));
     }
 
     pub(crate) fn state(&self) -> ReplayState {
@@ -61,35 +61,40 @@ impl Replays {
     }
 
     /// Whether a restart is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
-    pub(crate) fn is_repairing(&self) -> bool {
+    pub(crate) fn has_pending_restart(&self) -> bool {
         self.coordinator.lock().state.restarts.iter().any(|restart| restart.state.is_pending())
     }
 
     /// Starts a replay for an operator, from one `site` or from all. Returns its ID.
-    pub(crate) fn start(&self, range: Period, site: Option<&str>, now: Wall) -> Result<u32, String> {
-        self.update(|coordinator| coordinator.start_manual(range, site, now))
+    pub(crate) fn start_manual(
+        &self,
+        range: TimeRange,
+        site: Option<&str>,
+        now: WallTime,
+    ) -> Result<u32, String> {
+        self.update_coordinator(|coordinator| coordinator.start_manual(range, site, now))
     }
 
     /// The requests to include in a reply to `agent`.
-    pub(crate) fn requests_for(&self, agent: &str, now: Wall) -> Vec<ReplayRequest> {
+    pub(crate) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
         self.coordinator.lock().requests_for(agent, now)
     }
 
     /// Reads the clock and the progress of a source from its `watermark`.
-    pub(crate) fn on_watermark(&self, watermark: &[u8], now: Wall) {
+    pub(crate) fn on_watermark(&self, watermark: &[u8], now: WallTime) {
         if let Ok(report) = serde_json::from_slice(watermark) {
-            self.update(|coordinator| coordinator.on_report(&report, now));
+            self.update_coordinator(|coordinator| coordinator.on_report(&report, now));
         }
     }
 
     /// Sets the rate limiter that spreads the replays of `backlog` over time.
-    pub(crate) fn set_pace(&self, backlog: &str, pace: Pace) {
-        self.jobs.set_pace(backlog, pace);
+    pub(crate) fn set_pacer(&self, backlog: &str, pace: LinkPacer) {
+        self.jobs.set_pacer(backlog, pace);
     }
 
     /// Accepts a `request` from a writer.
-    pub(crate) fn on_request(&self, request: &ReplayRequest, now: Wall) {
-        self.jobs.accept(request, now);
+    pub(crate) fn on_request(&self, request: &ReplayRequest, now: WallTime) {
+        self.jobs.accept_request(request, now);
     }
 
     /// The progress to include in the watermarks of `backlog`.
@@ -106,33 +111,33 @@ impl Replays {
     pub(crate) async fn run(self, spool: SpoolHandle, clock: Clock) {
         let coordinate = async {
             loop {
-                sleep(TICK).await;
-                self.update(|coordinator| self.tick(coordinator, clock.now()));
+                sleep(TICK_INTERVAL).await;
+                self.update_coordinator(|coordinator| self.tick(coordinator, clock.now()));
             }
         };
         tokio::join!(biased; coordinate, self.jobs.run(&spool, &clock));
     }
 
-    fn tick(&self, coordinator: &mut Coordinator, now: Wall) {
+    fn tick(&self, coordinator: &mut ReplayCoordinator, now: WallTime) {
         coordinator.tick(now);
 
         // A writer that is its own source needs no replies or watermarks.
         let node = coordinator.plan.node.clone();
         for request in coordinator.requests_for(&node, now) {
-            self.jobs.accept(&request, now);
+            self.jobs.accept_request(&request, now);
             let progress = self.jobs.progress(&request.backlog);
             coordinator.on_progress(&node, &request.backlog, &progress);
         }
     }
 
     /// Applies a `change` to the coordinator, and has its state saved if necessary.
-    fn update<T>(&self, change: impl FnOnce(&mut Coordinator) -> T) -> T {
+    fn update_coordinator<T>(&self, change: impl FnOnce(&mut ReplayCoordinator) -> T) -> T {
         let mut coordinator = self.coordinator.lock();
         let result = change(&mut coordinator);
 
         if coordinator.needs_saving {
             coordinator.needs_saving = false;
-            self.changed.notify_one();
+            self.save_requested.notify_one();
         }
         result
     }

@@ -6,7 +6,7 @@
 //!                                                                                          '--> complete until
 //! ```
 //!
-//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`Watermark`] messages, which
+//! A feed is another agent's backlog whose metrics come to this node. Its sender emits [`WatermarkMessage`] messages, which
 //! assert for each listed origin that the next hop has confirmed everything accepted before the given time. An origin
 //! derives its watermark from its own clock, so the watermark advances even while it is idle. Each node computes the
 //! minimum over all its feeds, and caps it at its own oldest unsent batch. The watermark is unknown until every feed
@@ -38,46 +38,46 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::{WatermarkFeed, Watermarks};
-use forwarder::{Label, Reading, Wall};
+use forwarder::wire::{WatermarkFeed, WatermarkMessages};
+use forwarder::{BatchOrigin, ClockReading, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use spool::{NumberSet, UnverifiedMetrics, Waiting};
+use spool::{BacklogAcceptTimes, SeqRangeSet, UnverifiedMetrics};
 use tokio::sync::watch;
-use topology::model::{Feed, Member};
+use topology::model::{InboundFeed, RosterMember};
 
 use crate::delivery::replay::message::ReplayProgress;
-use duplicate_agents::AgentProcesses;
+use duplicate_agents::DuplicateAgentDetector;
 use feed::FeedState;
-pub(crate) use feed::{FeedKey, Proof};
-pub(crate) use gaps::Gap;
-use gaps::Gaps;
-use in_progress::InProgress;
-pub(crate) use message::Times;
-use message::{Claim, Watermark, advance};
-pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
-use progress::{Progress, SiteKey};
+pub(crate) use feed::{FeedCheckpoint, FeedKey};
+pub(crate) use gaps::DeliveryGap;
+use gaps::GapHistory;
+use in_progress::InProgressMessages;
+pub(crate) use message::OriginWatermarks;
+use message::{DeliveryClaim, WatermarkMessage, advance_watermarks};
+pub(crate) use progress::{BEHIND_THRESHOLD, STALL_TIMEOUT, SiteState, WrittenMessage};
+use progress::{SiteKey, SiteProgressTracker};
 pub(crate) use reader_spools::ReaderSpool;
-use reader_spools::ReaderSpools;
-pub(crate) use reconcile::{Overdue, RecordLookup};
-use reconcile::{ReconciliationState, Routes};
-pub(crate) use report::CompleteShown;
-pub(crate) use unverified::{Unverified, UnverifiedReason};
+use reader_spools::ReaderSpoolTracker;
+pub(crate) use reconcile::{OverdueMessages, RecordLookup};
+use reconcile::{QueuesToVerify, ReconciliationState};
+pub(crate) use report::WatermarkView;
+pub(crate) use unverified::{UnverifiedRange, UnverifiedReason};
 
 /// In a healthy mesh, the watermark lags by less than this.
-pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
+pub(crate) const LATE_THRESHOLD: Duration = Duration::from_secs(90);
 /// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
-const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_AFTER.as_secs() / 2);
-/// The file in the spool directory that contains the [`Saved`] state.
-pub(crate) const FILE: &str = "marks.json";
+const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
+/// The file in the spool directory that contains the [`WatermarkSnapshot`] state.
+pub(crate) const SNAPSHOT_FILE: &str = "marks.json";
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
-const RANGES_MAX: usize = 32 * 1024;
+const MAX_TOTAL_RANGES: usize = 32 * 1024;
 /// The minimum number of ranges that each feed may keep, and the number that it saves to disk.
-const RANGES_MIN: usize = 256;
+const MIN_RANGES_PER_FEED: usize = 256;
 
 /// The watermark configuration derived from the topology.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct WatermarkPlan {
     pub(crate) mesh: String,
     pub(crate) node: String,
     /// Whether producers send to this node.
@@ -87,20 +87,20 @@ pub(crate) struct Plan {
     /// All nodes of the mesh.
     pub(crate) sites: BTreeSet<String>,
     /// Whether this node emits self-metrics.
-    pub(crate) has_figures: bool,
+    pub(crate) has_self_metrics: bool,
     /// How long a line may wait for its commit.
-    pub(crate) commit_time: Duration,
-    pub(crate) feeds: Vec<Feed>,
-    pub(crate) outlets: Vec<Outlet>,
+    pub(crate) max_commit_delay: Duration,
+    pub(crate) feeds: Vec<InboundFeed>,
+    pub(crate) outlets: Vec<MetricOutlet>,
     /// The competing consumers: other nodes that read the same broker queue.
-    pub(crate) competitors: Vec<Member>,
+    pub(crate) competitors: Vec<RosterMember>,
     /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
-    pub(crate) writers: BTreeMap<(String, String), usize>,
-    /// The keys of `writers` whose nodes are all in one [consumer group](Member::consumer_group).
+    pub(crate) writer_counts: BTreeMap<(String, String), usize>,
+    /// The keys of `writers` whose nodes are all in one [consumer group](RosterMember::consumer_group).
     pub(crate) written_by_one_group: BTreeSet<(String, String)>,
 }
 
-impl Plan {
+impl WatermarkPlan {
     /// Whether metrics leave this node through `backlog`.
     pub(crate) fn has_outlet(&self, backlog: &str) -> bool {
         self.outlets.iter().any(|outlet| outlet.backlog == backlog)
@@ -109,16 +109,16 @@ impl Plan {
 
 /// A route by which metrics leave this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Outlet {
+pub(crate) struct MetricOutlet {
     /// The backlog name. Empty for a consumer without a backlog.
     pub(crate) backlog: String,
     pub(crate) queue: String,
-    pub(crate) leads_to: FarEnd,
+    pub(crate) destination: OutletDestination,
 }
 
 /// Where an outlet sends its metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum FarEnd {
+pub(crate) enum OutletDestination {
     /// An agent or a consumer that receives the batches directly.
     Node,
     /// A broker queue, named as in the record of its send sequence numbers.
@@ -127,90 +127,90 @@ pub(crate) enum FarEnd {
     Database(String),
 }
 
-/// The content of [`FILE`] and of `/marks.json`. A stale copy is still safe to use.
+/// The content of [`SNAPSHOT_FILE`] and of `/marks.json`. A stale copy is still safe to use.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Saved {
+pub(crate) struct WatermarkSnapshot {
     pub(crate) mesh: String,
     pub(crate) name: String,
     /// By sender and backlog.
-    pub(crate) feeds: BTreeMap<String, BTreeMap<String, Proof>>,
+    pub(crate) feeds: BTreeMap<String, BTreeMap<String, FeedCheckpoint>>,
     /// When each site was last an origin for this node. Present only in the file.
-    #[serde(skip_serializing_if = "Times::is_empty")]
-    planned_ms: Times,
+    #[serde(skip_serializing_if = "OriginWatermarks::is_empty")]
+    planned_ms: OriginWatermarks,
     /// Newest first.
     #[serde(rename = "holes")]
-    pub(crate) gaps: Vec<Gap>,
+    pub(crate) gaps: Vec<DeliveryGap>,
     /// When this node's spool was created. Present only in the file.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) spool_created_ms: Option<Wall>,
+    pub(crate) spool_created_ms: Option<WallTime>,
     /// When the consumers last wrote backlog from a broker. Present only in the HTTP response.
     #[serde(skip_serializing_if = "Option::is_none")]
-    backlog_written_ms: Option<Wall>,
+    backlog_written_ms: Option<WallTime>,
     /// The broker messages that this node is working on. Present only in the HTTP response, and only since 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    in_progress: Option<NumberSet>,
+    in_progress: Option<SeqRangeSet>,
     /// The names of the competing consumers. Present only in the file, like the following fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) competitors: Vec<String>,
-    #[serde(skip_serializing_if = "Routes::is_empty")]
-    pub(crate) routes: Routes,
+    #[serde(skip_serializing_if = "QueuesToVerify::is_empty")]
+    pub(crate) routes: QueuesToVerify,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rerouted: Option<Unverified>,
-    #[serde(skip_serializing_if = "ReaderSpools::is_empty")]
-    pub(crate) reader_spools: ReaderSpools,
+    rerouted: Option<UnverifiedRange>,
+    #[serde(skip_serializing_if = "ReaderSpoolTracker::is_empty")]
+    pub(crate) reader_spools: ReaderSpoolTracker,
 }
 
-impl Saved {
+impl WatermarkSnapshot {
     /// The unverified ranges, newest first.
-    pub(crate) fn unverified(&self) -> Vec<Unverified> {
+    pub(crate) fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
         let mut ranges = Vec::new();
         for (sender, checkpoints) in &self.feeds {
             for checkpoint in checkpoints.values() {
-                ranges.extend(checkpoint.gaps.ranges(sender));
+                ranges.extend(checkpoint.unverified.ranges(sender));
             }
         }
         ranges.extend(self.rerouted.clone());
         ranges.extend_from_slice(&self.reader_spools.unverified);
 
-        Unverified::merged(ranges.into_iter())
+        UnverifiedRange::sort_and_dedup(ranges.into_iter())
     }
 }
 
 /// Tracks the low watermarks of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WatermarkTracker(Arc<Mutex<State>>);
+pub(crate) struct WatermarkTracker(Arc<Mutex<WatermarkTrackerState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    plan: Arc<Plan>,
+struct WatermarkTrackerState {
+    plan: Arc<WatermarkPlan>,
     feeds: BTreeMap<FeedKey, FeedState>,
     /// The origins of all feeds.
     origins: BTreeSet<String>,
     /// When each site was last in `origins`.
-    planned_at: Times,
+    planned_at: OriginWatermarks,
     /// The outgoing watermarks, by backlog.
-    passed: HashMap<String, Times>,
+    outgoing_watermarks: HashMap<String, OriginWatermarks>,
     /// Publishes the outgoing watermarks to the connections of each backlog.
-    watermarks: HashMap<String, watch::Sender<Watermarks>>,
+    publishers: HashMap<String, watch::Sender<WatermarkMessages>>,
 
     /// When this process sent its first watermark.
-    started_at: Option<Wall>,
-    spool_created: Option<Wall>,
+    started_at: Option<WallTime>,
+    spool_created_at: Option<WallTime>,
     has_backlog: bool,
     /// The replay progress for the next watermark, by backlog.
-    replays: HashMap<String, Vec<ReplayProgress>>,
+    replay_progress: HashMap<String, Vec<ReplayProgress>>,
 
     /// The evicted metrics for which the spool no longer expects an acknowledgement.
-    unacknowledged: Vec<Unverified>,
+    abandoned_evictions: Vec<UnverifiedRange>,
     /// The evicted metrics that may still be acknowledged. They hold back the watermark, so the next hops need not know.
-    evicted: Vec<Unverified>,
+    awaited_evictions: Vec<UnverifiedRange>,
 
-    in_progress: InProgress,
-    reader_spools: ReaderSpools,
-    agent_processes: AgentProcesses,
-    gaps: Gaps,
-    progress: Progress,
+    in_progress: InProgressMessages,
+    reader_spools: ReaderSpoolTracker,
+    agent_processes: DuplicateAgentDetector,
+    gaps: GapHistory,
+    progress: SiteProgressTracker,
 
     /// The state for links with `acks: broker`.
     reconciliation: ReconciliationState,
@@ -218,45 +218,45 @@ struct State {
 
 impl WatermarkTracker {
     /// Switches to `plan`. Feeds and outlets that remain keep their watermarks.
-    pub(crate) fn follow(&self, plan: Arc<Plan>) {
+    pub(crate) fn reconfigure(&self, plan: Arc<WatermarkPlan>) {
         let state = &mut *self.0.lock();
 
         let mut previous_feeds = std::mem::take(&mut state.feeds);
-        let max_ranges = RANGES_MIN.max(RANGES_MAX / plan.feeds.len().max(1));
+        let max_ranges = MIN_RANGES_PER_FEED.max(MAX_TOTAL_RANGES / plan.feeds.len().max(1));
         for feed in &plan.feeds {
             let key = FeedKey::new(&feed.sender, &feed.backlog);
             let checkpoint = match previous_feeds.remove(&key) {
-                Some(previous_feed) => previous_feed.into_proof(feed),
-                None => Proof::default(),
+                Some(previous_feed) => previous_feed.into_checkpoint(feed),
+                None => FeedCheckpoint::default(),
             };
             state.feeds.insert(key, FeedState::new(feed.clone(), checkpoint, max_ranges));
         }
         state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
 
-        state.passed.retain(|backlog, _| plan.has_outlet(backlog));
+        state.outgoing_watermarks.retain(|backlog, _| plan.has_outlet(backlog));
         state
-            .watermarks
+            .publishers
             .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
 
         state.reconciliation.reconfigure(&plan.outlets);
         state.plan = plan;
     }
 
-    pub(crate) fn plan(&self) -> Arc<Plan> {
+    pub(crate) fn plan(&self) -> Arc<WatermarkPlan> {
         Arc::clone(&self.0.lock().plan)
     }
 
     /// Returns the stream of watermarks that the connections of `backlog` send.
-    pub(crate) fn watermarks_of(&self, backlog: &str) -> WatermarkFeed {
+    pub(crate) fn subscribe(&self, backlog: &str) -> WatermarkFeed {
         let mut state = self.0.lock();
-        let publisher = state.watermarks.entry(backlog.to_owned()).or_default();
-        WatermarkFeed::of(publisher)
+        let publisher = state.publishers.entry(backlog.to_owned()).or_default();
+        WatermarkFeed::subscribe(publisher)
     }
 
     /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
     /// Ignores watermarks that belong to no feed.
-    pub(crate) fn heard(&self, peer: Option<&str>, json: &[u8], now: Wall) {
-        let Some(mut watermark) = Watermark::read(json) else { return };
+    pub(crate) fn process_watermark(&self, peer: Option<&str>, json: &[u8], now: WallTime) {
+        let Some(mut watermark) = WatermarkMessage::decode(json) else { return };
         let state = &mut *self.0.lock();
         watermark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
 
@@ -264,7 +264,7 @@ impl WatermarkTracker {
         let Some(feed) = state.feeds.get_mut(&key) else { return };
 
         // I24: a watermark is trusted only if it took the path that the topology declares.
-        let took_declared_path = match feed.feed.broker {
+        let took_declared_path = match feed.config.broker {
             Some(_) => peer.is_none(),
             None => peer == Some(watermark.sender.as_str()),
         };
@@ -273,58 +273,58 @@ impl WatermarkTracker {
         }
 
         if let Some(started_at) = watermark.started_ms {
-            state.agent_processes.record(&watermark.sender, started_at, watermark.told_ms, now);
+            state.agent_processes.record_watermark(&watermark.sender, started_at, watermark.sent_at, now);
         }
-        feed.heard(watermark, now);
+        feed.on_watermark(watermark, now);
     }
 
     /// Records that a broker has delivered a watermark. Returns the sending agent, if it belongs to this mesh.
-    pub(crate) fn received_watermark(&self, json: &[u8], now: Wall) -> Option<String> {
-        let watermark = Watermark::read(json)?;
+    pub(crate) fn record_watermark_arrival(&self, json: &[u8], now: WallTime) -> Option<String> {
+        let watermark = WatermarkMessage::decode(json)?;
         if watermark.mesh != self.plan().mesh {
             return None;
         }
 
-        self.0.lock().progress.watermark_arrived(&watermark, now);
+        self.0.lock().progress.on_watermark_received(&watermark, now);
         Some(watermark.sender)
     }
 
     /// Records the arrival of a batch from `origin`.
-    pub(crate) fn received(&self, origin: &Label, now: Wall) {
-        self.0.lock().progress.arrived(origin.site(), now);
+    pub(crate) fn on_batch_received(&self, origin: &BatchOrigin, now: WallTime) {
+        self.0.lock().progress.on_batch_received(origin.site(), now);
     }
 
     /// Records that this consumer has written a broker `message` from `origin`.
-    pub(crate) fn written(&self, origin: &Label, message: WrittenMessage, now: Wall) {
+    pub(crate) fn on_message_written(&self, origin: &BatchOrigin, message: WrittenMessage, now: WallTime) {
         let mut state = self.0.lock();
         let reachable_competitors =
-            state.plan.competitors.len().saturating_sub(state.reconciliation.unasked.len());
+            state.plan.competitors.len().saturating_sub(state.reconciliation.query_errors.len());
         let consumers = 1 + reachable_competitors as u64;
-        state.progress.written(origin.site(), message, consumers, now);
+        state.progress.on_message_written(origin.site(), message, consumers, now);
     }
 
     /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
-    pub(crate) fn replay_advanced(&self, now: Wall) {
-        self.0.lock().progress.replay_advanced(now);
+    pub(crate) fn on_replay_progress(&self, now: WallTime) {
+        self.0.lock().progress.on_replay_progress(now);
     }
 
     /// When this node's spool was created, if that is known.
-    pub(crate) fn spool_created(&self) -> Option<Wall> {
-        self.0.lock().spool_created
+    pub(crate) fn spool_created_at(&self) -> Option<WallTime> {
+        self.0.lock().spool_created_at
     }
 
-    pub(crate) fn set_spool_created(&self, created_at: Option<Wall>) {
-        self.0.lock().spool_created = created_at;
+    pub(crate) fn set_spool_created_at(&self, created_at: Option<WallTime>) {
+        self.0.lock().spool_created_at = created_at;
     }
 
     /// Whether metrics from `origin` are routed to this node. The spool records sequence numbers only for these
     /// origins, which bounds its records.
-    pub(crate) fn expects(&self, origin: &str) -> bool {
+    pub(crate) fn is_expected_origin(&self, origin: &str) -> bool {
         self.0.lock().origins.contains(origin)
     }
 
     /// Merges a `snapshot` from a competing consumer, or from this node's own state file.
-    pub(crate) fn learn(&self, snapshot: Saved, now: Wall) {
+    pub(crate) fn merge_snapshot(&self, snapshot: WatermarkSnapshot, now: WallTime) {
         let state = &mut *self.0.lock();
         if snapshot.mesh != state.plan.mesh {
             return;
@@ -338,47 +338,47 @@ impl WatermarkTracker {
         for (sender, checkpoints) in snapshot.feeds {
             for (backlog, mut checkpoint) in checkpoints {
                 let Some(feed) = state.feeds.get_mut(&FeedKey::new(&sender, &backlog)) else { continue };
-                if is_own || feed.feed.competitors.contains(&snapshot.name) {
-                    checkpoint.keep_to(&state.plan.sites);
-                    feed.learn(checkpoint, now);
+                if is_own || feed.config.competing_consumers.contains(&snapshot.name) {
+                    checkpoint.retain_origins(&state.plan.sites);
+                    feed.merge_checkpoint(checkpoint, now);
                 }
             }
         }
 
         if is_own {
-            state.gaps = Gaps::of(snapshot.gaps);
+            state.gaps = GapHistory::from_saved(snapshot.gaps);
             state.planned_at = snapshot.planned_ms;
             state.reader_spools = snapshot.reader_spools;
-            state.reconciliation.rerouted = snapshot.rerouted;
+            state.reconciliation.rerouted_range = snapshot.rerouted;
             state.reconciliation.routes = snapshot.routes;
-            state.reconciliation.routes.follow(&state.plan.outlets);
+            state.reconciliation.routes.reconfigure(&state.plan.outlets);
         } else {
-            state.reconciliation.in_progress_elsewhere.insert(snapshot.name, snapshot.in_progress);
+            state.reconciliation.in_progress_by_competitor.insert(snapshot.name, snapshot.in_progress);
         }
     }
 
     /// Restores this node's own `snapshot` at startup.
-    pub(crate) fn restore(&self, snapshot: Saved, now: Wall) {
+    pub(crate) fn restore(&self, snapshot: WatermarkSnapshot, now: WallTime) {
         self.check_for_unavailable_records(&snapshot, now);
-        self.set_spool_created(snapshot.spool_created_ms);
-        self.learn(snapshot, now);
+        self.set_spool_created_at(snapshot.spool_created_ms);
+        self.merge_snapshot(snapshot, now);
     }
 
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
     /// spool.
-    pub(crate) fn arrived(&self, queue: &str, now: Wall) -> Times {
+    pub(crate) fn input_watermarks(&self, queue: &str, now: WallTime) -> OriginWatermarks {
         let state = self.0.lock();
 
-        let mut watermarks = Times::new();
+        let mut watermarks = OriginWatermarks::new();
         if state.plan.is_origin {
             // More recent lines may still be waiting for their commit.
-            watermarks.insert(state.plan.node.clone(), now - state.plan.commit_time);
+            watermarks.insert(state.plan.node.clone(), now - state.plan.max_commit_delay);
         }
 
         let mut unknown_origins = BTreeSet::new();
-        for feed in state.feeds.values().filter(|feed| feed.feed.queue == queue) {
+        for feed in state.feeds.values().filter(|feed| feed.config.queue == queue) {
             for origin in feed.origins() {
-                let Some(feed_watermark) = feed.time_of(origin) else {
+                let Some(feed_watermark) = feed.effective_watermark(origin) else {
                     unknown_origins.insert(origin);
                     continue;
                 };
@@ -393,14 +393,19 @@ impl WatermarkTracker {
     }
 
     /// Caps the input `watermarks` at the oldest metrics that are still in the `backlog`.
-    pub(crate) fn hold_back(&self, watermarks: &mut Times, backlog: &Waiting, now: Wall) {
+    pub(crate) fn cap_at_backlog(
+        &self,
+        watermarks: &mut OriginWatermarks,
+        backlog: &BacklogAcceptTimes,
+        now: WallTime,
+    ) {
         let state = self.0.lock();
 
         // A site that has been rerouted may still have batches here, or lines in ring batches.
         let mut sites_with_backlog: Vec<_> = backlog.by_site.keys().collect();
-        if let Some(mixed_batches) = backlog.of_any_site {
+        if let Some(mixed_batches) = backlog.unknown_site {
             for (site, &planned_at) in &state.planned_at {
-                if mixed_batches.first < planned_at + LATE_AFTER {
+                if mixed_batches.first < planned_at + LATE_THRESHOLD {
                     sites_with_backlog.push(site);
                 }
             }
@@ -420,10 +425,10 @@ impl WatermarkTracker {
 
         // A batch with a future accept time has an unknown age, so the watermark is unknown too. Minor clock skew is
         // tolerated.
-        let skew_limit = now + LATE_AFTER;
+        let skew_limit = now + LATE_THRESHOLD;
         watermarks.retain(|origin, _| {
             let origin_batches = if *origin == state.plan.node {
-                backlog.of_any_site
+                backlog.unknown_site
             } else {
                 backlog.by_site.get(origin).copied()
             };
@@ -435,41 +440,41 @@ impl WatermarkTracker {
 
     /// Records the metrics that this node's spool has evicted without an acknowledgement: those that it has given up on,
     /// newest first, and those whose acknowledgement it still awaits.
-    pub(crate) fn set_unacknowledged(
+    pub(crate) fn set_evicted_metrics(
         &self,
         abandoned_metrics: Vec<UnverifiedMetrics>,
         awaited_metrics: Vec<UnverifiedMetrics>,
     ) {
         let state = &mut *self.0.lock();
-        let to_range = |metrics| Unverified::of_spool(&state.plan.node, metrics);
-        state.unacknowledged = abandoned_metrics.into_iter().map(to_range).collect();
-        state.evicted = awaited_metrics.into_iter().map(to_range).collect();
+        let to_range = |metrics| UnverifiedRange::from_evicted_metrics(&state.plan.node, metrics);
+        state.abandoned_evictions = abandoned_metrics.into_iter().map(to_range).collect();
+        state.awaited_evictions = awaited_metrics.into_iter().map(to_range).collect();
     }
 
     /// The names under which several agents are sending to this node.
-    pub(crate) fn duplicate_agents(&self, now: Wall) -> Vec<String> {
-        self.0.lock().agent_processes.duplicates(now)
+    pub(crate) fn duplicate_agents(&self, now: WallTime) -> Vec<String> {
+        self.0.lock().agent_processes.duplicate_names(now)
     }
 
     /// Adds the `progress` of requested replays to the next watermark of `backlog`.
-    pub(crate) fn report_replays(&self, backlog: &str, progress: Vec<ReplayProgress>) {
-        self.0.lock().replays.insert(backlog.to_owned(), progress);
+    pub(crate) fn set_replay_progress(&self, backlog: &str, progress: Vec<ReplayProgress>) {
+        self.0.lock().replay_progress.insert(backlog.to_owned(), progress);
     }
 
     /// Advances the outgoing watermarks of `outlet` to `watermarks` and publishes them to its next hop. `sent_messages`
     /// contains the messages in [`Self::queues_to_verify`], and the number of lines that the outlet has delivered.
-    pub(crate) fn pass(
+    pub(crate) fn advance_and_publish(
         &self,
-        outlet: &Outlet,
-        watermarks: Times,
-        sent_messages: Option<(NumberSet, u64)>,
-        now: Wall,
+        outlet: &MetricOutlet,
+        watermarks: OriginWatermarks,
+        sent_messages: Option<(SeqRangeSet, u64)>,
+        now: WallTime,
     ) {
         let state = &mut *self.0.lock();
 
-        let mut claim = Claim::default();
+        let mut claim = DeliveryClaim::default();
         if let Some((send_seqs, lines)) = sent_messages {
-            if matches!(outlet.leads_to, FarEnd::Broker { .. }) {
+            if matches!(outlet.destination, OutletDestination::Broker { .. }) {
                 claim.send_seqs = send_seqs;
                 claim.lines = Some(lines);
             } else {
@@ -478,30 +483,30 @@ impl WatermarkTracker {
         }
 
         // A former origin stays only while it still has a watermark here.
-        let outgoing = state.passed.entry(outlet.backlog.clone()).or_default();
+        let outgoing = state.outgoing_watermarks.entry(outlet.backlog.clone()).or_default();
         outgoing.retain(|origin, _| {
             *origin == state.plan.node || state.origins.contains(origin) || watermarks.contains_key(origin)
         });
-        advance(outgoing, watermarks, now);
+        advance_watermarks(outgoing, watermarks, now);
 
         // The path ends at a database, where the watermarks are only reported.
-        if !matches!(outlet.leads_to, FarEnd::Database(_)) {
+        if !matches!(outlet.destination, OutletDestination::Database(_)) {
             claim.times = outgoing.clone();
             state.publish_watermark(&outlet.backlog, claim, now);
         }
     }
 
     /// Prevents a clock step from being counted as a stall. Call this before classifying the sites at `now`.
-    pub(crate) fn follow_clock(&self, now: Reading) {
-        self.0.lock().progress.follow_clock(now.stepped);
+    pub(crate) fn adjust_for_clock_steps(&self, now: ClockReading) {
+        self.0.lock().progress.adjust_for_clock_steps(now.wall_offset);
     }
 
     /// Completes an update: records the current origins, their progress, and any gaps that opened or were filled.
-    pub(crate) fn finish_update(&self, now: Wall) {
-        let views = self.shown(now);
+    pub(crate) fn finish_update(&self, now: WallTime) {
+        let views = self.views(now);
         let state = &mut *self.0.lock();
-        state.gaps.note(&views, now);
-        state.reader_spools.forget_removed(&state.plan.sites, now);
+        state.gaps.update(&views, now);
+        state.reader_spools.forget_removed_readers(&state.plan.sites, now);
 
         let site_watermarks = views
             .into_iter()
@@ -515,48 +520,54 @@ impl WatermarkTracker {
     }
 
     /// Returns the gaps, newest first.
-    pub(crate) fn gaps(&self) -> Vec<Gap> {
-        self.0.lock().gaps.all()
+    pub(crate) fn gaps(&self) -> Vec<DeliveryGap> {
+        self.0.lock().gaps.to_vec()
     }
 
     /// The unverified ranges, newest first.
-    pub(crate) fn unverified(&self) -> Vec<Unverified> {
+    pub(crate) fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
         let state = self.0.lock();
 
         let mut ranges = Vec::new();
         for (key, feed) in &state.feeds {
-            ranges.extend(feed.proof.gaps.ranges(&key.sender));
+            ranges.extend(feed.checkpoint.unverified.ranges(&key.sender));
         }
-        ranges.extend_from_slice(&state.unacknowledged);
-        ranges.extend_from_slice(&state.evicted);
-        ranges.extend(state.reconciliation.rerouted.clone());
+        ranges.extend_from_slice(&state.abandoned_evictions);
+        ranges.extend_from_slice(&state.awaited_evictions);
+        ranges.extend(state.reconciliation.rerouted_range.clone());
         ranges.extend_from_slice(&state.reader_spools.unverified);
 
-        Unverified::merged(ranges.into_iter())
+        UnverifiedRange::sort_and_dedup(ranges.into_iter())
     }
 
     /// Returns the state to persist across restarts.
-    pub(crate) fn for_file(&self) -> Saved {
-        let snapshot = self.proofs(|feed| Some(feed.lasting(RANGES_MIN)));
+    pub(crate) fn snapshot_for_file(&self) -> WatermarkSnapshot {
+        let snapshot = self.snapshot_feeds(|feed| Some(feed.checkpoint_for_file(MIN_RANGES_PER_FEED)));
 
         let state = self.0.lock();
-        Saved {
+        WatermarkSnapshot {
             planned_ms: state.planned_at.clone(),
-            spool_created_ms: state.spool_created,
-            gaps: state.gaps.all(),
+            spool_created_ms: state.spool_created_at,
+            gaps: state.gaps.to_vec(),
             competitors: state.plan.competitors.iter().map(|competitor| competitor.name.clone()).collect(),
             routes: state.reconciliation.routes.clone(),
-            rerouted: state.reconciliation.rerouted.clone(),
+            rerouted: state.reconciliation.rerouted_range.clone(),
             reader_spools: state.reader_spools.clone(),
             ..snapshot
         }
     }
 
     /// Returns a snapshot of the feeds for which `to_checkpoint` returns a checkpoint.
-    fn proofs(&self, to_checkpoint: impl Fn(&FeedState) -> Option<Proof>) -> Saved {
+    fn snapshot_feeds(
+        &self,
+        to_checkpoint: impl Fn(&FeedState) -> Option<FeedCheckpoint>,
+    ) -> WatermarkSnapshot {
         let state = self.0.lock();
-        let mut snapshot =
-            Saved { mesh: state.plan.mesh.clone(), name: state.plan.node.clone(), ..Saved::default() };
+        let mut snapshot = WatermarkSnapshot {
+            mesh: state.plan.mesh.clone(),
+            name: state.plan.node.clone(),
+            ..WatermarkSnapshot::default()
+        };
 
         for (key, feed) in &state.feeds {
             if let Some(checkpoint) = to_checkpoint(feed) {
@@ -568,34 +579,34 @@ impl WatermarkTracker {
     }
 }
 
-impl State {
+impl WatermarkTrackerState {
     /// Hands a watermark with this `claim` to the connections of `backlog`.
-    fn publish_watermark(&mut self, backlog: &str, claim: Claim, now: Wall) {
+    fn publish_watermark(&mut self, backlog: &str, claim: DeliveryClaim, now: WallTime) {
         let started_at = *self.started_at.get_or_insert(now);
-        let replays = self.replays.remove(backlog);
-        let own_ranges = self.unacknowledged.iter().chain(&self.reconciliation.rerouted);
+        let replays = self.replay_progress.remove(backlog);
+        let own_ranges = self.abandoned_evictions.iter().chain(&self.reconciliation.rerouted_range);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
-        let watermark = Watermark {
+        let watermark = WatermarkMessage {
             mesh: self.plan.mesh.clone(),
             sender: self.plan.node.clone(),
             backlog: backlog.to_owned(),
-            told_ms: now,
+            sent_at: now,
             started_ms: Some(started_at),
-            spool_created_ms: self.spool_created,
+            spool_created_ms: self.spool_created_at,
             unverified: latest_unverified.cloned(),
             replays,
             claim,
         };
 
-        let publisher = self.watermarks.entry(backlog.to_owned()).or_default();
-        publisher.send_replace(watermark.write());
+        let publisher = self.publishers.entry(backlog.to_owned()).or_default();
+        publisher.send_replace(watermark.encode());
     }
 }
 
 /// The accept time of the oldest batch in `backlog` that may contain metrics from `origin`.
-fn oldest_accept_time(backlog: &Waiting, origin: &str) -> Option<Wall> {
-    match (backlog.by_site.get(origin), &backlog.of_any_site) {
+fn oldest_accept_time(backlog: &BacklogAcceptTimes, origin: &str) -> Option<WallTime> {
+    match (backlog.by_site.get(origin), &backlog.unknown_site) {
         (Some(site_batches), Some(mixed_batches)) => Some(site_batches.first.min(mixed_batches.first)),
         (Some(batches), None) | (None, Some(batches)) => Some(batches.first),
         (None, None) => None,

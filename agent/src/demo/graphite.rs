@@ -8,28 +8,32 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::ledger::Ledger;
-use crate::demo::sockets::serve_each;
+use crate::demo::ledger::MetricLedger;
+use crate::demo::sockets::serve_connections;
 
 /// Read buffer size. A longer line resets the connection.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Counts incoming lines in `ledger` until `stop`.
-pub(super) async fn serve(listener: TcpListener, ledger: Ledger, stop: CancellationToken) -> Result<()> {
-    serve_each(listener, stop, |stream| count(stream, ledger.clone())).await
+pub(super) async fn serve(
+    listener: TcpListener,
+    ledger: MetricLedger,
+    stop: CancellationToken,
+) -> Result<()> {
+    serve_connections(listener, stop, |stream| record_connection_lines(stream, ledger.clone())).await
 }
 
 /// Counts the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last
 /// byte was read.
-async fn count(mut stream: TcpStream, ledger: Ledger) -> std::io::Result<()> {
-    let mut buffer = Vec::with_capacity(READ_BYTES);
+async fn record_connection_lines(mut stream: TcpStream, ledger: MetricLedger) -> std::io::Result<()> {
+    let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
     while stream.read_buf(&mut buffer).await? > 0 {
         if let Some(last_newline) = memchr::memrchr(b'\n', &buffer) {
-            ledger.enter(&buffer[..=last_newline]);
+            ledger.record_lines(&buffer[..=last_newline]);
             buffer.drain(..=last_newline);
         }
 
-        if buffer.len() >= READ_BYTES {
+        if buffer.len() >= READ_BUFFER_BYTES {
             // This makes the kernel send a reset, because a FIN would be a receipt.
             stream.set_zero_linger()?;
             return Err(std::io::Error::other("line too long"));
@@ -45,10 +49,10 @@ mod tests {
     use super::*;
 
     /// Runs `test` against a mock Graphite.
-    async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &Ledger)) {
+    async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &MetricLedger)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let ledger = Ledger::default();
+        let ledger = MetricLedger::default();
         let stop = CancellationToken::new();
 
         let server = serve(listener, ledger.clone(), stop.clone());
@@ -70,7 +74,7 @@ mod tests {
             stream.shutdown().await.unwrap();
 
             assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "a FIN");
-            assert_eq!((ledger.counts().metrics, ledger.counts().copies), (2, 1));
+            assert_eq!((ledger.counts().metrics, ledger.counts().duplicates), (2, 1));
         })
         .await;
     }
@@ -83,7 +87,7 @@ mod tests {
             stream.shutdown().await.unwrap();
 
             assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
-            assert_eq!((ledger.counts().metrics, ledger.counts().odd), (1, 0));
+            assert_eq!((ledger.counts().metrics, ledger.counts().malformed), (1, 0));
         })
         .await;
     }
@@ -93,10 +97,10 @@ mod tests {
         with_graphite(async |address, ledger| {
             let mut stream = TcpStream::connect(address).await.unwrap();
             // The reset may arrive while the client still writes.
-            drop(stream.write_all(&vec![b'x'; 4 * READ_BYTES]).await);
+            drop(stream.write_all(&vec![b'x'; 4 * READ_BUFFER_BYTES]).await);
 
             assert!(stream.read(&mut [0; 8]).await.is_err(), "a reset");
-            assert_eq!(ledger.counts().odd, 0);
+            assert_eq!(ledger.counts().malformed, 0);
         })
         .await;
     }

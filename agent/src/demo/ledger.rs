@@ -11,75 +11,75 @@ use parking_lot::Mutex;
 
 /// A ledger. Cheap to clone. Clones share their content.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Ledger(Arc<Mutex<Entries>>);
+pub(crate) struct MetricLedger(Arc<Mutex<MetricLedgerState>>);
 
 #[derive(Debug, Default)]
-struct Entries {
-    seconds: HashMap<Box<[u8]>, Seconds>,
-    counts: Counts,
+struct MetricLedgerState {
+    timestamps_by_name: HashMap<Box<[u8]>, TimestampSet>,
+    counts: LedgerCounts,
 }
 
 /// The totals of a ledger.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct LedgerCounts {
     /// Distinct metrics.
     pub(crate) metrics: u64,
     /// Duplicates of metrics already recorded.
-    pub(crate) copies: u64,
+    pub(crate) duplicates: u64,
     /// Lines that do not have the form `name value timestamp`.
-    pub(crate) odd: u64,
+    pub(crate) malformed: u64,
 }
 
-impl Ledger {
+impl MetricLedger {
     /// Records LF-terminated `lines`.
-    pub(crate) fn enter(&self, lines: &[u8]) {
+    pub(crate) fn record_lines(&self, lines: &[u8]) {
         let mut entries = self.0.lock();
         for line in lines.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()) {
-            entries.enter(line);
+            entries.record_line(line);
         }
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> LedgerCounts {
         self.0.lock().counts
     }
 
     /// The number of metrics in this ledger that `other` does not have.
-    pub(crate) fn missing_in(&self, other: &Self) -> u64 {
+    pub(crate) fn count_missing_in(&self, other: &Self) -> u64 {
         let entries = self.0.lock();
         let other = other.0.lock();
-        let no_timestamps = Seconds::default();
+        let no_timestamps = TimestampSet::default();
 
         let mut missing_count = 0;
-        for (name, timestamps) in &entries.seconds {
-            let other_timestamps = other.seconds.get(name).unwrap_or(&no_timestamps);
-            missing_count += timestamps.missing_in(other_timestamps);
+        for (name, timestamps) in &entries.timestamps_by_name {
+            let other_timestamps = other.timestamps_by_name.get(name).unwrap_or(&no_timestamps);
+            missing_count += timestamps.count_missing_in(other_timestamps);
         }
         missing_count
     }
 }
 
-impl Entries {
-    fn enter(&mut self, line: &[u8]) {
-        let Some((name, timestamp)) = identity(line) else {
-            self.counts.odd += 1;
+impl MetricLedgerState {
+    fn record_line(&mut self, line: &[u8]) {
+        let Some((name, timestamp)) = parse_name_and_timestamp(line) else {
+            self.counts.malformed += 1;
             return;
         };
 
         // `entry` needs an owned name, so use it only for a new series.
-        let is_new = match self.seconds.get_mut(name) {
+        let is_new = match self.timestamps_by_name.get_mut(name) {
             Some(timestamps) => timestamps.insert(timestamp),
-            None => self.seconds.entry(name.into()).or_default().insert(timestamp),
+            None => self.timestamps_by_name.entry(name.into()).or_default().insert(timestamp),
         };
         if is_new {
             self.counts.metrics += 1;
         } else {
-            self.counts.copies += 1;
+            self.counts.duplicates += 1;
         }
     }
 }
 
 /// Returns name and timestamp of `name value timestamp`.
-fn identity(line: &[u8]) -> Option<(&[u8], i64)> {
+fn parse_name_and_timestamp(line: &[u8]) -> Option<(&[u8], i64)> {
     let mut fields = line.split(|&byte| byte == b' ');
     let name = fields.next()?;
     let _value = fields.next()?;
@@ -94,9 +94,9 @@ fn identity(line: &[u8]) -> Option<(&[u8], i64)> {
 
 /// A set of timestamps in seconds, stored as sorted, non-adjacent ranges.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Seconds(Vec<TimestampRange>);
+struct TimestampSet(Vec<TimestampRange>);
 
-impl Seconds {
+impl TimestampSet {
     /// Adds a timestamp. Returns `false` if it was already in the set.
     fn insert(&mut self, timestamp: i64) -> bool {
         let ranges = &mut self.0;
@@ -120,12 +120,12 @@ impl Seconds {
         true
     }
 
-    fn missing_in(&self, other: &Self) -> u64 {
-        self.0.iter().map(|&range| range.len() - other.covered(range)).sum()
+    fn count_missing_in(&self, other: &Self) -> u64 {
+        self.0.iter().map(|&range| range.len() - other.count_within(range)).sum()
     }
 
     /// How many timestamps of the set are within `bounds`.
-    fn covered(&self, bounds: TimestampRange) -> u64 {
+    fn count_within(&self, bounds: TimestampRange) -> u64 {
         let start = self.0.partition_point(|range| range.last < bounds.first);
         self.0[start..]
             .iter()
@@ -161,44 +161,44 @@ mod tests {
 
     use super::*;
 
-    fn counts(metrics: u64, copies: u64, odd: u64) -> Counts {
-        Counts { metrics, copies, odd }
+    fn counts(metrics: u64, copies: u64, odd: u64) -> LedgerCounts {
+        LedgerCounts { metrics, duplicates: copies, malformed: odd }
     }
 
     #[test]
     fn metrics_are_counted_by_name_and_second() {
-        let ledger = Ledger::default();
-        ledger.enter(b"a 1 10\na 1 11\nb 1 10\na 2 10\n");
+        let ledger = MetricLedger::default();
+        ledger.record_lines(b"a 1 10\na 1 11\nb 1 10\na 2 10\n");
         assert_eq!(ledger.counts(), counts(3, 1, 0));
     }
 
     #[test]
     fn invalid_lines_are_counted_separately() {
-        let ledger = Ledger::default();
-        ledger.enter(b"a 1\na 1 x\na 1 1 1\n\n\xff\na 1 99999999999999999999\na 1 1\n");
+        let ledger = MetricLedger::default();
+        ledger.record_lines(b"a 1\na 1 x\na 1 1 1\n\n\xff\na 1 99999999999999999999\na 1 1\n");
         assert_eq!(ledger.counts(), counts(1, 0, 5));
     }
 
     #[test]
     fn metrics_that_never_arrived_are_missing() {
-        let sender = Ledger::default();
-        let receiver = Ledger::default();
-        sender.enter(b"a 1 10\na 1 11\na 1 12\nb 1 10\n");
-        assert_eq!(sender.missing_in(&receiver), 4);
+        let sender = MetricLedger::default();
+        let receiver = MetricLedger::default();
+        sender.record_lines(b"a 1 10\na 1 11\na 1 12\nb 1 10\n");
+        assert_eq!(sender.count_missing_in(&receiver), 4);
 
-        receiver.enter(b"a 1 11\nstranger 1 1\n");
-        assert_eq!(sender.missing_in(&receiver), 3);
+        receiver.record_lines(b"a 1 11\nstranger 1 1\n");
+        assert_eq!(sender.count_missing_in(&receiver), 3);
 
-        receiver.enter(b"b 1 10\na 1 12\na 1 10\n");
-        assert_eq!(sender.missing_in(&receiver), 0);
+        receiver.record_lines(b"b 1 10\na 1 12\na 1 10\n");
+        assert_eq!(sender.count_missing_in(&receiver), 0);
     }
 
     #[test]
-    fn consecutive_seconds_take_one_span() {
-        let mut seconds = Seconds::default();
+    fn consecutive_timestamps_form_one_range() {
+        let mut seconds = TimestampSet::default();
         assert!((0..1000).filter(|second| second % 3 != 1).all(|second| seconds.insert(second)));
         assert!((0..1000).filter(|second| second % 3 == 1).all(|second| seconds.insert(second)));
-        assert_eq!(seconds, Seconds(vec![TimestampRange { first: 0, last: 999 }]));
+        assert_eq!(seconds, TimestampSet(vec![TimestampRange { first: 0, last: 999 }]));
     }
 
     proptest! {
@@ -207,20 +207,20 @@ mod tests {
             timestamps in prop::collection::vec(0..40_i64, 0..60),
             other_timestamps in prop::collection::vec(0..40_i64, 0..60),
         ) {
-            let mut ranges = Seconds::default();
+            let mut ranges = TimestampSet::default();
             let mut set = BTreeSet::new();
             for timestamp in timestamps {
                 prop_assert_eq!(ranges.insert(timestamp), set.insert(timestamp));
             }
             prop_assert!(ranges.0.windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
 
-            let mut other_ranges = Seconds::default();
+            let mut other_ranges = TimestampSet::default();
             let mut other_set = BTreeSet::new();
             for timestamp in other_timestamps {
                 other_ranges.insert(timestamp);
                 other_set.insert(timestamp);
             }
-            prop_assert_eq!(ranges.missing_in(&other_ranges), set.difference(&other_set).count() as u64);
+            prop_assert_eq!(ranges.count_missing_in(&other_ranges), set.difference(&other_set).count() as u64);
         }
     }
 }

@@ -15,40 +15,40 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::sockets::serve_each;
+use crate::demo::sockets::serve_connections;
 
 /// The delay in each direction, as between the US east coast and Frankfurt.
-pub(crate) const ONE_WAY: Duration = Duration::from_millis(40);
+pub(crate) const ONE_WAY_LATENCY: Duration = Duration::from_millis(40);
 /// Maximum chunk size.
-const CHUNK_BYTES: usize = 16 * 1024;
+const MAX_CHUNK_BYTES: usize = 16 * 1024;
 /// Maximum number of chunks in transit per direction. At 40 ms, this allows 100 MB/s.
-const CHUNKS: usize = 256;
+const MAX_CHUNKS_IN_TRANSIT: usize = 256;
 /// How long a new connection hangs during an outage before the proxy resets it.
-const HANG_MAX: Duration = Duration::from_secs(30);
+const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to the link. Clones control the same link.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DemoLink {
-    cut: watch::Sender<bool>,
-    carried: Arc<AtomicU64>,
+    is_cut: watch::Sender<bool>,
+    forwarded_bytes: Arc<AtomicU64>,
 }
 
 impl DemoLink {
-    pub(crate) fn cut(&self) {
-        self.cut.send_replace(true);
+    pub(crate) fn start_outage(&self) {
+        self.is_cut.send_replace(true);
     }
 
-    pub(crate) fn restore(&self) {
-        self.cut.send_replace(false);
+    pub(crate) fn end_outage(&self) {
+        self.is_cut.send_replace(false);
     }
 
     pub(crate) fn is_cut(&self) -> bool {
-        *self.cut.borrow()
+        *self.is_cut.borrow()
     }
 
     /// The number of bytes that have reached the upstream so far.
-    pub(super) fn carried_bytes(&self) -> u64 {
-        self.carried.load(Ordering::Relaxed)
+    pub(super) fn forwarded_bytes(&self) -> u64 {
+        self.forwarded_bytes.load(Ordering::Relaxed)
     }
 
     /// Forwards every connection on `listener` to `upstream`, until `stop`.
@@ -58,12 +58,12 @@ impl DemoLink {
         upstream: SocketAddr,
         stop: CancellationToken,
     ) -> Result<()> {
-        serve_each(listener, stop, |client| self.clone().connect(client, upstream)).await
+        serve_connections(listener, stop, |client| self.clone().proxy_connection(client, upstream)).await
     }
 
-    async fn connect(self, mut client: TcpStream, upstream: SocketAddr) -> std::io::Result<()> {
-        let mut outage = self.cut.subscribe();
-        let is_up = timeout(HANG_MAX, outage.wait_for(|is_cut| !is_cut)).await.is_ok();
+    async fn proxy_connection(self, mut client: TcpStream, upstream: SocketAddr) -> std::io::Result<()> {
+        let mut outage = self.is_cut.subscribe();
+        let is_up = timeout(OUTAGE_CONNECT_TIMEOUT, outage.wait_for(|is_cut| !is_cut)).await.is_ok();
         if !is_up {
             // The kernel now sends RST instead of FIN when the stream is dropped.
             return client.set_zero_linger();
@@ -76,8 +76,8 @@ impl DemoLink {
         let must_reset = {
             let (from_client, to_client) = client.split();
             let (from_upstream, to_upstream) = upstream.split();
-            let outbound = carry(from_client, to_upstream, Some(&self.carried));
-            let inbound = carry(from_upstream, to_client, None);
+            let outbound = copy_with_latency(from_client, to_upstream, Some(&self.forwarded_bytes));
+            let inbound = copy_with_latency(from_upstream, to_client, None);
             tokio::select! {
                 biased;
                 _ = outage.wait_for(|is_cut| *is_cut) => true,
@@ -93,20 +93,20 @@ impl DemoLink {
     }
 }
 
-/// Copies one direction until its half-close. Each chunk arrives after [`ONE_WAY`].
-async fn carry(
+/// Copies one direction until its half-close. Each chunk arrives after [`ONE_WAY_LATENCY`].
+async fn copy_with_latency(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     byte_counter: Option<&AtomicU64>,
 ) -> std::io::Result<()> {
-    let (chunk_sender, mut chunk_receiver) = mpsc::channel(CHUNKS);
+    let (chunk_sender, mut chunk_receiver) = mpsc::channel(MAX_CHUNKS_IN_TRANSIT);
 
     let read_loop = async move {
         loop {
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let mut chunk = Vec::with_capacity(MAX_CHUNK_BYTES);
             let is_eof = reader.read_buf(&mut chunk).await? == 0;
 
-            let arrives_at = Instant::now() + ONE_WAY;
+            let arrives_at = Instant::now() + ONE_WAY_LATENCY;
             let send_result = chunk_sender.send((arrives_at, chunk)).await;
             if is_eof || send_result.is_err() {
                 return Ok(());
@@ -149,7 +149,7 @@ mod tests {
             test(&link, proxy_address, &upstream_listener).await;
             stop.cancel();
         };
-        let (result, ()) = tokio::join!(proxy, timeout(HANG_MAX, client).map(Result::unwrap));
+        let (result, ()) = tokio::join!(proxy, timeout(OUTAGE_CONNECT_TIMEOUT, client).map(Result::unwrap));
         result.unwrap();
     }
 
@@ -170,7 +170,7 @@ mod tests {
             text.clear();
             client.read_to_string(&mut text).await.unwrap();
             assert_eq!(text, "back");
-            assert_eq!(link.carried_bytes(), 5);
+            assert_eq!(link.forwarded_bytes(), 5);
         })
         .await;
     }
@@ -181,7 +181,7 @@ mod tests {
             let mut client = TcpStream::connect(proxy_address).await.unwrap();
             let (mut upstream, _) = upstream_listener.accept().await.unwrap();
 
-            link.cut();
+            link.start_outage();
             assert!(link.is_cut());
             assert_eq!(client.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
             assert_eq!(upstream.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
@@ -190,7 +190,7 @@ mod tests {
             client.write_all(b"x").await.unwrap();
             assert!(upstream_listener.accept().now_or_never().is_none());
 
-            link.restore();
+            link.end_outage();
             let (mut upstream, _) = upstream_listener.accept().await.unwrap();
             assert_eq!(upstream.read_u8().await.unwrap(), b'x');
         })

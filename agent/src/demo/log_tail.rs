@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// Maximum number of lines to keep.
-const LINES_MAX: usize = 100;
+const MAX_LOG_LINES: usize = 100;
 
 /// A log writer that keeps the last lines. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -26,7 +26,7 @@ impl io::Write for LogTail {
         let mut lines = self.0.lock();
         lines.extend(String::from_utf8_lossy(event).lines().map(str::to_owned));
 
-        let surplus = lines.len().saturating_sub(LINES_MAX);
+        let surplus = lines.len().saturating_sub(MAX_LOG_LINES);
         lines.drain(..surplus);
         Ok(event.len())
     }
@@ -45,12 +45,12 @@ mod tests {
     #[test]
     fn only_the_last_lines_are_kept() {
         let log = LogTail::default();
-        for line in 0..LINES_MAX + 2 {
+        for line in 0..MAX_LOG_LINES + 2 {
             log.clone().write_all(format!("{line}\n").as_bytes()).unwrap();
         }
 
         let lines = log.lines();
-        assert_eq!((lines.len(), lines[0].as_str()), (LINES_MAX, "2"));
+        assert_eq!((lines.len(), lines[0].as_str()), (MAX_LOG_LINES, "2"));
     }
 
     #[test]

@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use forwarder::http;
-use forwarder::tls::TlsOnce;
+use forwarder::tls::LazyTlsCredentials;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::ledger::{Counts, Ledger};
+use crate::demo::ledger::{LedgerCounts, MetricLedger};
 use crate::demo::link::DemoLink;
 use crate::demo::sockets::NodePorts;
-use crate::status::Status;
+use crate::status::NodeStatus;
 
 /// Poll interval.
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval during startup.
-const START_EVERY: Duration = Duration::from_millis(20);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Startup timeout for the mesh.
-const START_MAX: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Response timeout for a node.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of a node's status that the demo displays.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,9 +39,9 @@ pub(crate) struct NodeSnapshot {
     pub(crate) link: String,
 }
 
-impl From<Status> for NodeSnapshot {
-    fn from(status: Status) -> Self {
-        let Status { now_ms, links, spool, .. } = status;
+impl From<NodeStatus> for NodeSnapshot {
+    fn from(status: NodeStatus) -> Self {
+        let NodeStatus { now_ms, links, spool, .. } = status;
         let link_state = match links.first() {
             Some(link) => link.state.to_string(),
             None => String::new(),
@@ -49,8 +49,8 @@ impl From<Status> for NodeSnapshot {
 
         Self {
             accepted: u64::try_from(spool.accepted.lines).unwrap_or(0),
-            backlog: u64::try_from(spool.waiting_lines()).unwrap_or(0),
-            oldest: now_ms.since(spool.oldest().unwrap_or(now_ms)),
+            backlog: u64::try_from(spool.backlog_lines()).unwrap_or(0),
+            oldest: now_ms.since(spool.oldest_accepted_at().unwrap_or(now_ms)),
             spool_bytes: spool.used_bytes,
             link: link_state,
         }
@@ -67,7 +67,7 @@ pub(crate) struct DemoSnapshot {
     pub(crate) consumer: NodeSnapshot,
     /// Bytes transferred over the link so far.
     pub(crate) link_bytes: u64,
-    pub(crate) graphite: Counts,
+    pub(crate) graphite: LedgerCounts,
     /// Metrics that us-east and dmz-web have acknowledged.
     pub(crate) accepted: u64,
     /// Metrics that have not reached Graphite yet. `None` until the producers have stopped.
@@ -77,7 +77,7 @@ pub(crate) struct DemoSnapshot {
 impl DemoSnapshot {
     /// The state before any metric was sent.
     #[cfg(test)]
-    pub(crate) fn nothing(at: Instant) -> Self {
+    pub(crate) fn empty(at: Instant) -> Self {
         Self {
             at,
             us: NodeSnapshot::default(),
@@ -85,20 +85,20 @@ impl DemoSnapshot {
             eu: NodeSnapshot::default(),
             consumer: NodeSnapshot::default(),
             link_bytes: 0,
-            graphite: Counts::default(),
+            graphite: LedgerCounts::default(),
             accepted: 0,
             outstanding: None,
         }
     }
 
     /// Whether every link is up.
-    fn is_up(&self) -> bool {
+    fn are_all_links_up(&self) -> bool {
         [&self.us, &self.eu, &self.consumer].iter().all(|node| node.link == "up")
     }
 
     /// Whether the demo can end: the producers have stopped, and every metric has arrived or no agent has a
     /// backlog.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         let Some(outstanding) = self.outstanding else { return false };
 
         let has_backlog = [&self.us, &self.dmz, &self.eu].iter().any(|agent| agent.backlog > 0);
@@ -107,22 +107,22 @@ impl DemoSnapshot {
 }
 
 /// Polls the nodes and the demo's own counters.
-pub(super) struct Poller {
+pub(super) struct DemoPoller {
     pub(super) ports: NodePorts,
     pub(super) link: DemoLink,
     /// The metrics that us-east and dmz-web have acknowledged.
-    pub(super) accepted: Ledger,
+    pub(super) accepted: MetricLedger,
     /// The metrics that have reached Graphite.
-    pub(super) arrived: Ledger,
+    pub(super) arrived: MetricLedger,
     /// Cancelled once the producers have stopped.
-    pub(super) produced: CancellationToken,
+    pub(super) producers_stopped: CancellationToken,
 }
 
-impl Poller {
+impl DemoPoller {
     /// Polls every component once, in data flow order, so that a metric that has left one component is counted in a
     /// later one.
     async fn poll(&self) -> Result<DemoSnapshot> {
-        let producers_have_stopped = self.produced.is_cancelled();
+        let producers_have_stopped = self.producers_stopped.is_cancelled();
         Ok(DemoSnapshot {
             accepted: self.accepted.counts().metrics,
             us: poll_node(self.ports.us.http.address).await?,
@@ -130,39 +130,39 @@ impl Poller {
             eu: poll_node(self.ports.eu.http.address).await?,
             consumer: poll_node(self.ports.consumer_http.address).await?,
             at: Instant::now(),
-            link_bytes: self.link.carried_bytes(),
+            link_bytes: self.link.forwarded_bytes(),
             graphite: self.arrived.counts(),
-            outstanding: if producers_have_stopped { Some(self.outstanding()) } else { None },
+            outstanding: if producers_have_stopped { Some(self.count_undelivered()) } else { None },
         })
     }
 
     /// Returns how many metrics have not reached Graphite yet. Comparing the totals gives a cheap lower bound. Only if
     /// that is zero are the ledgers compared in full, which is slow and locks them.
-    fn outstanding(&self) -> u64 {
+    fn count_undelivered(&self) -> u64 {
         let lower_bound = self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics);
         if lower_bound > 0 {
             return lower_bound;
         }
-        self.accepted.missing_in(&self.arrived)
+        self.accepted.count_missing_in(&self.arrived)
     }
 
     /// Waits until every node responds and every link is up.
-    pub(super) async fn first_poll(&self) -> Result<DemoSnapshot> {
+    pub(super) async fn wait_for_startup(&self) -> Result<DemoSnapshot> {
         let started_at = Instant::now();
         loop {
             let result = self.poll().await;
-            if result.as_ref().is_ok_and(DemoSnapshot::is_up) {
+            if result.as_ref().is_ok_and(DemoSnapshot::are_all_links_up) {
                 return result;
             }
 
-            ensure!(started_at.elapsed() < START_MAX, "the mesh did not start in time: {result:?}");
-            sleep(START_EVERY).await;
+            ensure!(started_at.elapsed() < STARTUP_TIMEOUT, "the mesh did not start in time: {result:?}");
+            sleep(STARTUP_POLL_INTERVAL).await;
         }
     }
 
     /// Polls at a fixed interval and publishes the snapshots. Returns only on error.
-    pub(super) async fn keep_polling(&self, snapshots: watch::Sender<DemoSnapshot>) -> Result<()> {
-        let mut ticker = interval(POLL_EVERY);
+    pub(super) async fn publish_snapshots(&self, snapshots: watch::Sender<DemoSnapshot>) -> Result<()> {
+        let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
@@ -174,13 +174,13 @@ impl Poller {
 
 /// Summarizes the status of a node that has at most one outbound link.
 async fn poll_node(address: SocketAddr) -> Result<NodeSnapshot> {
-    Ok(status(address).await?.into())
+    Ok(fetch_status(address).await?.into())
 }
 
 /// Queries `/status.json`, as a monitoring tool would.
-pub(super) async fn status(address: SocketAddr) -> Result<Status> {
+pub(super) async fn fetch_status(address: SocketAddr) -> Result<NodeStatus> {
     let url = format!("http://{address}/status.json").parse()?;
-    let body = http::get(&url, TIMEOUT, &TlsOnce::default())
+    let body = http::get_text(&url, RESPONSE_TIMEOUT, &LazyTlsCredentials::default())
         .await
         .with_context(|| format!("no response from {address}"))?;
     serde_json::from_str(&body).with_context(|| format!("invalid response from {address}: {body}"))
@@ -201,7 +201,7 @@ mod tests {
             let oldest = Duration::from_millis(oldest_ms);
             let link = link.to_owned();
             let expected = NodeSnapshot { accepted: 9, backlog, oldest, spool_bytes: 8, link };
-            assert_eq!(NodeSnapshot::from(serde_json::from_str::<Status>(&status).unwrap()), expected);
+            assert_eq!(NodeSnapshot::from(serde_json::from_str::<NodeStatus>(&status).unwrap()), expected);
         };
 
         check(r#"[{"state":"down"}]"#, backlogs, (7, 600, "down"));
@@ -209,22 +209,22 @@ mod tests {
         check("[]", "[]", (0, 0, ""));
     }
 
-    fn check(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
+    fn assert_finished(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
         let agent = |backlog| NodeSnapshot { backlog, ..NodeSnapshot::default() };
-        let snapshot = DemoSnapshot::nothing(Instant::now());
+        let snapshot = DemoSnapshot::empty(Instant::now());
         let snapshot =
             DemoSnapshot { us: agent(us), dmz: agent(dmz), eu: agent(eu), outstanding, ..snapshot };
-        assert_eq!(snapshot.is_settled(), is_settled, "{snapshot:?}");
+        assert_eq!(snapshot.is_finished(), is_settled, "{snapshot:?}");
     }
 
     #[test]
     fn the_demo_is_settled_once_all_metrics_arrived_or_no_more_can() {
-        check(None, [0, 0, 0], false);
-        check(Some(1), [1, 0, 0], false);
-        check(Some(1), [0, 1, 0], false);
-        check(Some(1), [0, 0, 1], false);
-        check(Some(1), [0, 0, 0], true);
+        assert_finished(None, [0, 0, 0], false);
+        assert_finished(Some(1), [1, 0, 0], false);
+        assert_finished(Some(1), [0, 1, 0], false);
+        assert_finished(Some(1), [0, 0, 1], false);
+        assert_finished(Some(1), [0, 0, 0], true);
         // Everything has arrived. Only confirmations are outstanding.
-        check(Some(0), [1, 1, 1], true);
+        assert_finished(Some(0), [1, 1, 1], true);
     }
 }

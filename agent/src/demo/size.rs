@@ -1,7 +1,7 @@
 //! Human-readable byte sizes.
 
 /// Formats a size in its largest unit.
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
     for (unit, scale) in UNITS {
@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn sizes_have_a_unit() {
-        let texts = [0, 1023, 1024, 1536, 4 << 20, (4 << 30) - 1, 5 << 40].map(size);
+        let texts = [0, 1023, 1024, 1536, 4 << 20, (4 << 30) - 1, 5 << 40].map(format_size);
         assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "4.0 MiB", "3.9 GiB", "5.0 TiB"]);
     }
 }

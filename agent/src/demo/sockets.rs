@@ -44,23 +44,23 @@ pub(super) struct AgentPorts {
 }
 
 impl DemoSockets {
-    pub(super) async fn find() -> io::Result<Self> {
+    pub(super) async fn bind() -> io::Result<Self> {
         let any_port = (Ipv4Addr::LOCALHOST, 0);
         Ok(Self {
             graphite: TcpListener::bind(any_port).await?,
             link: TcpListener::bind(any_port).await?,
             nodes: NodePorts {
-                us: AgentPorts::take()?,
-                dmz: AgentPorts::take()?,
-                eu: AgentPorts::take()?,
-                consumer_http: ReservedPort::take()?,
+                us: AgentPorts::reserve()?,
+                dmz: AgentPorts::reserve()?,
+                eu: AgentPorts::reserve()?,
+                consumer_http: ReservedPort::reserve()?,
             },
         })
     }
 
     /// Returns the mesh of the demo, with its spools in `dir`. Its topology is parsed and checked like any
     /// other.
-    pub(super) fn mesh(&self, dir: &Path) -> Result<Mesh> {
+    pub(super) fn build_mesh(&self, dir: &Path) -> Result<Mesh> {
         let NodePorts { us, dmz, eu, consumer_http } = &self.nodes;
         let topology = format!(
             r#"
@@ -85,20 +85,20 @@ consumers:
     connections: 2
     listen: {{ http: "{consumer_http}" }}
 "#,
-            us = us.keys(&dir.join(US))?,
-            dmz = dmz.keys(&dir.join(DMZ))?,
-            eu = eu.keys(&dir.join(EU))?,
+            us = us.to_topology_yaml(&dir.join(US))?,
+            dmz = dmz.to_topology_yaml(&dir.join(DMZ))?,
+            eu = eu.to_topology_yaml(&dir.join(EU))?,
             graphite = self.graphite.local_addr()?,
             consumer_http = consumer_http.address,
         );
 
         let mut mesh = Topology::parse(&topology).context("the demo's topology")?;
-        self.lead_over_the_link(&mut mesh)?;
+        self.route_through_proxy(&mut mesh)?;
         Ok(mesh)
     }
 
     /// Points us-east at the proxy instead of eu. A topology cannot describe this proxy.
-    fn lead_over_the_link(&self, mesh: &mut Mesh) -> Result<()> {
+    fn route_through_proxy(&self, mesh: &mut Mesh) -> Result<()> {
         let proxy_address = self.link.local_addr()?;
         for link in mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward) {
             if let Upstream::Stomp(upstream) = &mut link.upstream {
@@ -110,16 +110,16 @@ consumers:
 }
 
 impl AgentPorts {
-    fn take() -> io::Result<Self> {
+    fn reserve() -> io::Result<Self> {
         Ok(Self {
-            stomp: ReservedPort::take()?,
-            graphite: ReservedPort::take()?,
-            http: ReservedPort::take()?,
+            stomp: ReservedPort::reserve()?,
+            graphite: ReservedPort::reserve()?,
+            http: ReservedPort::reserve()?,
         })
     }
 
     /// Returns the topology's keys for these ports and for the spool in `dir`.
-    fn keys(&self, dir: &Path) -> Result<String> {
+    fn to_topology_yaml(&self, dir: &Path) -> Result<String> {
         let stomp = self.stomp.address;
         let graphite = self.graphite.address;
         let http = self.http.address;
@@ -144,7 +144,7 @@ pub(super) struct ReservedPort {
 }
 
 impl ReservedPort {
-    fn take() -> io::Result<Self> {
+    fn reserve() -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
@@ -155,7 +155,7 @@ impl ReservedPort {
 }
 
 /// Runs `serve` in a task for each connection of `listener`, until `stop`.
-pub(super) async fn serve_each<F: Future<Output = io::Result<()>> + Send + 'static>(
+pub(super) async fn serve_connections<F: Future<Output = io::Result<()>> + Send + 'static>(
     listener: TcpListener,
     stop: CancellationToken,
     serve: impl Fn(TcpStream) -> F,
@@ -178,13 +178,13 @@ pub(super) async fn serve_each<F: Future<Output = io::Result<()>> + Send + 'stat
 mod tests {
     use std::collections::HashSet;
 
-    use topology::model::Protocol;
+    use topology::model::ListenProtocol;
 
     use super::*;
 
     #[tokio::test]
     async fn a_reserved_port_is_free_only_for_an_explicit_bind() {
-        let reserved: Vec<ReservedPort> = (0..200).map(|_| ReservedPort::take().unwrap()).collect();
+        let reserved: Vec<ReservedPort> = (0..200).map(|_| ReservedPort::reserve().unwrap()).collect();
         let ports: HashSet<u16> = reserved.iter().map(|reserved| reserved.address.port()).collect();
         assert_eq!(ports.len(), reserved.len());
 
@@ -199,22 +199,22 @@ mod tests {
 
     #[tokio::test]
     async fn the_topology_is_valid_for_any_spool_path() {
-        let sockets = DemoSockets::find().await.unwrap();
-        let mesh = sockets.mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
+        let sockets = DemoSockets::bind().await.unwrap();
+        let mesh = sockets.build_mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
 
         let agent = mesh.agent(DMZ).unwrap();
-        assert_eq!(agent.listen.plain(Protocol::Stomp), Some(sockets.nodes.dmz.stomp.address));
+        assert_eq!(agent.listen.plain_address(ListenProtocol::Stomp), Some(sockets.nodes.dmz.stomp.address));
         assert_eq!(agent.spool.dir, Path::new("/tmp/with: \"quotes\" {and} # more/dmz-web"));
         assert_eq!(
-            mesh.consumer(CONSUMER).unwrap().listen.plain(Protocol::Pages),
+            mesh.consumer(CONSUMER).unwrap().listen.plain_address(ListenProtocol::Status),
             Some(sockets.nodes.consumer_http.address)
         );
     }
 
     #[tokio::test]
     async fn only_the_us_agent_sends_over_the_link() {
-        let sockets = DemoSockets::find().await.unwrap();
-        let mesh = sockets.mesh(Path::new("/tmp/demo")).unwrap();
+        let sockets = DemoSockets::bind().await.unwrap();
+        let mesh = sockets.build_mesh(Path::new("/tmp/demo")).unwrap();
 
         let Upstream::Stomp(upstream) = &mesh.agent(US).unwrap().forward[0].upstream else { panic!() };
         assert_eq!(upstream.endpoints[0].to_string(), sockets.link.local_addr().unwrap().to_string());

@@ -8,19 +8,19 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::network::with_a_share;
+use crate::clients::network::quota_network;
 
 /// The open connections.
 #[derive(Debug, Default)]
-pub(super) struct Connections(Vec<Arc<Connection>>);
+pub(super) struct HttpConnectionLimiter(Vec<Arc<TrackedConnection>>);
 
 /// An open connection. The task that serves it holds a reference until the connection closes.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct TrackedConnection {
     /// `None` for loopback, which is exempt from the per-client limit.
     network: Option<IpAddr>,
     activity: Mutex<RequestActivity>,
-    closed: CancellationToken,
+    eviction: CancellationToken,
 }
 
 /// Whether a connection is busy, or since when it has been idle.
@@ -33,34 +33,35 @@ struct RequestActivity {
 
 /// Keeps a connection marked as busy until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Answering(Arc<Connection>);
+pub(super) struct ActiveRequestGuard(Arc<TrackedConnection>);
 
-impl Connections {
+impl HttpConnectionLimiter {
     /// Registers a connection from `peer`. The limit is `max_connections` in total, and a quarter of that per client.
     /// Returns `None` if a limit is reached and no connection is idle.
-    pub(super) fn open(&mut self, peer: IpAddr, max_connections: usize) -> Option<Arc<Connection>> {
+    pub(super) fn admit(&mut self, peer: IpAddr, max_connections: usize) -> Option<Arc<TrackedConnection>> {
         // A connection with no other reference has closed.
         self.0.retain(|connection| Arc::strong_count(connection) > 1);
 
-        let network = with_a_share(peer);
-        let is_same_client = |connection: &Connection| connection.network == network;
+        let network = quota_network(peer);
+        let is_same_client = |connection: &TrackedConnection| connection.network == network;
         let client_connections = self.0.iter().filter(|connection| is_same_client(connection)).count();
         let max_client_connections = (max_connections / 4).max(1);
 
         if network.is_some() && client_connections >= max_client_connections {
-            self.close_oldest_idle(is_same_client)?;
+            self.evict_longest_idle(is_same_client)?;
         } else if self.0.len() >= max_connections {
-            self.close_oldest_idle(|_| true)?;
+            self.evict_longest_idle(|_| true)?;
         }
 
         let activity = Mutex::new(RequestActivity { requests_in_progress: 0, idle_since: Instant::now() });
-        let connection = Arc::new(Connection { network, activity, closed: CancellationToken::new() });
+        let connection =
+            Arc::new(TrackedConnection { network, activity, eviction: CancellationToken::new() });
         self.0.push(Arc::clone(&connection));
         Some(connection)
     }
 
     /// Evicts the candidate that has been idle the longest. Returns `None` if no candidate is idle.
-    fn close_oldest_idle(&mut self, is_candidate: impl Fn(&Connection) -> bool) -> Option<()> {
+    fn evict_longest_idle(&mut self, is_candidate: impl Fn(&TrackedConnection) -> bool) -> Option<()> {
         let (oldest_index, _) = self
             .0
             .iter()
@@ -69,12 +70,12 @@ impl Connections {
             .filter_map(|(index, connection)| Some((index, connection.idle_since()?)))
             .min_by_key(|&(_, idle_since)| idle_since)?;
 
-        self.0.swap_remove(oldest_index).closed.cancel();
+        self.0.swap_remove(oldest_index).eviction.cancel();
         Some(())
     }
 }
 
-impl Connection {
+impl TrackedConnection {
     /// When the connection became idle. `None` during a request.
     fn idle_since(&self) -> Option<Instant> {
         let activity = self.activity.lock();
@@ -82,18 +83,18 @@ impl Connection {
     }
 
     /// Waits until this connection is evicted. Cancel-safe.
-    pub(super) async fn closed(&self) {
-        self.closed.cancelled().await;
+    pub(super) async fn wait_for_eviction(&self) {
+        self.eviction.cancelled().await;
     }
 
     /// Marks the connection as busy until the returned value is dropped.
-    pub(super) fn answer(self: &Arc<Self>) -> Answering {
+    pub(super) fn begin_request(self: &Arc<Self>) -> ActiveRequestGuard {
         self.activity.lock().requests_in_progress += 1;
-        Answering(Arc::clone(self))
+        ActiveRequestGuard(Arc::clone(self))
     }
 }
 
-impl Drop for Answering {
+impl Drop for ActiveRequestGuard {
     fn drop(&mut self) {
         let mut activity = self.0.activity.lock();
         activity.requests_in_progress -= 1;
@@ -109,68 +110,72 @@ mod tests {
 
     use super::*;
 
-    const MOST: usize = 1024;
-    const OF_CLIENT: usize = MOST / 4;
+    const MAX_CONNECTIONS: usize = 1024;
+    const MAX_CLIENT_CONNECTIONS: usize = MAX_CONNECTIONS / 4;
 
     fn peer(number: usize) -> IpAddr {
         IpAddr::V4(u32::try_from(number).unwrap().into())
     }
 
     /// Opens `count` connections from one client, a millisecond apart.
-    async fn opened(connections: &mut Connections, client: usize, count: usize) -> Vec<Arc<Connection>> {
+    async fn open_connections(
+        connections: &mut HttpConnectionLimiter,
+        client: usize,
+        count: usize,
+    ) -> Vec<Arc<TrackedConnection>> {
         let mut new_connections = Vec::new();
         for _ in 0..count {
-            new_connections.extend(connections.open(peer(client), MOST));
+            new_connections.extend(connections.admit(peer(client), MAX_CONNECTIONS));
             advance(Duration::from_millis(1)).await;
         }
         new_connections
     }
 
-    fn closed(connections: &[Arc<Connection>]) -> Vec<usize> {
-        (0..connections.len()).filter(|&index| connections[index].closed.is_cancelled()).collect()
+    fn evicted_indexes(connections: &[Arc<TrackedConnection>]) -> Vec<usize> {
+        (0..connections.len()).filter(|&index| connections[index].eviction.is_cancelled()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_over_its_limit_loses_its_oldest_connections() {
-        let mut connections = Connections::default();
-        let other_client = opened(&mut connections, 1, 10).await;
+        let mut connections = HttpConnectionLimiter::default();
+        let other_client = open_connections(&mut connections, 1, 10).await;
 
-        let greedy_client = opened(&mut connections, 2, OF_CLIENT + 3).await;
-        assert!(closed(&other_client).is_empty());
-        assert_eq!(closed(&greedy_client), [0, 1, 2]);
+        let greedy_client = open_connections(&mut connections, 2, MAX_CLIENT_CONNECTIONS + 3).await;
+        assert!(evicted_indexes(&other_client).is_empty());
+        assert_eq!(evicted_indexes(&greedy_client), [0, 1, 2]);
 
         drop(greedy_client);
-        assert!(connections.open(peer(2), MOST).is_some());
+        assert!(connections.admit(peer(2), MAX_CONNECTIONS).is_some());
         assert_eq!(connections.0.len(), 11, "clients without a connection are forgotten");
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_connection_idle_for_longest_is_closed_first() {
-        let mut connections = Connections::default();
+        let mut connections = HttpConnectionLimiter::default();
         let mut old_connections = Vec::new();
-        for client in 0..MOST {
-            old_connections.extend(opened(&mut connections, client, 1).await);
+        for client in 0..MAX_CONNECTIONS {
+            old_connections.extend(open_connections(&mut connections, client, 1).await);
         }
 
-        let request = old_connections[0].answer();
-        drop(old_connections[1].answer());
-        let new_connections = opened(&mut connections, MOST, 2).await;
+        let request = old_connections[0].begin_request();
+        drop(old_connections[1].begin_request());
+        let new_connections = open_connections(&mut connections, MAX_CONNECTIONS, 2).await;
 
         assert_eq!(new_connections.len(), 2);
-        assert_eq!(closed(&old_connections), [2, 3]);
+        assert_eq!(evicted_indexes(&old_connections), [2, 3]);
         drop(request);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_never_closed_during_a_request() {
-        let mut connections = Connections::default();
-        let busy_connections = opened(&mut connections, 1, OF_CLIENT).await;
-        let requests: Vec<Answering> =
-            busy_connections.iter().map(|connection| connection.answer()).collect();
+        let mut connections = HttpConnectionLimiter::default();
+        let busy_connections = open_connections(&mut connections, 1, MAX_CLIENT_CONNECTIONS).await;
+        let requests: Vec<ActiveRequestGuard> =
+            busy_connections.iter().map(|connection| connection.begin_request()).collect();
 
-        assert!(connections.open(peer(1), MOST).is_none());
-        assert!(connections.open(peer(2), MOST).is_some());
-        assert_eq!(closed(&busy_connections), vec![0; 0]);
+        assert!(connections.admit(peer(1), MAX_CONNECTIONS).is_none());
+        assert!(connections.admit(peer(2), MAX_CONNECTIONS).is_some());
+        assert_eq!(evicted_indexes(&busy_connections), vec![0; 0]);
         drop(requests);
     }
 }

@@ -10,7 +10,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The URL path, content type and content of each file.
-const FILES: [(&str, &str, &str); 18] = [
+const STATIC_FILES: [(&str, &str, &str); 18] = [
     ("/", HTML, include_str!("page/page.html")),
     ("/mesh", HTML, include_str!("page/mesh.html")),
     ("/page/mesh.css", CSS, include_str!("page/mesh.css")),
@@ -32,16 +32,16 @@ const FILES: [(&str, &str, &str); 18] = [
 ];
 
 /// Metric names are untrusted. This content security policy allows only our own files, and blocks HTML injection.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// The routes of all files.
-pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(super) fn static_file_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     let mut router = Router::new();
-    for (path, content_type, content) in FILES {
+    for (path, content_type, content) in STATIC_FILES {
         let headers = [
             (CONTENT_TYPE, content_type),
-            (CONTENT_SECURITY_POLICY, POLICY),
+            (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             // The files may change with an upgrade.
             (CACHE_CONTROL, "no-cache"),
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn the_page_is_small() {
-        let bytes: usize = FILES.iter().map(|(.., text)| text.len()).sum();
+        let bytes: usize = STATIC_FILES.iter().map(|(.., text)| text.len()).sum();
         assert!(bytes < 100 * 1024, "{bytes}");
     }
 }

@@ -20,84 +20,87 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::connections::{Connection, Connections};
-use crate::clients::session_errors::SessionErrors;
-use crate::clients::sessions::{Ended, Sessions};
-use crate::inputs::post::HttpClient;
-use crate::tls::{HandshakeError, ListenerKind, Listeners, client_names, linger};
+use super::connections::{HttpConnectionLimiter, TrackedConnection};
+use crate::clients::session_errors::SessionErrorLog;
+use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
+use crate::inputs::post::HttpClientIdentity;
+use crate::tls::{
+    ListenerKind, TcpListeners, TlsAcceptError, client_certificate_names, discard_until_closed,
+};
 
 /// A client has this long to send the first byte of its first request.
-const FIRST_BYTE_TIME: Duration = Duration::from_secs(10);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for request headers. It is also the idle timeout between requests, and is long enough for a client that
 /// sends one request per minute to keep its connection.
-const HEAD_TIME: Duration = Duration::from_secs(75);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 /// A client has this long to read what is written to it.
-const WRITE_TIME: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The grace period for in-flight requests at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of the read buffer in front of hyper, which has a buffer of its own.
-const READ_AHEAD: usize = 512;
+const READ_AHEAD_BYTES: usize = 512;
 /// The size limit of hyper's buffer, and therefore of the request headers. The default is 400 kB per connection.
-const BUFFER_BYTES_MAX: usize = 32 * 1024;
+const MAX_BUFFER_BYTES: usize = 32 * 1024;
 /// The maximum number of concurrent requests per HTTP/2 connection. The OpenTelemetry Collector sends ten.
-const STREAMS_MAX: u32 = 32;
+const MAX_HTTP2_STREAMS: u32 = 32;
 /// The HTTP/2 flow control window: body bytes that may be in transit or unread per connection.
-const WINDOW_BYTES: u32 = 256 * 1024;
+const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
 /// The header size limit per HTTP/2 request.
-const HTTP2_HEAD_BYTES_MAX: u32 = 16 * 1024;
+const MAX_HTTP2_HEADER_BYTES: u32 = 16 * 1024;
 /// The start of the HTTP/2 connection preface.
-const HTTP2_BEGINNING: &[u8] = b"PRI";
+const HTTP2_PREFACE_START: &[u8] = b"PRI";
 
-const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
+const HTTPS_REQUIRED_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port requires HTTPS: use https://\n";
 
 /// Serves `router` on `listeners` until `stop`. `max_connections` returns the current connection limit. Requests in
 /// flight at shutdown get [`CLOSE_TIMEOUT`] to finish.
 pub(crate) async fn serve(
-    listeners: Listeners,
+    listeners: TcpListeners,
     router: Router,
     max_connections: impl Fn() -> usize,
     stop: CancellationToken,
 ) {
     let has_http2 = listeners.has_http2;
-    let mut connections = Connections::default();
-    let mut sessions = Sessions::new(listeners, SessionErrors::of("http"));
+    let mut connections = HttpConnectionLimiter::default();
+    let mut sessions = ListenerSessions::new(listeners, SessionErrorLog::new("http"));
 
     while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
-        let Some(connection) = connections.open(peer.ip(), max_connections()) else {
-            sessions.refused(peer, &"too many of its requests are in progress");
+        let Some(connection) = connections.admit(peer.ip(), max_connections()) else {
+            sessions.log_rejection(peer, &"too many of its requests are in progress");
             continue;
         };
 
-        let service = Service { pages: router.clone(), has_http2 };
-        sessions.spawn(Weak::new(), converse(stream, peer, kind, connection, service, stop.clone()));
+        let service = HttpService { router: router.clone(), has_http2 };
+        sessions.spawn(Weak::new(), handle_connection(stream, peer, kind, connection, service, stop.clone()));
 
         // An evicted connection keeps its file descriptor until its task exits.
         if sessions.count() > max_connections() {
-            sessions.wait_for_one().await;
+            sessions.wait_for_session_end().await;
         }
     }
 
-    sessions.finish(CLOSE_TIMEOUT).await;
+    sessions.shut_down(CLOSE_TIMEOUT).await;
 }
 
 /// The routes and HTTP versions that a listener offers.
-struct Service {
-    pages: Router,
+struct HttpService {
+    router: Router,
     has_http2: bool,
 }
 
 /// Serves one connection until it closes or is evicted, or the node stops.
-async fn converse(
+async fn handle_connection(
     stream: TcpStream,
     peer: SocketAddr,
     kind: ListenerKind,
-    connection: Arc<Connection>,
-    service: Service,
+    connection: Arc<TrackedConnection>,
+    service: HttpService,
     stop: CancellationToken,
-) -> Ended<SocketAddr> {
+) -> ClientSessionOutcome<SocketAddr> {
     // The kernel closes the connection of a client that does not read.
-    let timeout_result = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME));
+    let timeout_result = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT));
     let nodelay_result = stream.set_nodelay(true);
     if let Err(error) = timeout_result.and(nodelay_result) {
         tracing::debug!(%peer, %error, "an HTTP client disconnected before receiving a response");
@@ -107,21 +110,24 @@ async fn converse(
     let session = async {
         match kind {
             ListenerKind::Plain => {
-                let client = HttpClient { address: peer.ip(), names: Arc::default() };
-                answer(stream, client, &connection, service, &stop).await;
+                let client = HttpClientIdentity { address: peer.ip(), certificate_names: Arc::default() };
+                serve_requests(stream, client, &connection, service, &stop).await;
             }
             ListenerKind::Tls(acceptor) => {
                 let handshake = stop.run_until_cancelled(Box::pin(acceptor.accept(stream))).await;
-                match handshake.unwrap_or(Err(HandshakeError::Left)) {
+                match handshake.unwrap_or(Err(TlsAcceptError::Disconnected)) {
                     Ok(stream) => {
-                        let client = HttpClient { address: peer.ip(), names: client_names(&stream).into() };
-                        answer(stream, client, &connection, service, &stop).await;
+                        let client = HttpClientIdentity {
+                            address: peer.ip(),
+                            certificate_names: client_certificate_names(&stream).into(),
+                        };
+                        serve_requests(stream, client, &connection, service, &stop).await;
                     }
-                    Err(HandshakeError::NotTls(mut stream)) => {
-                        tell(&mut stream).await;
-                        return Some((peer, HandshakeError::NotTls(stream).to_string()));
+                    Err(TlsAcceptError::NotTls(mut stream)) => {
+                        reject_plain_http(&mut stream).await;
+                        return Some((peer, TlsAcceptError::NotTls(stream).to_string()));
                     }
-                    Err(HandshakeError::Left) => {
+                    Err(TlsAcceptError::Disconnected) => {
                         tracing::debug!(%peer, "an HTTPS client closed the connection without a request");
                     }
                     Err(error) => return Some((peer, error.to_string())),
@@ -133,51 +139,51 @@ async fn converse(
 
     tokio::select! {
         outcome = session => outcome,
-        () = connection.closed() => None,
+        () = connection.wait_for_eviction() => None,
     }
 }
 
 /// Serves the requests of one client.
-async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
-    client: HttpClient,
-    connection: &Arc<Connection>,
-    service: Service,
+    client: HttpClientIdentity,
+    connection: &Arc<TrackedConnection>,
+    service: HttpService,
     stop: &CancellationToken,
 ) {
     // The first bytes show which HTTP version the client speaks.
-    let mut stream = BufReader::with_capacity(READ_AHEAD, stream);
-    let first_read = stop.run_until_cancelled(timeout(FIRST_BYTE_TIME, stream.fill_buf())).await;
+    let mut stream = BufReader::with_capacity(READ_AHEAD_BYTES, stream);
+    let first_read = stop.run_until_cancelled(timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf())).await;
     let Some(Ok(Ok(first_bytes))) = first_read else { return };
     if first_bytes.is_empty() {
         return;
     }
-    let is_http2 = service.has_http2 && first_bytes.starts_with(HTTP2_BEGINNING);
+    let is_http2 = service.has_http2 && first_bytes.starts_with(HTTP2_PREFACE_START);
 
     let handler = service_fn(|mut request: Request<Incoming>| {
         // The connection cannot be evicted until the response is ready.
-        let busy_guard = connection.answer();
+        let busy_guard = connection.begin_request();
         request.extensions_mut().insert(client.clone());
-        TowerToHyperService::new(service.pages.clone()).call(request).inspect(|_| drop(busy_guard))
+        TowerToHyperService::new(service.router.clone()).call(request).inspect(|_| drop(busy_guard))
     });
 
     let result = if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .keep_alive_interval(HEAD_TIME)
-            .max_concurrent_streams(STREAMS_MAX)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .max_header_list_size(HTTP2_HEAD_BYTES_MAX);
+            .keep_alive_interval(HEADER_TIMEOUT)
+            .max_concurrent_streams(MAX_HTTP2_STREAMS)
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+            .max_header_list_size(MAX_HTTP2_HEADER_BYTES);
 
         let session = builder.serve_connection(TokioIo::new(stream), handler);
-        Box::pin(until_stop(session, http2::Connection::graceful_shutdown, stop)).await
+        Box::pin(run_with_graceful_shutdown(session, http2::Connection::graceful_shutdown, stop)).await
     } else {
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
+        builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
 
         let session = builder.serve_connection(TokioIo::new(stream), handler);
-        until_stop(session, http1::Connection::graceful_shutdown, stop).await
+        run_with_graceful_shutdown(session, http1::Connection::graceful_shutdown, stop).await
     };
 
     if let Err(error) = result {
@@ -186,7 +192,7 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Drives `session` to completion. On `stop`, calls `shut_down` to start a graceful shutdown.
-async fn until_stop<C: Future>(
+async fn run_with_graceful_shutdown<C: Future>(
     session: C,
     shut_down: impl FnOnce(Pin<&mut C>),
     stop: &CancellationToken,
@@ -202,13 +208,13 @@ async fn until_stop<C: Future>(
 }
 
 /// Sends an error to a client that used plain HTTP on the HTTPS port. The client may have disconnected already.
-async fn tell(stream: &mut TcpStream) {
+async fn reject_plain_http(stream: &mut TcpStream) {
     let send_response = async {
-        stream.write_all(NOT_HTTPS).await?;
+        stream.write_all(HTTPS_REQUIRED_RESPONSE).await?;
         stream.shutdown().await
     };
 
-    if let Ok(Ok(())) = timeout(WRITE_TIME, send_response).await {
-        linger(stream).await;
+    if let Ok(Ok(())) = timeout(WRITE_TIMEOUT, send_response).await {
+        discard_until_closed(stream).await;
     }
 }

@@ -12,22 +12,22 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::tls::tests::Rig as Tls;
-use crate::tls::{ClientCertificate, Listeners};
+use crate::tls::tests::TlsFixture as Tls;
+use crate::tls::{ClientCertPolicy, TcpListeners};
 
 /// No test takes this long.
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// More connections than one client may have.
-const SILENT: usize = 300;
+const SILENT_CLIENTS: usize = 300;
 
-async fn listener() -> (TcpListener, SocketAddr) {
+async fn bind_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
 /// Runs `test` against a minimal server.
-async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
+async fn with_server(listeners: TcpListeners, test: impl Future<Output = ()>) {
     let large_body = "x".repeat(64 << 20);
     let router = Router::new()
         .route("/healthz", get(async || "alive\n"))
@@ -39,19 +39,27 @@ async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
         stop.cancel();
     };
     let server_and_test = async {
-        tokio::join!(server::serve(listeners, router, crate::clients::files::for_pages, stop.clone()), test)
+        tokio::join!(
+            server::serve(
+                listeners,
+                router,
+                crate::clients::fd_budget::max_endpoint_connections,
+                stop.clone()
+            ),
+            test
+        )
     };
-    timeout(LIMIT, server_and_test).await.expect("silent clients block others");
+    timeout(TEST_TIMEOUT, server_and_test).await.expect("silent clients block others");
 }
 
 /// Advances the clock, then resumes it. A paused clock would also jump while the test waits for a socket.
-async fn skip(time: Duration) {
+async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
-async fn is_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn assert_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
     stream.flush().await.unwrap();
 
@@ -62,12 +70,12 @@ async fn is_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
-    let (listener, address) = listener().await;
-    with_server(Listeners::from(listener), async {
-        let mut silent_clients = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
-        is_alive(TcpStream::connect(address).await.unwrap()).await;
+    let (listener, address) = bind_listener().await;
+    with_server(TcpListeners::from(listener), async {
+        let mut silent_clients = join_all((0..SILENT_CLIENTS).map(|_| TcpStream::connect(address))).await;
+        assert_alive(TcpStream::connect(address).await.unwrap()).await;
 
-        skip(Duration::from_secs(10)).await;
+        advance_clock(Duration::from_secs(10)).await;
         let bytes_read = silent_clients[0].as_mut().unwrap().read(&mut [0]).await.unwrap();
         assert_eq!(bytes_read, 0, "the oldest connection is closed");
     })
@@ -77,21 +85,24 @@ async fn silent_clients_do_not_block_others() {
 #[tokio::test]
 async fn silent_tls_handshakes_do_not_block_others() {
     let tls = Tls::new();
-    let (listener, address) = listener().await;
-    let acceptor =
-        tls.certificates(&tls.server()).await.acceptor(ClientCertificate::Required).within(2 * LIMIT);
+    let (listener, address) = bind_listener().await;
+    let acceptor = tls
+        .load_certificates(&tls.server_settings())
+        .await
+        .acceptor(ClientCertPolicy::Required)
+        .with_timeout(2 * TEST_TIMEOUT);
 
-    with_server(Listeners::with_tls(listener, acceptor), async {
-        let _silent_clients = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
-        is_alive(tls.dial(address, None).await.unwrap()).await;
+    with_server(TcpListeners::with_tls(listener, acceptor), async {
+        let _silent_clients = join_all((0..SILENT_CLIENTS).map(|_| TcpStream::connect(address))).await;
+        assert_alive(tls.connect(address, None).await.unwrap()).await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
-    let (listener, address) = listener().await;
-    with_server(Listeners::from(listener), async {
+    let (listener, address) = bind_listener().await;
+    with_server(TcpListeners::from(listener), async {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"GET /large HTTP/1.0\r\n\r\n").await.unwrap();
 

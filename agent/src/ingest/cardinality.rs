@@ -5,68 +5,68 @@
 //! it. Batches from other nodes are skipped, because the agent that ingested them has already counted their series.
 
 pub(crate) mod file;
-mod known;
+mod known_series;
 mod tally;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Reading, Steady};
-use line::{Checked, Input, Reason, Revision, Sender};
+use forwarder::{ClockReading, SteadyTime};
+use line::{InputKind, LineRevision, RejectionReason, SenderIdentity, ValidatedLines};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use topology::model::ClientSet;
 
-use known::{Known, KnownSeries};
-pub(crate) use tally::TallyShown;
-use tally::{FLEET_SPIKE_SERIES, FleetSpike, Tallies};
+use known_series::{KnownSeries, SeriesLastSeen};
+pub(crate) use tally::SeriesTallyView;
+use tally::{FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES, SeriesTallies};
 
 /// The counts of new series and rejected metrics cover the current and the previous period.
-const PERIOD: Duration = Duration::from_secs(5 * 60);
+const GROWTH_PERIOD: Duration = Duration::from_secs(5 * 60);
 /// The learning period, in which an agent rebuilds a lost set of known series.
-const LEARNING: Duration = Duration::from_secs(15 * 60);
-const DAY_SECONDS: i64 = 24 * 3600;
+const LEARNING_PERIOD: Duration = Duration::from_secs(15 * 60);
+const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// Tracks the cardinality of one agent.
 #[derive(Debug, Default)]
-pub(crate) struct CardinalityTracker(Arc<Mutex<State>>);
+pub(crate) struct CardinalityTracker(Arc<Mutex<CardinalityState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    known: KnownSeries,
-    clients: Tallies,
+struct CardinalityState {
+    known_series: KnownSeries,
+    clients: SeriesTallies,
     /// Keyed by the first component of the metric name.
-    prefixes: Tallies,
+    prefixes: SeriesTallies,
     /// `limits.series_per_client`.
     limit: Option<u32>,
-    period_began: Steady,
+    period_started_at: SteadyTime,
     /// The end of the learning period, during which no series counts as new.
-    learns_until: Option<Steady>,
+    learning_ends_at: Option<SteadyTime>,
     /// Until this time, the agent may be getting its first hosts, because it has recently known few series.
-    new_site_until: Option<Steady>,
+    new_site_until: Option<SteadyTime>,
     /// `expected_senders.new_series`.
-    expected: ClientSet,
+    expected_to_grow: ClientSet,
 }
 
 /// Counts series for one sender. Holds the lock, which blocks other senders.
-pub(crate) struct Counter<'a> {
-    state: MutexGuard<'a, State>,
-    from: &'a Sender,
+pub(crate) struct SeriesCounter<'a> {
+    state: MutexGuard<'a, CardinalityState>,
+    from: &'a SenderIdentity,
 }
 
 /// The cardinality section of `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CardinalityShown {
+pub(crate) struct CardinalityView {
     /// The number of known series.
     pub(crate) known: u64,
     /// Whether the set of known series is at capacity.
     pub(crate) is_full: bool,
     /// The top ten clients and prefixes, sorted by growth, then by series count.
-    pub(crate) clients: Vec<TallyShown>,
-    pub(crate) prefixes: Vec<TallyShown>,
+    pub(crate) clients: Vec<SeriesTallyView>,
+    pub(crate) prefixes: Vec<SeriesTallyView>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) fleet_spike: Option<FleetSpike>,
+    pub(crate) fleet_spike: Option<FleetCardinalitySpike>,
 }
 
 impl CardinalityTracker {
@@ -76,132 +76,142 @@ impl CardinalityTracker {
     }
 
     /// Sets the per-client series limit.
-    pub(crate) fn limit(&self, limit: Option<u32>) {
+    pub(crate) fn set_limit(&self, limit: Option<u32>) {
         let mut state = self.0.lock();
         if state.limit != limit {
             state.limit = limit;
-            state.clients.forget_refusals();
+            state.clients.reset_rejection_counts();
         }
     }
 
     /// Sets the `clients` whose new series are not reported as a spike.
-    pub(crate) fn expect_growth(&self, clients: ClientSet) {
-        self.0.lock().expected = clients;
+    pub(crate) fn set_clients_expected_to_grow(&self, clients: ClientSet) {
+        self.0.lock().expected_to_grow = clients;
     }
 
     /// Returns a counter for a sender.
-    pub(crate) fn of<'a>(&'a self, from: &'a Sender) -> Counter<'a> {
-        Counter { state: self.0.lock(), from }
+    pub(crate) fn counter_for<'a>(&'a self, from: &'a SenderIdentity) -> SeriesCounter<'a> {
+        SeriesCounter { state: self.0.lock(), from }
     }
 
     /// Counts the series in `lines`, and rejects lines whose new series would exceed the limit.
-    pub(crate) fn admit_lines(&self, from: &Sender, lines: &mut Checked) {
-        let mut counter = self.of(from);
+    pub(crate) fn count_and_limit_series(&self, from: &SenderIdentity, lines: &mut ValidatedLines) {
+        let mut counter = self.counter_for(from);
 
         // Fast path: all series have been counted today. Each step has its own short loop, so that the cache misses of
         // many names overlap.
-        let known_series = &mut counter.state.known;
+        let known_series = &mut counter.state.known_series;
         let fingerprints: Vec<_> = lines.names().map(|name| known_series.fingerprint(name)).collect();
-        if fingerprints.into_iter().all(|fingerprint| known_series.find(fingerprint) == Known::Today) {
+        if fingerprints
+            .into_iter()
+            .all(|fingerprint| known_series.last_seen(fingerprint) == SeriesLastSeen::Today)
+        {
             return;
         }
 
         let mut rejections = Vec::new();
         for (index, name) in lines.names().enumerate() {
-            if !counter.admits(name, name) {
-                rejections.push((index, Revision::Refused(Reason::TooManySeries)));
+            if !counter.try_admit(name, name) {
+                rejections.push((index, LineRevision::Reject(RejectionReason::TooManySeries)));
             }
         }
-        lines.revise(rejections);
+        lines.apply_revisions(rejections);
     }
 
     /// Rolls over to the next period and the next day when they are due. Call this about once per second.
-    pub(crate) fn tick(&self, reading: Reading) {
+    pub(crate) fn tick(&self, reading: ClockReading) {
         let now = reading.steady();
         let mut state = self.0.lock();
 
-        if state.learns_until.is_some_and(|deadline| deadline <= now) {
-            state.learns_until = None;
+        if state.learning_ends_at.is_some_and(|deadline| deadline <= now) {
+            state.learning_ends_at = None;
         }
 
-        if state.known.len() < FLEET_SPIKE_SERIES {
-            state.new_site_until = Some(now + LEARNING);
+        if state.known_series.len() < MIN_FLEET_SPIKE_SERIES {
+            state.new_site_until = Some(now + LEARNING_PERIOD);
         } else if state.new_site_until.is_some_and(|deadline| deadline <= now) {
             state.new_site_until = None;
         }
 
-        if now.since(state.period_began) >= PERIOD {
-            state.period_began = now;
-            state.clients.next_period();
-            state.prefixes.next_period();
+        if now.since(state.period_started_at) >= GROWTH_PERIOD {
+            state.period_started_at = now;
+            state.clients.start_next_period();
+            state.prefixes.start_next_period();
         }
 
-        let today = reading.wall.seconds().div_euclid(DAY_SECONDS);
-        let is_new_day = state.known.begin_day(today);
+        let today = reading.wall.seconds().div_euclid(SECONDS_PER_DAY);
+        let is_new_day = state.known_series.begin_day(today);
         if is_new_day {
-            state.clients.next_day();
-            state.prefixes.next_day();
+            state.clients.start_next_day();
+            state.prefixes.start_next_day();
         }
     }
 
-    pub(crate) fn shown(&self) -> CardinalityShown {
-        let State { known, clients, prefixes, expected, new_site_until, .. } = &*self.0.lock();
-        CardinalityShown {
+    pub(crate) fn view(&self) -> CardinalityView {
+        let CardinalityState {
+            known_series: known,
+            clients,
+            prefixes,
+            expected_to_grow: expected,
+            new_site_until,
+            ..
+        } = &*self.0.lock();
+        CardinalityView {
             known: known.len() as u64,
             is_full: known.is_full(),
-            clients: clients.shown(expected),
-            prefixes: prefixes.shown(&ClientSet::default()),
-            fleet_spike: clients.fleet_spike(expected, known.len(), new_site_until.is_some()),
+            clients: clients.top_views(expected),
+            prefixes: prefixes.top_views(&ClientSet::default()),
+            fleet_spike: clients.detect_fleet_spike(expected, known.len(), new_site_until.is_some()),
         }
     }
 }
 
-impl Counter<'_> {
-    /// Whether the series with this `key` was already counted today, so the caller can skip [`Self::admits`].
+impl SeriesCounter<'_> {
+    /// Whether the series with this `key` was already counted today, so the caller can skip [`Self::try_admit`].
     #[inline]
-    pub(crate) fn has_counted(&mut self, key: &[u8]) -> bool {
-        let fingerprint = self.state.known.fingerprint(key);
-        self.state.known.find(fingerprint) == Known::Today
+    pub(crate) fn is_counted_today(&mut self, key: &[u8]) -> bool {
+        let fingerprint = self.state.known_series.fingerprint(key);
+        self.state.known_series.last_seen(fingerprint) == SeriesLastSeen::Today
     }
 
     /// Counts a metric and returns whether it is accepted. `key` uniquely identifies its series.
     #[inline]
-    pub(crate) fn admits(&mut self, key: &[u8], name: &[u8]) -> bool {
-        if self.has_counted(key) {
+    pub(crate) fn try_admit(&mut self, key: &[u8], name: &[u8]) -> bool {
+        if self.is_counted_today(key) {
             return true;
         }
-        self.admits_first(key, name)
+        self.try_admit_uncounted(key, name)
     }
 
-    /// The slow path of [`Self::admits`], for a series that has not been counted today.
+    /// The slow path of [`Self::try_admit`], for a series that has not been counted today.
     #[cold]
-    fn admits_first(&mut self, key: &[u8], name: &[u8]) -> bool {
+    fn try_admit_uncounted(&mut self, key: &[u8], name: &[u8]) -> bool {
         let state = &mut *self.state;
-        let fingerprint = state.known.fingerprint(key);
-        let is_known = state.known.find(fingerprint) != Known::Never;
-        let is_new = !is_known && state.learns_until.is_none();
+        let fingerprint = state.known_series.fingerprint(key);
+        let is_known = state.known_series.last_seen(fingerprint) != SeriesLastSeen::Never;
+        let is_new = !is_known && state.learning_ends_at.is_none();
         // The keyed hash also serves as the random number for sampling example names.
         let random = fingerprint.0;
 
-        let client = state.clients.of(self.from.peer.as_bytes());
-        let is_at_limit = state.limit.is_some_and(|limit| client.series() >= limit);
+        let client = state.clients.get_or_insert(self.from.peer.as_bytes());
+        let is_at_limit = state.limit.is_some_and(|limit| client.series_count() >= limit);
         // Collected metrics are exempt, because a broker carries series from many clients.
-        let is_exempt = self.from.input == Input::Collect;
+        let is_exempt = self.from.input == InputKind::Collect;
         if is_new && is_at_limit && !is_exempt {
-            client.count_refused(name, random);
+            client.count_rejection(name, random);
             return false;
         }
 
         // A series that cannot be remembered would be counted again with each metric.
-        if !is_known && state.known.is_full() {
+        if !is_known && state.known_series.is_full() {
             return true;
         }
-        state.known.note(fingerprint);
+        state.known_series.mark_seen(fingerprint);
 
         let prefix_end = memchr::memchr2(b'.', b';', name).unwrap_or(name.len());
-        let prefix = state.prefixes.of(&name[..prefix_end]);
+        let prefix = state.prefixes.get_or_insert(&name[..prefix_end]);
         for tally in [client, prefix] {
-            tally.count();
+            tally.count_series();
             if is_new {
                 tally.count_as_new(name, random);
             }

@@ -4,30 +4,35 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use line::{Checked, Input, Sender};
+use line::{InputKind, SenderIdentity, ValidatedLines};
 
 /// The maximum number of dead letters per sender per second.
-pub(super) const SENDER_LINES_MAX: usize = 100;
+pub(super) const MAX_SENDER_LINES_PER_SECOND: usize = 100;
 /// The maximum number of dead letters per second across all senders. Also bounds the number of tracked senders.
-pub(super) const LINES_MAX: usize = 1000;
+pub(super) const MAX_LINES_PER_SECOND: usize = 1000;
 /// The maximum dead letter bytes per second.
-pub(super) const BYTES_MAX: usize = 1024 * 1024;
+pub(super) const MAX_BYTES_PER_SECOND: usize = 1024 * 1024;
 
 /// Counts the dead letters of the current second, for each sender and in total.
 #[derive(Debug, Default)]
-pub(super) struct DeadLetterLimit {
+pub(super) struct DeadLetterRateLimiter {
     /// The second that the counts belong to, since the Unix epoch.
     second: i64,
     lines: usize,
     bytes: usize,
-    by_sender: HashMap<(Input, Arc<str>), usize>,
+    lines_by_sender: HashMap<(InputKind, Arc<str>), usize>,
 }
 
-impl DeadLetterLimit {
+impl DeadLetterRateLimiter {
     /// Trims the rejected `lines` to the rate limit, and only counts the excess. `from` sent the lines, and they were
     /// rejected at `now_seconds`.
-    pub(super) fn limit(&mut self, from: &Sender, now_seconds: i64, lines: &mut Checked) {
-        if lines.refused.is_empty() {
+    pub(super) fn trim_to_limit(
+        &mut self,
+        from: &SenderIdentity,
+        now_seconds: i64,
+        lines: &mut ValidatedLines,
+    ) {
+        if lines.rejected.is_empty() {
             return;
         }
 
@@ -36,80 +41,88 @@ impl DeadLetterLimit {
         }
 
         let sender = (from.input, Arc::clone(&from.peer));
-        let sender_count = self.by_sender.get(&sender).copied().unwrap_or_default();
-        let allowance = (SENDER_LINES_MAX - sender_count).min(LINES_MAX - self.lines);
+        let sender_count = self.lines_by_sender.get(&sender).copied().unwrap_or_default();
+        let allowance = (MAX_SENDER_LINES_PER_SECOND - sender_count).min(MAX_LINES_PER_SECOND - self.lines);
 
         let mut kept_count = 0;
-        for rejection in lines.refused.iter().take(allowance) {
-            if self.bytes + rejection.line.len() > BYTES_MAX {
+        for rejection in lines.rejected.iter().take(allowance) {
+            if self.bytes + rejection.line.len() > MAX_BYTES_PER_SECOND {
                 break;
             }
             self.bytes += rejection.line.len();
             kept_count += 1;
         }
-        lines.keep_refused(kept_count);
+        lines.truncate_rejected(kept_count);
 
         if kept_count > 0 {
             self.lines += kept_count;
-            self.by_sender.insert(sender, sender_count + kept_count);
+            self.lines_by_sender.insert(sender, sender_count + kept_count);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use line::check;
+    use line::validate_lines;
 
     use super::*;
 
-    fn sender(peer: &str) -> Sender {
-        Sender { input: Input::Udp, peer: peer.into() }
+    fn sender(peer: &str) -> SenderIdentity {
+        SenderIdentity { input: InputKind::Udp, peer: peer.into() }
     }
 
     /// Sends `lines` invalid lines of `bytes` bytes each from `peer`, and returns how many are kept.
-    fn kept(limiter: &mut DeadLetterLimit, peer: &str, second: i64, lines: usize, bytes: usize) -> usize {
-        let mut checked = Checked::default();
-        check(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut checked);
+    fn send_invalid_lines(
+        limiter: &mut DeadLetterRateLimiter,
+        peer: &str,
+        second: i64,
+        lines: usize,
+        bytes: usize,
+    ) -> usize {
+        let mut checked = ValidatedLines::default();
+        validate_lines(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut checked);
 
-        limiter.limit(&sender(peer), second, &mut checked);
-        assert_eq!(checked.refused_count(), lines as u64, "every line is kept or counted");
-        checked.refused.len()
+        limiter.trim_to_limit(&sender(peer), second, &mut checked);
+        assert_eq!(checked.rejected_count(), lines as u64, "every line is kept or counted");
+        checked.rejected.len()
     }
 
     #[test]
     fn dead_letters_of_a_sender_are_limited_per_second() {
-        let mut limiter = DeadLetterLimit::default();
-        assert_eq!(kept(&mut limiter, "a", 1, 60, 10), 60);
-        assert_eq!(kept(&mut limiter, "a", 1, 60, 10), SENDER_LINES_MAX - 60);
-        assert_eq!(kept(&mut limiter, "a", 1, 60, 10), 0);
-        assert_eq!(kept(&mut limiter, "b", 1, 60, 10), 60, "another sender has its own limit");
-        assert_eq!(kept(&mut limiter, "a", 2, 60, 10), 60, "a new second");
-        assert_eq!(kept(&mut limiter, "a", 1, 60, 10), 60, "a clock that was set back");
+        let mut limiter = DeadLetterRateLimiter::default();
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 60, 10), 60);
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 60, 10), MAX_SENDER_LINES_PER_SECOND - 60);
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 60, 10), 0);
+        assert_eq!(send_invalid_lines(&mut limiter, "b", 1, 60, 10), 60, "another sender has its own limit");
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 2, 60, 10), 60, "a new second");
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 60, 10), 60, "a clock that was set back");
     }
 
     #[test]
     fn each_input_of_a_sender_has_its_own_limit() {
-        let mut limiter = DeadLetterLimit::default();
-        assert_eq!(kept(&mut limiter, "a", 1, 100, 10), 100);
+        let mut limiter = DeadLetterRateLimiter::default();
+        assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 100, 10), 100);
 
-        let mut checked = Checked::default();
-        check(b"x\n", 0, &mut checked);
-        limiter.limit(&Sender { input: Input::Stomp, peer: "a".into() }, 1, &mut checked);
-        assert_eq!(checked.refused.len(), 1);
+        let mut checked = ValidatedLines::default();
+        validate_lines(b"x\n", 0, &mut checked);
+        limiter.trim_to_limit(&SenderIdentity { input: InputKind::Stomp, peer: "a".into() }, 1, &mut checked);
+        assert_eq!(checked.rejected.len(), 1);
     }
 
     #[test]
     fn all_senders_share_a_limit_that_also_bounds_the_list_of_senders() {
-        let mut limiter = DeadLetterLimit::default();
-        let total: usize = (0..5000).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
-        assert_eq!(total, LINES_MAX);
-        assert_eq!(limiter.by_sender.len(), LINES_MAX);
+        let mut limiter = DeadLetterRateLimiter::default();
+        let total: usize =
+            (0..5000).map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
+        assert_eq!(total, MAX_LINES_PER_SECOND);
+        assert_eq!(limiter.lines_by_sender.len(), MAX_LINES_PER_SECOND);
     }
 
     #[test]
     fn bytes_are_limited() {
-        let mut limiter = DeadLetterLimit::default();
-        let total: usize = (0..10).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
-        assert_eq!(total, BYTES_MAX / 4096);
+        let mut limiter = DeadLetterRateLimiter::default();
+        let total: usize =
+            (0..10).map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
+        assert_eq!(total, MAX_BYTES_PER_SECOND / 4096);
     }
 }

@@ -6,36 +6,36 @@ use std::hash::{BuildHasher as _, Hasher as _};
 
 use foldhash::fast::RandomState;
 
-use crate::ingest::name_list::{Fingerprint, NameList};
+use crate::ingest::name_list::{NameFingerprint, NameList};
 
 /// The maximum number of cached names. Other names are decided each time.
-const NAMES_MAX: usize = 1_800_000;
+const MAX_CACHED_NAMES: usize = 1_800_000;
 /// The maximum total size of the cached texts, enough for a million typical names.
-const TEXTS_BYTES_MAX: usize = 64 << 20;
+const MAX_TOTAL_TEXT_BYTES: usize = 64 << 20;
 /// The cache is cleared once the distinct choices exceed this size. Usually there are only a few.
-const CHOICES_BYTES_MAX: usize = 8 << 20;
+const MAX_TOTAL_CHOICE_BYTES: usize = 8 << 20;
 /// The estimated memory per copy of a choice, besides its indexes.
 const CHOICE_OVERHEAD_BYTES: usize = 64;
 /// A full cache is cleared after this many failed insertions, which evicts names that are no longer in use.
-const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
+const MAX_FAILED_INSERTIONS: usize = 16 * MAX_CACHED_NAMES;
 
 /// The cache. A decision consists of a choice (a list of indexes, such as rule numbers) and a text, such as a new name.
 #[derive(Debug, Default)]
-pub(super) struct Decisions {
+pub(super) struct DecisionCache {
     names: NameList,
     /// One entry per name, followed by temporary entries for names in the last lookup that did not fit.
-    entries: Vec<Entry>,
+    entries: Vec<DecisionCacheEntry>,
     texts: Vec<u8>,
     /// The distinct choices.
     choices: Vec<CountedChoice>,
     /// The position of each choice in `choices`.
-    choice_numbers: HashMap<Vec<usize>, u32>,
+    choice_positions: HashMap<Vec<usize>, u32>,
     choices_bytes: usize,
     /// Metric counts per index, carried over from before the cache was cleared.
     earlier_metrics: HashMap<usize, u64>,
-    turned_away: usize,
+    failed_insertions: usize,
     /// The hash key. It is random, so that senders cannot craft fingerprint collisions.
-    key: RandomState,
+    hash_key: RandomState,
 }
 
 /// A list of indexes, with the number of metrics that it applied to.
@@ -47,7 +47,7 @@ struct CountedChoice {
 
 /// Locates the decision for one name.
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct DecisionCacheEntry {
     choice: u32,
     /// The text starts at the previous entry's `text_end`.
     text_end: u32,
@@ -62,17 +62,17 @@ pub(super) struct CachedDecision<'d> {
 }
 
 /// The result of one lookup.
-pub(super) struct Found<'d> {
-    decisions: &'d Decisions,
-    places: Vec<usize>,
+pub(super) struct DecisionLookup<'d> {
+    cache: &'d DecisionCache,
+    positions: Vec<usize>,
 }
 
-impl<'d> Found<'d> {
+impl<'d> DecisionLookup<'d> {
     /// Returns the decision for the name at this `index` in the lookup.
     #[inline]
     pub(super) fn get(&self, index: usize) -> CachedDecision<'d> {
-        let cache = self.decisions;
-        let position = self.places[index];
+        let cache = self.cache;
+        let position = self.positions[index];
         let entry = cache.entries[position];
         CachedDecision {
             indexes: &cache.choices[entry.choice as usize].indexes,
@@ -81,11 +81,11 @@ impl<'d> Found<'d> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = CachedDecision<'d>> {
-        (0..self.places.len()).map(|index| self.get(index))
+        (0..self.positions.len()).map(|index| self.get(index))
     }
 }
 
-impl Decisions {
+impl DecisionCache {
     /// Returns the decision for each of the `names` in `queue`, and adds `metrics` to its count. On a cache miss,
     /// `decide` appends the text and returns the choice.
     pub(super) fn look_up<'n>(
@@ -94,10 +94,10 @@ impl Decisions {
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
         mut decide: impl FnMut(&[u8], &mut Vec<u8>) -> Vec<usize>,
-    ) -> Found<'_> {
+    ) -> DecisionLookup<'_> {
         const NOT_CACHED: usize = usize::MAX;
 
-        self.make_room();
+        self.evict_stale_entries();
 
         // Each step has its own short loop, so that the CPU cache misses of many names overlap.
         let fingerprints: Vec<_> = names.clone().map(|name| self.fingerprint(queue, name)).collect();
@@ -115,7 +115,7 @@ impl Decisions {
                     Some(cached_position) => cached_position,
                     None => {
                         let choice = decide(name, &mut self.texts);
-                        self.add(fingerprint, choice)
+                        self.insert(fingerprint, choice)
                     }
                 };
             }
@@ -127,11 +127,11 @@ impl Decisions {
             self.choices[choice_at(run[0])].metrics += metrics * run.len() as u64;
         }
 
-        Found { decisions: self, places: positions }
+        DecisionLookup { cache: self, positions }
     }
 
     /// Returns the number of metrics for which each index was chosen.
-    pub(super) fn metrics(&self) -> HashMap<usize, u64> {
+    pub(super) fn metric_counts_by_index(&self) -> HashMap<usize, u64> {
         let mut sums = self.earlier_metrics.clone();
         for choice in &self.choices {
             for &index in &choice.indexes {
@@ -142,10 +142,10 @@ impl Decisions {
     }
 
     #[inline]
-    fn fingerprint(&self, queue: usize, name: &[u8]) -> Fingerprint {
-        let mut hasher = self.key.build_hasher();
+    fn fingerprint(&self, queue: usize, name: &[u8]) -> NameFingerprint {
+        let mut hasher = self.hash_key.build_hasher();
         hasher.write(name);
-        Fingerprint(hasher.finish() ^ queue as u64)
+        NameFingerprint(hasher.finish() ^ queue as u64)
     }
 
     #[inline]
@@ -158,24 +158,24 @@ impl Decisions {
     }
 
     /// Adds the decision whose text was just appended, and returns its position.
-    fn add(&mut self, name: Fingerprint, indexes: Vec<usize>) -> usize {
+    fn insert(&mut self, name: NameFingerprint, indexes: Vec<usize>) -> usize {
         let choice = self.intern_choice(indexes);
 
-        let is_full = self.texts.len() > TEXTS_BYTES_MAX || self.entries.len() >= NAMES_MAX;
+        let is_full = self.texts.len() > MAX_TOTAL_TEXT_BYTES || self.entries.len() >= MAX_CACHED_NAMES;
         let is_cached = if is_full { false } else { self.names.push(name) };
         if !is_cached {
-            self.turned_away += 1;
+            self.failed_insertions += 1;
         }
 
         // The current lookup needs the entry even if the name was not cached.
         let text_end = u32::try_from(self.texts.len()).unwrap_or(u32::MAX);
-        self.entries.push(Entry { choice, text_end });
+        self.entries.push(DecisionCacheEntry { choice, text_end });
         self.entries.len() - 1
     }
 
     /// Returns the position of a choice, and adds the choice if it is new.
     fn intern_choice(&mut self, indexes: Vec<usize>) -> u32 {
-        if let Some(&position) = self.choice_numbers.get(&indexes) {
+        if let Some(&position) = self.choice_positions.get(&indexes) {
             return position;
         }
 
@@ -183,14 +183,14 @@ impl Decisions {
         // The list and the map each store a copy.
         self.choices_bytes += 2 * (CHOICE_OVERHEAD_BYTES + size_of_val(indexes.as_slice()));
         self.choices.push(CountedChoice { indexes: indexes.clone(), metrics: 0 });
-        self.choice_numbers.insert(indexes, position);
+        self.choice_positions.insert(indexes, position);
         position
     }
 
     /// Clears the cache if it has reached a limit, and removes the temporary entries of the last lookup.
-    fn make_room(&mut self) {
-        if self.turned_away > TURNED_AWAY_MAX || self.choices_bytes > CHOICES_BYTES_MAX {
-            *self = Self { earlier_metrics: self.metrics(), ..Self::default() };
+    fn evict_stale_entries(&mut self) {
+        if self.failed_insertions > MAX_FAILED_INSERTIONS || self.choices_bytes > MAX_TOTAL_CHOICE_BYTES {
+            *self = Self { earlier_metrics: self.metric_counts_by_index(), ..Self::default() };
         }
 
         self.entries.truncate(self.names.names().len());
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     /// Looks up names whose texts are 1 MiB each. Returns the number of cache misses.
-    fn new_among(cache: &mut Decisions, queue: usize, names: &[u8]) -> usize {
+    fn count_misses(cache: &mut DecisionCache, queue: usize, names: &[u8]) -> usize {
         let mut misses = 0;
         let decisions = cache.look_up(queue, names.chunks(1), 1, |name, text| {
             misses += 1;
@@ -221,31 +221,31 @@ mod tests {
 
     #[test]
     fn a_name_is_decided_once_in_each_queue() {
-        let mut cache = Decisions::default();
-        assert_eq!([0, 0, 1].map(|queue| new_among(&mut cache, queue, &[1, 2, 1])), [2, 0, 2]);
+        let mut cache = DecisionCache::default();
+        assert_eq!([0, 0, 1].map(|queue| count_misses(&mut cache, queue, &[1, 2, 1])), [2, 0, 2]);
     }
 
     #[test]
     fn a_full_cache_still_decides_and_counts() {
-        let mut cache = Decisions::default();
+        let mut cache = DecisionCache::default();
         let names: Vec<_> = (0..70).collect();
         for expected_misses in [70, 6, 6] {
-            assert_eq!(new_among(&mut cache, 0, &names), expected_misses);
+            assert_eq!(count_misses(&mut cache, 0, &names), expected_misses);
         }
 
         // Make the next lookup clear the cache.
-        cache.turned_away += TURNED_AWAY_MAX;
+        cache.failed_insertions += MAX_FAILED_INSERTIONS;
         for expected_misses in [2, 0] {
-            assert_eq!(new_among(&mut cache, 0, &[0, 69]), expected_misses);
+            assert_eq!(count_misses(&mut cache, 0, &[0, 69]), expected_misses);
         }
 
-        assert_eq!(cache.metrics(), [(0, 107), (1, 107)].into());
+        assert_eq!(cache.metric_counts_by_index(), [(0, 107), (1, 107)].into());
     }
 
     #[test]
     fn similar_names_have_different_fingerprints() {
-        let mut cache = Decisions::default();
-        for number in 0..NAMES_MAX {
+        let mut cache = DecisionCache::default();
+        for number in 0..MAX_CACHED_NAMES {
             let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
             assert!(cache.names.push(cache.fingerprint(0, name.as_bytes())));
         }

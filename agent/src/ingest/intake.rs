@@ -3,14 +3,14 @@
 //!
 //! | method | what it accepts | how it is committed |
 //! |---|---|---|
-//! | [`Intake::accept`] | a producer's lines, once the queue has free space | in batches that all connections share |
-//! | [`Intake::take`] | a producer's lines, even if the queue is full | in shared batches |
-//! | [`Intake::take_in`] | lines that must stay in order | in shared batches, unless an earlier commit has failed |
-//! | [`Intake::accept_whole`] | a STOMP transaction | atomically |
-//! | [`Intake::accept_request`] | a remote write request | atomically |
+//! | [`Intake::accept_with_backpressure`] | a producer's lines, once the queue has free space | in batches that all connections share |
+//! | [`Intake::accept_without_backpressure`] | a producer's lines, even if the queue is full | in shared batches |
+//! | [`Intake::accept_in_commit_chain`] | lines that must stay in order | in shared batches, unless an earlier commit has failed |
+//! | [`Intake::accept_transaction`] | a STOMP transaction | atomically |
+//! | [`Intake::accept_remote_write`] | a remote write request | atomically |
 //! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
 //!
-//! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept`] also waits while
+//! Backpressure: all of these methods may wait for the commit queue, but only [`Intake::accept_with_backpressure`] also waits while
 //! the spool is at its limit. The listener stops reading meanwhile, so TCP flow control slows the producer down.
 //!
 //! A batch refers to its links by index, and a reload changes the indexes. Callers therefore hold the routing lock from
@@ -18,7 +18,7 @@
 //! waiting for a client.
 
 mod pending_commit;
-mod refused;
+mod rejections;
 mod sealing;
 
 use std::sync::Arc;
@@ -26,30 +26,30 @@ use std::time::Duration;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
-use forwarder::remote_write::{self, MessageError};
-use forwarder::source::subscription::Numbers;
-use forwarder::{Batch, Clock, Period, Wall};
-use line::{Checked, Input, Sender};
+use forwarder::remote_write::{self, RemoteWriteParseError};
+use forwarder::source::subscription::MessageRecord;
+use forwarder::{Batch, Clock, TimeRange, WallTime};
+use line::{InputKind, SenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use spool::{
-    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
-    Sealed, SpoolHandle, StoredAs,
+    CommitChain, CommitError, CommitStatus, DropReason, FullQueues, GlobalBatchId, PeerBatch,
+    PeerBatchStorage, RawBatch, SealedBatch, SpoolHandle, SubscriberDelivery, WriteRequest,
 };
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::Instant;
 
-use self::sealing::SharedBatch;
-use crate::clients::producers::Producers;
-use crate::clients::troubled_clients::TroubledClients;
+use self::sealing::SharedOpenBatch;
+use crate::clients::client_errors::ClientErrorTracker;
+use crate::clients::producers::ProducerTracker;
 use crate::ingest::cardinality::CardinalityTracker;
-use crate::ingest::dead_letters::DeadLetterLimit;
-use crate::ingest::open_batch::{Incoming, OpenBatch};
-use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
-use crate::ingest::route::{Piece, Router};
-use crate::ingest::rules::Rules;
-use crate::ingest::taps::Taps;
-use crate::ingest::transit::{RefusedLines, Transit};
-use crate::metrics::Metrics;
+use crate::ingest::dead_letters::DeadLetterRateLimiter;
+use crate::ingest::open_batch::{IncomingLines, OpenBatch};
+use crate::ingest::requests::{RequestRouter, RequestStats, RoutedChunk};
+use crate::ingest::route::{LineRouter, RoutedLines};
+use crate::ingest::rules::NodeRules;
+use crate::ingest::taps::TapRegistry;
+use crate::ingest::transit::{PeerBatchRouter, PeerRejectionLog};
+use crate::metrics::NodeMetrics;
 use crate::users::{Permissions, TrustedPeer};
 
 pub use self::pending_commit::PendingCommit;
@@ -57,84 +57,84 @@ pub use spool::DEFAULT_QUEUE;
 
 /// Passes validated lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
-pub struct Intake(Arc<Shared>);
+pub struct Intake(Arc<IntakeState>);
 
 /// The state that all clones of an [`Intake`] share.
-struct Shared {
-    routes: watch::Sender<Arc<Routes>>,
+struct IntakeState {
+    routes: watch::Sender<Arc<IntakeRoutes>>,
     /// The routing lock: shared while routing lines, exclusive during a reload.
-    routing: RwLock<()>,
-    dead_letter_limit: Mutex<DeadLetterLimit>,
-    refused_of_nodes: RefusedLines,
-    troubled_clients: Arc<TroubledClients>,
-    producers: Arc<Producers>,
+    routing_lock: RwLock<()>,
+    dead_letter_limit: Mutex<DeadLetterRateLimiter>,
+    peer_rejection_log: PeerRejectionLog,
+    client_errors: Arc<ClientErrorTracker>,
+    producers: Arc<ProducerTracker>,
     cardinality: CardinalityTracker,
-    taps: Taps,
+    taps: TapRegistry,
     spool: SpoolHandle,
-    metrics: Arc<Metrics>,
+    metrics: Arc<NodeMetrics>,
     clock: Clock,
 }
 
 /// The intake state that is derived from the topology.
-struct Routes {
-    router: Router,
+struct IntakeRoutes {
+    router: LineRouter,
     /// One per link set, indexed as in the router.
-    shared_batches: Vec<SharedBatch>,
+    shared_batches: Vec<SharedOpenBatch>,
     /// Uses the same link indexes as the router.
     spool: SpoolHandle,
 }
 
 /// A lock guard for routing lines into one queue. Blocks reloads until it is dropped.
-pub(crate) struct Routing<'a> {
-    routes: Arc<Routes>,
+pub(crate) struct RoutingGuard<'a> {
+    routes: Arc<IntakeRoutes>,
     /// The queue index.
-    queue: usize,
-    _shared: RwLockReadGuard<'a, ()>,
+    queue_index: usize,
+    _guard: RwLockReadGuard<'a, ()>,
 }
 
 /// A paused intake. It has no open batches, and accepts nothing until this guard is dropped.
-pub(crate) struct Paused<'a> {
+pub(crate) struct PausedIntake<'a> {
     intake: &'a Intake,
-    _alone: RwLockWriteGuard<'a, ()>,
+    _guard: RwLockWriteGuard<'a, ()>,
 }
 
 /// A producer's lines after rules, the cardinality limit and routing.
-struct Admitted<'a> {
-    pieces: Vec<Piece<'a>>,
+struct RoutingOutcome<'a> {
+    groups: Vec<RoutedLines<'a>>,
     /// The number of lines that a rule made invalid.
-    broken: u64,
+    invalidated_count: u64,
     /// The number of lines that the cardinality limit rejected.
-    over_limit: u64,
+    over_series_limit: u64,
 }
 
 /// Deliveries that subscribers have acknowledged.
-pub type Acks = Vec<Delivery>;
+pub type SubscriberAcks = Vec<SubscriberDelivery>;
 
 impl Intake {
     /// An intake that routes by `router` and commits through `spool`.
     pub fn new(
-        router: Router,
+        router: LineRouter,
         spool: SpoolHandle,
-        metrics: Arc<Metrics>,
+        metrics: Arc<NodeMetrics>,
         clock: Clock,
         commit_interval: Option<Duration>,
     ) -> Self {
         // Initialize every counter to 0. Otherwise an alert on its increase would miss the first rejection.
-        for input in Input::ALL {
-            for reason in input.reasons() {
-                metrics.rejected(input, reason, 0);
+        for input in InputKind::ALL {
+            for reason in input.rejection_reasons() {
+                metrics.record_rejected_lines(input, reason, 0);
             }
         }
 
-        Self(Arc::new(Shared {
-            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
-            routing: RwLock::default(),
+        Self(Arc::new(IntakeState {
+            routes: watch::Sender::new(IntakeRoutes::new(router, spool.clone(), commit_interval)),
+            routing_lock: RwLock::default(),
             dead_letter_limit: Mutex::default(),
-            refused_of_nodes: RefusedLines::default(),
-            troubled_clients: TroubledClients::new(clock.clone()),
-            producers: Arc::new(Producers::new(clock.read())),
+            peer_rejection_log: PeerRejectionLog::default(),
+            client_errors: ClientErrorTracker::new(clock.clone()),
+            producers: Arc::new(ProducerTracker::new(clock.read())),
             cardinality: CardinalityTracker::default(),
-            taps: Taps::default(),
+            taps: TapRegistry::default(),
             spool,
             metrics,
             clock,
@@ -147,349 +147,374 @@ impl Intake {
     }
 
     /// Blocks new callers, and flushes all accepted lines to the spool.
-    pub(crate) async fn pause(&self) -> Paused<'_> {
-        let guard = self.0.routing.write().await;
+    pub(crate) async fn pause(&self) -> PausedIntake<'_> {
+        let guard = self.0.routing_lock.write().await;
 
         let routes = self.routes();
         for shared_batch in &routes.shared_batches {
-            self.seal_waiting(shared_batch).await;
+            self.flush_open_batch(shared_batch).await;
             // Another task may have removed the batch and still be compressing it.
-            drop(shared_batch.turn.acquire().await);
+            drop(shared_batch.seal_lock.acquire().await);
         }
 
-        Paused { intake: self, _alone: guard }
+        PausedIntake { intake: self, _guard: guard }
     }
 
     /// Acquires the routing lock for `queue`. The lock is not reentrant.
-    pub(crate) async fn routing(&self, queue: &str) -> Result<Routing<'_>, CommitError> {
-        let guard = self.0.routing.read().await;
-        let queue_index = self.number(queue)?;
-        Ok(Routing { routes: self.routes(), queue: queue_index, _shared: guard })
+    pub(crate) async fn lock_routing(&self, queue: &str) -> Result<RoutingGuard<'_>, CommitError> {
+        let guard = self.0.routing_lock.read().await;
+        let queue_index = self.queue_index(queue)?;
+        Ok(RoutingGuard { routes: self.routes(), queue_index, _guard: guard })
     }
 
-    fn number(&self, queue: &str) -> Result<usize, CommitError> {
-        self.full().number(queue).ok_or_else(|| CommitError::NoQueue(queue.to_owned()))
+    fn queue_index(&self, queue: &str) -> Result<usize, CommitError> {
+        self.full_queues().queue_index(queue).ok_or_else(|| CommitError::NoQueue(queue.to_owned()))
     }
 
-    fn routes(&self) -> Arc<Routes> {
+    fn routes(&self) -> Arc<IntakeRoutes> {
         Arc::clone(&self.0.routes.borrow())
     }
 
     /// Waits until the spool accepts metrics for a queue. Listeners call this before reading, so that backpressure
     /// reaches the producer and lines do not pile up in memory. Cancel-safe.
-    pub async fn room(&self, queue: &str) {
-        self.0.spool.room(queue).await;
+    pub async fn wait_for_capacity(&self, queue: &str) {
+        self.0.spool.wait_for_capacity(queue).await;
     }
 
     /// Returns the queues that are currently full.
-    pub fn full(&self) -> FullQueues {
-        self.0.spool.full()
+    pub fn full_queues(&self) -> FullQueues {
+        self.0.spool.full_queues()
     }
 
-    /// See [`SpoolHandle::failures`].
-    pub fn failures(&self) -> watch::Receiver<()> {
-        self.0.spool.failures()
+    /// See [`SpoolHandle::watch_commit_failures`].
+    pub fn watch_commit_failures(&self) -> watch::Receiver<()> {
+        self.0.spool.watch_commit_failures()
     }
 
     /// Counts lines that were dropped without notifying their sender.
-    pub fn lose(&self, reason: DropReason, lines: u32) {
-        self.0.spool.lose(reason, lines, self.0.clock.now());
+    pub fn record_loss(&self, reason: DropReason, lines: u32) {
+        self.0.spool.record_loss(reason, lines, self.0.clock.now());
     }
 
     /// Ingests all `lines`, both valid and rejected, into a queue, and clears them. Waits while the
     /// queue is full. Not cancel-safe: a cancelled call may have ingested some of the lines.
-    pub async fn accept(&self, from: &Sender, queue: &str, lines: &mut Checked) -> PendingCommit {
-        self.room(queue).await;
-        self.take(from, queue, lines).await
+    pub async fn accept_with_backpressure(
+        &self,
+        from: &SenderIdentity,
+        queue: &str,
+        lines: &mut ValidatedLines,
+    ) -> PendingCommit {
+        self.wait_for_capacity(queue).await;
+        self.accept_without_backpressure(from, queue, lines).await
     }
 
-    /// Like [`Intake::accept`], but does not wait for free space. For callers that must not block and have just checked
-    /// [`Intake::full`]: the spool may fill up right after that check, and waiting would then block them.
-    pub async fn take(&self, from: &Sender, queue: &str, lines: &mut Checked) -> PendingCommit {
-        self.take_in(None, from, queue, lines).await
+    /// Like [`Intake::accept_with_backpressure`], but does not wait for free space. For callers that must not block and have just checked
+    /// [`Intake::full_queues`]: the spool may fill up right after that check, and waiting would then block them.
+    pub async fn accept_without_backpressure(
+        &self,
+        from: &SenderIdentity,
+        queue: &str,
+        lines: &mut ValidatedLines,
+    ) -> PendingCommit {
+        self.accept_in_commit_chain(None, from, queue, lines).await
     }
 
-    /// Like [`Intake::take`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
-    pub(crate) async fn take_in(
+    /// Like [`Intake::accept_without_backpressure`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
+    pub(crate) async fn accept_in_commit_chain(
         &self,
         chain: Option<&CommitChain>,
-        from: &Sender,
+        from: &SenderIdentity,
         queue: &str,
-        lines: &mut Checked,
+        lines: &mut ValidatedLines,
     ) -> PendingCommit {
-        let routing = match self.routing(queue).await {
+        let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
             Err(error) => {
                 lines.clear();
-                return PendingCommit::failed(error);
+                return PendingCommit::from_error(error);
             }
         };
 
-        let Routes { router, shared_batches, .. } = &*routing.routes;
-        let Admitted { pieces: groups, broken, over_limit } = self.admit(from, router, routing.queue, lines);
+        let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
+        let RoutingOutcome { groups, invalidated_count: broken, over_series_limit: over_limit } =
+            self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
         for group in groups {
-            let incoming = Incoming::new(&group, from.input);
-            self.fill(&shared_batches[group.link_set], incoming, chain, &mut commits).await;
+            let incoming = IncomingLines::new(&group, from.input);
+            self.add_lines_to_batches(&shared_batches[group.link_set], incoming, chain, &mut commits).await;
         }
 
-        let dead_letters = self.dead_letters(from, lines);
-        self.lose_broken(broken, lines);
+        let dead_letters = self.take_dead_letters(from, lines);
+        self.record_invalidated_lines_as_lost(broken, lines);
         if !dead_letters.is_empty() {
             // Dead letters belong to no link, so any batch can carry them.
-            commits.push(shared_batches[0].refuse(dead_letters, Instant::now()));
+            commits.push(shared_batches[0].add_dead_letters(dead_letters, Instant::now()));
         }
 
         lines.clear();
-        PendingCommit { commits, over_limit }
+        PendingCommit { commits, over_series_limit: over_limit }
     }
 
     /// Counts a producer's lines, and applies the rules, the series limit and the routes.
-    fn admit<'a>(
+    fn filter_and_route<'a>(
         &self,
-        from: &Sender,
-        router: &Router,
+        from: &SenderIdentity,
+        router: &LineRouter,
         queue: usize,
-        lines: &'a mut Checked,
-    ) -> Admitted<'a> {
+        lines: &'a mut ValidatedLines,
+    ) -> RoutingOutcome<'a> {
         // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
-        let is_anonymous = matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle);
-        if is_anonymous && !lines.refused.is_empty() {
-            router.rules().clean_refused(lines, self.0.clock.now_seconds());
+        let is_anonymous = matches!(from.input, InputKind::Graphite | InputKind::Udp | InputKind::Pickle);
+        if is_anonymous && !lines.rejected.is_empty() {
+            router.rules().clean_rejected_names(lines, self.0.clock.now_seconds());
         }
 
         // Self-metrics are exempt from the node's rules and from the series limit.
         let mut invalidated_by_node = 0;
         let mut over_limit = 0;
-        if from.input != Input::Own {
-            self.0.producers.sent(from, lines.line_count(), &lines.lines, lines.timestamps);
+        if from.input != InputKind::SelfMetrics {
+            self.0.producers.record_lines(from, lines.line_count(), &lines.lines, lines.timestamps);
             invalidated_by_node = router.rules().apply(lines);
 
-            let rejected_before = lines.refused_count();
-            self.0.cardinality.admit_lines(from, lines);
-            over_limit = lines.refused_count() - rejected_before;
+            let rejected_before = lines.rejected_count();
+            self.0.cardinality.count_and_limit_series(from, lines);
+            over_limit = lines.rejected_count() - rejected_before;
         }
 
-        self.0.taps.copy(from, &lines.lines);
+        self.0.taps.copy_to_all(from, &lines.lines);
 
-        let (groups, invalidated_by_links) = router.sort(queue, lines);
-        Admitted { pieces: groups, broken: invalidated_by_node + invalidated_by_links, over_limit }
+        let (groups, invalidated_by_links) = router.route_lines(queue, lines);
+        RoutingOutcome {
+            groups,
+            invalidated_count: invalidated_by_node + invalidated_by_links,
+            over_series_limit: over_limit,
+        }
     }
 
     /// Commits all lines of a transaction and its `acks` atomically. `lines_by_queue` has one entry per queue in
-    /// `queues`. Like [`Intake::take`], does not wait for free space.
-    pub async fn accept_whole(
+    /// `queues`. Like [`Intake::accept_without_backpressure`], does not wait for free space.
+    pub async fn accept_transaction(
         &self,
-        from: &Sender,
+        from: &SenderIdentity,
         queues: &[String],
-        lines_by_queue: &mut [Checked],
-        acks: Acks,
+        lines_by_queue: &mut [ValidatedLines],
+        acks: SubscriberAcks,
     ) -> PendingCommit {
-        let _routing = self.0.routing.read().await;
-        let Routes { router, shared_batches, .. } = &*self.routes();
+        let _routing = self.0.routing_lock.read().await;
+        let IntakeRoutes { router, shared_batches, .. } = &*self.routes();
 
-        let mut request = Entry::default();
+        let mut request = WriteRequest::default();
         let mut total_over_limit = 0;
         for (queue, lines) in queues.iter().zip(lines_by_queue) {
             if lines.is_empty() {
                 continue;
             }
-            let queue_index = match self.number(queue) {
+            let queue_index = match self.queue_index(queue) {
                 Ok(index) => index,
-                Err(error) => return PendingCommit::failed(error),
+                Err(error) => return PendingCommit::from_error(error),
             };
 
-            let Admitted { pieces: groups, broken, over_limit } =
-                self.admit(from, router, queue_index, lines);
+            let RoutingOutcome { groups, invalidated_count: broken, over_series_limit: over_limit } =
+                self.filter_and_route(from, router, queue_index, lines);
             total_over_limit += over_limit;
 
             for group in groups {
                 // The transaction must not overtake earlier lines for the same links.
-                self.seal_waiting(&shared_batches[group.link_set]).await;
+                self.flush_open_batch(&shared_batches[group.link_set]).await;
 
-                let mut incoming = Incoming::new(&group, from.input);
+                let mut incoming = IncomingLines::new(&group, from.input);
                 while !incoming.lines.is_empty() {
                     let mut batch = OpenBatch::default();
                     let (now, wall_time) = self.now();
-                    batch.fill(&mut incoming, now, wall_time);
-                    request.sealed.push(batch.take().seal(group.link_set));
+                    batch.add_lines(&mut incoming, now, wall_time);
+                    request.own_batches.push(batch.take_batch().seal(group.link_set));
                 }
             }
 
-            if let Some(dead_letters) = self.seal_refused(from, broken, lines) {
-                request.sealed.push(dead_letters);
+            if let Some(dead_letters) = self.seal_dead_letters(from, broken, lines) {
+                request.own_batches.push(dead_letters);
             }
             lines.clear();
         }
 
-        let mut pending = self.append(request, acks).await;
-        pending.over_limit = total_over_limit;
+        let mut pending = self.append_with_acks(request, acks).await;
+        pending.over_series_limit = total_over_limit;
         pending
     }
 
     /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed
-    /// only if the earlier batches in `chain` were. Like [`Intake::take`], does not wait for free space.
+    /// only if the earlier batches in `chain` were. Like [`Intake::accept_without_backpressure`], does not wait for free space.
     pub async fn accept_peer_batch(
         &self,
         chain: &CommitChain,
-        from: &Sender,
+        from: &SenderIdentity,
         queue: &str,
         peer: &TrustedPeer,
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let Shared { clock, refused_of_nodes, producers, taps, .. } = &*self.0;
-        let routing = match self.routing(queue).await {
+        let IntakeState { clock, peer_rejection_log: refused_of_nodes, producers, taps, .. } = &*self.0;
+        let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
-            Err(error) => return PendingCommit::failed(error),
+            Err(error) => return PendingCommit::from_error(error),
         };
 
         // Attribute the metrics to the node that numbered the batch, rather than to the last hop.
-        let origin_name = match &batch.label {
-            Some(origin) => &origin.origin,
+        let origin_name = match &batch.origin {
+            Some(origin) => &origin.node,
             None => &from.peer,
         };
-        let origin = Sender { input: from.input, peer: Arc::clone(origin_name) };
-        let first_series_name = remote_write::first_name(lines);
+        let origin = SenderIdentity { input: from.input, peer: Arc::clone(origin_name) };
+        let first_series_name = remote_write::first_series_name(lines);
         let example = match &first_series_name {
             Some(name) => name.as_bytes(),
             None => lines,
         };
-        producers.sent(&origin, batch.lines(), example, None);
+        producers.record_lines(&origin, batch.lines(), example, None);
 
-        let transit = Transit {
+        let transit = PeerBatchRouter {
             router: &routing.routes.router,
             taps,
-            from: &origin,
-            queue: routing.queue,
+            origin: &origin,
+            queue: routing.queue_index,
             peer,
             batch,
         };
-        let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |rejected_lines| {
-            refused_of_nodes.came(peer.name(), rejected_lines);
-            self.seal_refused(from, 0, rejected_lines)
+        let peer_batches = transit.route_parts(lines, clock.now_seconds(), |rejected_lines| {
+            refused_of_nodes.log_rejections(peer.name(), rejected_lines);
+            self.seal_dead_letters(from, 0, rejected_lines)
         });
 
-        let commit = Arc::<Commit>::default();
-        commit.join(chain);
+        let commit = Arc::<CommitStatus>::default();
+        commit.join_chain(chain);
         let weight_bytes = lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES;
-        self.append_of_node(peer_batches.into(), weight_bytes, commit).await
+        self.append_peer_write(peer_batches.into(), weight_bytes, commit).await
     }
 
     /// Records the sequence numbers of a processed message. Cancel-safe.
-    pub(crate) async fn record(&self, seqs: Numbers) -> Result<(), CommitError> {
-        if self.full().all() {
+    pub(crate) async fn record_processed_message(&self, seqs: MessageRecord) -> Result<(), CommitError> {
+        if self.full_queues().are_all_full() {
             return Err(CommitError::Full);
         }
 
-        let pending = self.append_of_node(seqs.into(), 0, Arc::default()).await;
-        pending.settled().await
+        let pending = self.append_peer_write(seqs.into(), 0, Arc::default()).await;
+        pending.wait_for_result().await
     }
 
     /// Appends a `request` with a weight of `bytes`. If no producer waited for it, it is deferred until the next group
     /// commit.
-    async fn append_of_node(&self, request: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
-        let permit = self.0.spool.slot_for(bytes).await;
+    async fn append_peer_write(
+        &self,
+        request: WriteRequest,
+        bytes: usize,
+        commit: Arc<CommitStatus>,
+    ) -> PendingCommit {
+        let permit = self.0.spool.acquire_write_permit_for(bytes).await;
         self.0.spool.append(request, Arc::clone(&commit), permit);
-        PendingCommit::of(vec![commit])
+        PendingCommit::new(vec![commit])
     }
 
     /// Applies the rules to a `chunk` of a request that goes to only one link.
-    pub(crate) fn sort(&self, chunk: &[u8]) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
-        Sorter::sort(&self.routes().router, 0, &Permissions::of_everybody(), chunk)
+    pub(crate) fn apply_rules_to_chunk(
+        &self,
+        chunk: &[u8],
+    ) -> Result<(Vec<RoutedChunk>, RequestStats), RemoteWriteParseError> {
+        RequestRouter::route_chunk(&self.routes().router, 0, &Permissions::unrestricted(), chunk)
     }
 
     /// Compresses a chunk of a newly received request.
-    pub(crate) fn seal(&self, chunk: RoutedPiece, input: Input) -> Sealed {
-        let RoutedPiece { link_set, piece, mut copies } = chunk;
-        let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
-        batch.count(batch.lines, input, &mut copies);
+    pub(crate) fn seal_chunk(&self, chunk: RoutedChunk, input: InputKind) -> SealedBatch {
+        let RoutedChunk { link_set, chunk: piece, mut copies } = chunk;
+        let mut batch = RawBatch::from_chunk(piece, TimeRange::from_instant(self.0.clock.now()));
+        batch.attribute_lines(batch.lines, input, &mut copies);
         batch.seal(link_set)
     }
 
     /// Commits all `batches` of a request and its rejected samples atomically. `_routing` is the guard under which the
-    /// batches were routed. Like [`Intake::take`], does not wait for free space.
-    pub(crate) async fn accept_request(
+    /// batches were routed. Like [`Intake::accept_without_backpressure`], does not wait for free space.
+    pub(crate) async fn accept_remote_write(
         &self,
-        _routing: Routing<'_>,
-        from: &Sender,
-        mut batches: Vec<Sealed>,
-        stats: &mut Taken,
+        _routing: RoutingGuard<'_>,
+        from: &SenderIdentity,
+        mut batches: Vec<SealedBatch>,
+        stats: &mut RequestStats,
     ) -> PendingCommit {
         let samples = stats.floats + stats.histograms;
-        let timestamps = batches.first().and_then(Sealed::timestamps);
-        self.0.producers.sent(from, samples, stats.example.as_bytes(), timestamps);
+        let timestamps = batches.first().and_then(SealedBatch::timestamps);
+        self.0.producers.record_lines(from, samples, stats.example_name.as_bytes(), timestamps);
 
-        if let Some(dead_letters) = self.seal_refused(from, stats.broken, &mut stats.refused) {
+        if let Some(dead_letters) =
+            self.seal_dead_letters(from, stats.invalidated_count, &mut stats.rejections)
+        {
             batches.push(dead_letters);
         }
-        self.append(batches.into(), Vec::new()).await
+        self.append_with_acks(batches.into(), Vec::new()).await
     }
 
     /// Spools a `batch` from `upstream` that the database currently rejects, for a consumer's only link. Waits while
     /// the spool is full.
-    pub(crate) async fn keep_for_later(&self, batch: &Batch, upstream: &str) -> Result<(), CommitError> {
+    pub(crate) async fn spool_for_retry(&self, batch: &Batch, upstream: &str) -> Result<(), CommitError> {
         let mut content = Vec::new();
         // The sink created this batch in memory, so decoding cannot fail.
         drop(batch.append_content(&mut content));
 
-        let accepted_at = batch.accepted();
+        let accepted_at = batch.accepted_period();
         let checksum = crc32c(&content);
         // A consumer's only link set has index 0 in every topology.
-        let sealed = RawBatch::of_content(content, accepted_at).seal(0);
+        let sealed = RawBatch::from_content(content, accepted_at).seal(0);
 
-        let request = match &batch.label {
+        let request = match &batch.origin {
             None => vec![sealed].into(),
-            Some(origin) => Entry::from(vec![PeerBatch {
-                number: Number {
-                    origin: origin.origin.clone(),
+            Some(origin) => WriteRequest::from(vec![PeerBatch {
+                id: GlobalBatchId {
+                    origin: origin.node.clone(),
                     epoch: origin.epoch,
                     seq: batch.parts[0].seq,
                 },
-                content: checksum,
+                checksum,
                 accepted_at,
                 sent_by: upstream.into(),
-                is_expected: false,
+                is_on_expected_route: false,
                 lane: origin.lane,
                 hops: origin.hops.join(","),
-                kept: StoredAs::Renumbered(vec![sealed]),
+                stored_as: PeerBatchStorage::Renumbered(vec![sealed]),
                 lost_lines: 0,
-                came_at: self.0.clock.now(),
+                arrived_at: self.0.clock.now(),
             }]),
         };
 
-        self.room(DEFAULT_QUEUE).await;
-        let pending = self.append(request, Vec::new()).await;
-        pending.committed().await
+        self.wait_for_capacity(DEFAULT_QUEUE).await;
+        let pending = self.append_with_acks(request, Vec::new()).await;
+        pending.expedite_and_wait().await
     }
 
     /// The node's counters.
-    pub(crate) fn metrics(&self) -> &Metrics {
+    pub(crate) fn metrics(&self) -> &NodeMetrics {
         &self.0.metrics
     }
 
     /// Commits acknowledgements without any lines.
-    pub async fn end(&self, acks: Acks) -> PendingCommit {
-        self.append(Entry::default(), acks).await
+    pub async fn commit_acks(&self, acks: SubscriberAcks) -> PendingCommit {
+        self.append_with_acks(WriteRequest::default(), acks).await
     }
 
     /// Passes `request` and `acks` to the spool, which commits them together.
-    async fn append(&self, mut request: Entry, acks: Acks) -> PendingCommit {
-        let commit = Arc::<Commit>::default();
-        let permit = self.0.spool.slot().await;
-        request.end(acks);
+    async fn append_with_acks(&self, mut request: WriteRequest, acks: SubscriberAcks) -> PendingCommit {
+        let commit = Arc::<CommitStatus>::default();
+        let permit = self.0.spool.acquire_write_permit().await;
+        request.add_acks(acks);
         self.0.spool.append(request, Arc::clone(&commit), permit);
-        PendingCommit::of(vec![commit])
+        PendingCommit::new(vec![commit])
     }
 
     /// The clients with rejected lines. The listeners add clients whose sessions fail.
-    pub(crate) fn troubled_clients(&self) -> Arc<TroubledClients> {
-        Arc::clone(&self.0.troubled_clients)
+    pub(crate) fn client_errors(&self) -> Arc<ClientErrorTracker> {
+        Arc::clone(&self.0.client_errors)
     }
 
     /// The node's rules, which the intake applies to all ingested lines.
-    pub(crate) fn rules(&self) -> Arc<Rules> {
+    pub(crate) fn rules(&self) -> Arc<NodeRules> {
         Arc::clone(self.0.routes.borrow().router.rules())
     }
 
@@ -499,44 +524,44 @@ impl Intake {
     }
 
     /// The open `packetboat tap` streams.
-    pub(crate) fn taps(&self) -> &Taps {
+    pub(crate) fn taps(&self) -> &TapRegistry {
         &self.0.taps
     }
 
     /// The top producers by volume.
-    pub(crate) fn producers(&self) -> Arc<Producers> {
+    pub(crate) fn producers(&self) -> Arc<ProducerTracker> {
         Arc::clone(&self.0.producers)
     }
 
     /// The monotonic time and the wall-clock time.
-    pub(crate) fn now(&self) -> (Instant, Wall) {
+    pub(crate) fn now(&self) -> (Instant, WallTime) {
         (Instant::now(), self.0.clock.now())
     }
 }
 
-impl Routes {
-    fn new(router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
-        let shared_batches = (0..router.link_sets().len()).map(SharedBatch::new).collect();
+impl IntakeRoutes {
+    fn new(router: LineRouter, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
+        let shared_batches = (0..router.link_sets().len()).map(SharedOpenBatch::new).collect();
         spool.set_commit_interval(commit_interval);
         Arc::new(Self { router, shared_batches, spool })
     }
 }
 
-impl Routing<'_> {
+impl RoutingGuard<'_> {
     /// Returns a router for a request from `sender`.
-    pub(crate) fn sorter<'a>(
+    pub(crate) fn request_router<'a>(
         &'a self,
         permissions: &'a Permissions,
-        sender: remote_write::Sender,
-    ) -> Sorter<'a> {
-        Sorter::new(&self.routes.router, self.queue, permissions, sender)
+        sender: remote_write::RemoteWriteSenderInfo,
+    ) -> RequestRouter<'a> {
+        RequestRouter::new(&self.routes.router, self.queue_index, permissions, sender)
     }
 }
 
-impl Paused<'_> {
+impl PausedIntake<'_> {
     /// Resumes the intake with the routes of a new topology. `spool` must already use that topology's links.
-    pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
-        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
+    pub(crate) fn resume(self, router: LineRouter, spool: SpoolHandle, commit_interval: Option<Duration>) {
+        self.intake.0.routes.send_replace(IntakeRoutes::new(router, spool, commit_interval));
     }
 }
 

@@ -9,32 +9,32 @@
 /// An index slot contains a position in its low bits. Its other bits come from the fingerprint, which saves most reads of
 /// the list.
 const POSITION_MASK: u32 = (1 << 23) - 1;
-const EMPTY: u32 = u32::MAX;
+const EMPTY_SLOT: u32 = u32::MAX;
 /// The maximum length of a list. All positions are below [`POSITION_MASK`].
-pub(super) const NAMES_MAX: usize = 8_000_000;
+pub(super) const MAX_NAMES: usize = 8_000_000;
 /// A new index has space for at least this many more names.
 const MIN_INDEX_GROWTH: usize = 64;
 /// The index doubles, but grows by at most this many names.
-const GROWTH_MAX: usize = 1 << 20;
+const MAX_INDEX_GROWTH: usize = 1 << 20;
 
 /// The hash of a name. A new name collides with a known name with a probability of at most 2^-41.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Fingerprint(pub(super) u64);
+pub(super) struct NameFingerprint(pub(super) u64);
 
 /// Names in insertion order.
 #[derive(Debug, Default)]
 pub(super) struct NameList {
-    names: Vec<Fingerprint>,
+    names: Vec<NameFingerprint>,
     /// The position of each name in `names`. At least an eighth of the slots are empty.
     index: Vec<u32>,
     /// The position after the last hit.
-    expected: usize,
+    next_position: usize,
 }
 
-impl From<Vec<Fingerprint>> for NameList {
-    /// Indexes the first [`NAMES_MAX`] of these distinct `names`.
-    fn from(mut names: Vec<Fingerprint>) -> Self {
-        names.truncate(NAMES_MAX);
+impl From<Vec<NameFingerprint>> for NameList {
+    /// Indexes the first [`MAX_NAMES`] of these distinct `names`.
+    fn from(mut names: Vec<NameFingerprint>) -> Self {
+        names.truncate(MAX_NAMES);
         let mut list = Self { names, ..Self::default() };
         list.rebuild_index();
         list
@@ -44,18 +44,18 @@ impl From<Vec<Fingerprint>> for NameList {
 impl NameList {
     /// Returns the position of `name`.
     #[inline]
-    pub(super) fn find(&mut self, name: Fingerprint) -> Option<usize> {
-        if self.names.get(self.expected) != Some(&name) {
-            self.expected = self.search(name).ok()?;
+    pub(super) fn find(&mut self, name: NameFingerprint) -> Option<usize> {
+        if self.names.get(self.next_position) != Some(&name) {
+            self.next_position = self.probe_index(name).ok()?;
         }
 
-        let position = self.expected;
-        self.expected += 1;
+        let position = self.next_position;
+        self.next_position += 1;
         Some(position)
     }
 
     /// Appends a name. Returns `false` if the list already contains it or is full.
-    pub(super) fn push(&mut self, name: Fingerprint) -> bool {
+    pub(super) fn push(&mut self, name: NameFingerprint) -> bool {
         if self.is_full() {
             return false;
         }
@@ -65,24 +65,24 @@ impl NameList {
             self.rebuild_index();
         }
 
-        let Err(slot) = self.search(name) else { return false };
-        self.index[slot] = slot_content(name, self.names.len());
+        let Err(slot) = self.probe_index(name) else { return false };
+        self.index[slot] = encode_index_slot(name, self.names.len());
         self.names.push(name);
         true
     }
 
     /// Returns the position of `name` in the list, or else the empty index slot for it.
-    fn search(&self, name: Fingerprint) -> Result<usize, usize> {
+    fn probe_index(&self, name: NameFingerprint) -> Result<usize, usize> {
         // Multiplication maps the high half of the fingerprint to a slot.
         let first_slot = (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize;
         for slot in (first_slot..self.index.len()).chain(0..first_slot) {
             let content = self.index[slot];
-            if content == EMPTY {
+            if content == EMPTY_SLOT {
                 return Err(slot);
             }
 
             let position = (content & POSITION_MASK) as usize;
-            if content == slot_content(name, position) && self.names[position] == name {
+            if content == encode_index_slot(name, position) && self.names[position] == name {
                 return Ok(position);
             }
         }
@@ -93,26 +93,26 @@ impl NameList {
 
     /// Builds an index with space for more names.
     fn rebuild_index(&mut self) {
-        let growth = self.names.len().clamp(MIN_INDEX_GROWTH, GROWTH_MAX);
+        let growth = self.names.len().clamp(MIN_INDEX_GROWTH, MAX_INDEX_GROWTH);
         let capacity = self.names.len() + growth;
-        let slots = capacity.min(NAMES_MAX).div_ceil(7) * 8;
+        let slots = capacity.min(MAX_NAMES).div_ceil(7) * 8;
         self.index.clear();
-        self.index.resize(slots, EMPTY);
+        self.index.resize(slots, EMPTY_SLOT);
         self.index.shrink_to_fit();
 
         for (position, &name) in self.names.iter().enumerate() {
-            if let Err(slot) = self.search(name) {
-                self.index[slot] = slot_content(name, position);
+            if let Err(slot) = self.probe_index(name) {
+                self.index[slot] = encode_index_slot(name, position);
             }
         }
     }
 
-    pub(super) fn names(&self) -> &[Fingerprint] {
+    pub(super) fn names(&self) -> &[NameFingerprint] {
         &self.names
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.names.len() >= NAMES_MAX
+        self.names.len() >= MAX_NAMES
     }
 
     /// Keeps the names that `should_keep` selects. Calls it once per name, in order.
@@ -131,7 +131,7 @@ impl NameList {
     clippy::cast_possible_truncation,
     reason = "a position has 23 bits, and only part of the name is needed"
 )]
-fn slot_content(name: Fingerprint, position: usize) -> u32 {
+fn encode_index_slot(name: NameFingerprint, position: usize) -> u32 {
     let fingerprint_bits = name.0 as u32 & !POSITION_MASK;
     fingerprint_bits | position as u32
 }
@@ -140,8 +140,8 @@ fn slot_content(name: Fingerprint, position: usize) -> u32 {
 mod tests {
     use super::*;
 
-    fn name(number: u32) -> Fingerprint {
-        Fingerprint(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    fn name(number: u32) -> NameFingerprint {
+        NameFingerprint(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
 
         for length in 1..=20_000 {
-            let new_name = Fingerprint(rng.u64(..));
+            let new_name = NameFingerprint(rng.u64(..));
             assert!(list.find(new_name).is_none());
             assert!(list.push(new_name));
             assert!(!list.push(new_name));
@@ -162,14 +162,14 @@ mod tests {
 
     #[test]
     fn a_full_list_accepts_no_more_names_and_its_index_uses_35_mib() {
-        let names: Vec<_> = (1..).map(name).take(NAMES_MAX - 1).collect();
+        let names: Vec<_> = (1..).map(name).take(MAX_NAMES - 1).collect();
         let mut list = NameList::from(names);
 
         assert!(list.push(name(0)));
 
         assert!(list.is_full());
         assert!(!list.push(name(u32::MAX)));
-        assert_eq!(list.find(name(0)), Some(NAMES_MAX - 1));
+        assert_eq!(list.find(name(0)), Some(MAX_NAMES - 1));
         assert!(4 * list.index.capacity() < 35 << 20);
     }
 

@@ -2,58 +2,63 @@
 
 use std::sync::Arc;
 
-use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
-use forwarder::{Period, Wall};
-use line::Input;
-use spool::{Commit, NewDeadLetter, RawBatch};
+use forwarder::batch::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
+use forwarder::{TimeRange, WallTime};
+use line::InputKind;
+use spool::{CommitStatus, NewDeadLetter, RawBatch};
 use tokio::time::Instant;
 
-use crate::ingest::route::Piece;
+use crate::ingest::route::RoutedLines;
 
 /// Lines from all connections that will share one row and one commit.
 #[derive(Debug, Default)]
 pub(super) struct OpenBatch {
     batch: RawBatch,
-    since: Option<Instant>,
+    opened_at: Option<Instant>,
     /// Settled once the batch is on disk, or once its commit has failed.
-    pub(super) commit: Arc<Commit>,
+    pub(super) commit: Arc<CommitStatus>,
 }
 
 /// One sender's lines for one link set that are not in a batch yet.
-pub(super) struct Incoming<'a> {
+pub(super) struct IncomingLines<'a> {
     pub(super) lines: &'a [u8],
     /// The number of lines that are copies, already counted for another link set.
     copies: u32,
     /// The minimum and maximum timestamp.
     timestamps: Option<(i64, i64)>,
-    input: Input,
+    input: InputKind,
 }
 
-impl<'a> Incoming<'a> {
-    pub(super) fn new(group: &'a Piece<'_>, input: Input) -> Self {
+impl<'a> IncomingLines<'a> {
+    pub(super) fn new(group: &'a RoutedLines<'_>, input: InputKind) -> Self {
         Self { lines: &group.lines, copies: group.copies, timestamps: group.timestamps, input }
     }
 }
 
 impl OpenBatch {
     /// When the first line arrived. `None` while the batch is empty.
-    pub(super) fn since(&self) -> Option<Instant> {
-        self.since
+    pub(super) fn opened_at(&self) -> Option<Instant> {
+        self.opened_at
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.since.is_none()
+        self.opened_at.is_none()
     }
 
     /// Whether the batch should be sealed without waiting for more lines.
     pub(super) fn is_full(&self) -> bool {
-        self.batch.lines >= BATCH_LINES_MAX || self.batch.raw.len() >= BATCH_RAW_BYTES_MAX
+        self.batch.lines >= MAX_BATCH_LINES || self.batch.raw.len() >= MAX_BATCH_RAW_BYTES
     }
 
     /// Moves as many lines from `incoming` as fit, and returns their size in bytes. `now` and `wall_time` are the
     /// monotonic and wall-clock time of acceptance.
-    pub(super) fn fill(&mut self, incoming: &mut Incoming<'_>, now: Instant, wall_time: Wall) -> usize {
-        let (bytes, count) = self.fitting(incoming.lines);
+    pub(super) fn add_lines(
+        &mut self,
+        incoming: &mut IncomingLines<'_>,
+        now: Instant,
+        wall_time: WallTime,
+    ) -> usize {
+        let (bytes, count) = self.measure_lines_that_fit(incoming.lines);
         if count == 0 {
             return 0;
         }
@@ -62,7 +67,7 @@ impl OpenBatch {
         let batch = &mut self.batch;
         let (earliest, latest) = incoming.timestamps.unwrap_or((i64::MAX, i64::MIN));
         if batch.lines == 0 {
-            batch.accepted_at = Period::at(wall_time);
+            batch.accepted_at = TimeRange::from_instant(wall_time);
             batch.timestamps = (earliest, latest);
         }
         batch.accepted_at.last = batch.accepted_at.last.max(wall_time);
@@ -72,33 +77,33 @@ impl OpenBatch {
         let (fitting_lines, remaining_lines) = incoming.lines.split_at(bytes);
         batch.raw.extend_from_slice(fitting_lines);
         batch.lines += count;
-        batch.count(count, incoming.input, &mut incoming.copies);
+        batch.attribute_lines(count, incoming.input, &mut incoming.copies);
         incoming.lines = remaining_lines;
 
-        self.since.get_or_insert(now);
+        self.opened_at.get_or_insert(now);
         bytes
     }
 
     /// Adds lines that were rejected at `now`. The same commit stores them as dead letters.
-    pub(super) fn refuse(&mut self, dead_letters: Vec<NewDeadLetter>, now: Instant) {
+    pub(super) fn add_dead_letters(&mut self, dead_letters: Vec<NewDeadLetter>, now: Instant) {
         self.batch.dead_letters.extend(dead_letters);
-        self.since.get_or_insert(now);
+        self.opened_at.get_or_insert(now);
     }
 
     /// Returns the filled batch, and starts a new batch with a new commit.
-    pub(super) fn take(&mut self) -> RawBatch {
+    pub(super) fn take_batch(&mut self) -> RawBatch {
         let batch = std::mem::take(self).batch;
 
         // The next batch is likely to have a similar size.
         let expected_bytes = batch.raw.len() * 5 / 4;
-        self.batch.raw.reserve_exact(expected_bytes.min(BATCH_RAW_BYTES_MAX));
+        self.batch.raw.reserve_exact(expected_bytes.min(MAX_BATCH_RAW_BYTES));
         batch
     }
 
     /// Bytes and count of the leading lines that fit. Any line fits into an empty batch.
-    fn fitting(&self, lines: &[u8]) -> (usize, u32) {
-        let free_bytes = BATCH_RAW_BYTES_MAX.saturating_sub(self.batch.raw.len());
-        let free_lines = BATCH_LINES_MAX.saturating_sub(self.batch.lines);
+    fn measure_lines_that_fit(&self, lines: &[u8]) -> (usize, u32) {
+        let free_bytes = MAX_BATCH_RAW_BYTES.saturating_sub(self.batch.raw.len());
+        let free_lines = MAX_BATCH_LINES.saturating_sub(self.batch.lines);
 
         // Try all whole lines within the byte limit.
         let prefix = &lines[..lines.len().min(free_bytes)];

@@ -8,74 +8,78 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use forwarder::remote_write::{
-    Cutter, Item, Label, Message, MessageError, NAME, Piece, Point, Sender, Series, Version, labels_of,
+    LabelPair, NAME_LABEL, RemoteWriteChunk, RemoteWriteChunker, RemoteWriteItem, RemoteWriteParseError,
+    RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteSeries, RemoteWriteVersion, SamplePoint,
+    labels_from_series_name,
 };
-use line::{Checked, INVALID_HISTOGRAM, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use line::{
+    INVALID_HISTOGRAM, MAX_LISTED_REJECTIONS, MAX_TIMESTAMP, MIN_TIMESTAMP, RejectionReason, ValidatedLines,
+};
 use topology::exporter_label::sample::write_sample;
-use topology::exporter_label::{TagEdits, for_graphite};
-use topology::model::Ruling;
+use topology::exporter_label::{TagEdits, to_graphite_name};
+use topology::model::RuleOutcome;
 
 use crate::ingest::cardinality::CardinalityTracker;
-use crate::ingest::route::Router;
+use crate::ingest::route::LineRouter;
 use crate::users::Permissions;
 
 /// The maximum total size of a series' labels.
-const LABELS_BYTES_MAX: usize = 16 * 1024;
+const MAX_TOTAL_LABEL_BYTES: usize = 16 * 1024;
 /// The number of bytes quoted per label name and value when a series is rejected for its labels.
-const QUOTED_BYTES: usize = 100;
+const MAX_QUOTED_BYTES: usize = 100;
 /// The maximum number of labels quoted, besides the metric name.
 const MAX_QUOTED_LABELS: usize = 100;
 
 /// Statistics for a request, counted before the rules are applied.
 #[derive(Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct RequestStats {
     pub(crate) floats: u64,
     pub(crate) histograms: u64,
     pub(crate) exemplars: u64,
     /// The name of one of its series.
-    pub(crate) example: String,
+    pub(crate) example_name: String,
     /// The rejected samples.
-    pub(crate) refused: Checked,
+    pub(crate) rejections: ValidatedLines,
     /// How many of the rejected samples were made invalid by a rule.
-    pub(crate) broken: u64,
+    pub(crate) invalidated_count: u64,
 }
 
 /// A chunk for one link set.
-pub(crate) struct RoutedPiece {
+pub(crate) struct RoutedChunk {
     pub(crate) link_set: usize,
-    pub(crate) piece: Piece,
+    pub(crate) chunk: RemoteWriteChunk,
     /// The number of samples that are copies, already counted in another chunk.
     pub(crate) copies: u32,
 }
 
 /// The chunks that are being built for one link set.
 struct LinkSetChunks {
-    chunker: Cutter,
+    chunker: RemoteWriteChunker,
     /// The number of buffered samples that are copies, already counted for another link set.
     copies: u32,
 }
 
 /// Groups the series in one request by link set.
-pub(crate) struct Sorter<'a> {
-    router: &'a Router,
+pub(crate) struct RequestRouter<'a> {
+    router: &'a LineRouter,
     queue: usize,
     permissions: &'a Permissions,
-    sender: Sender,
+    sender: RemoteWriteSenderInfo,
     /// Set only on the ingesting agent, which attributes the series to their producer.
-    cardinality: Option<(&'a CardinalityTracker, &'a line::Sender)>,
+    cardinality: Option<(&'a CardinalityTracker, &'a line::SenderIdentity)>,
     /// The key of the last series that was counted.
-    key: Vec<u8>,
+    series_key: Vec<u8>,
     /// Keyed by link set index.
-    cutters: BTreeMap<usize, LinkSetChunks>,
-    pub(crate) taken: Taken,
+    outputs: BTreeMap<usize, LinkSetChunks>,
+    pub(crate) stats: RequestStats,
 }
 
-impl<'a> Sorter<'a> {
+impl<'a> RequestRouter<'a> {
     pub(crate) fn new(
-        router: &'a Router,
+        router: &'a LineRouter,
         queue: usize,
         permissions: &'a Permissions,
-        sender: Sender,
+        sender: RemoteWriteSenderInfo,
     ) -> Self {
         Self {
             router,
@@ -83,41 +87,45 @@ impl<'a> Sorter<'a> {
             permissions,
             sender,
             cardinality: None,
-            key: Vec::new(),
-            cutters: BTreeMap::new(),
-            taken: Taken::default(),
+            series_key: Vec::new(),
+            outputs: BTreeMap::new(),
+            stats: RequestStats::default(),
         }
     }
 
     /// Enables cardinality tracking for the producer `from`.
-    pub(crate) fn counted_in(self, cardinality: &'a CardinalityTracker, from: &'a line::Sender) -> Self {
+    pub(crate) fn with_cardinality_tracking(
+        self,
+        cardinality: &'a CardinalityTracker,
+        from: &'a line::SenderIdentity,
+    ) -> Self {
         Self { cardinality: Some((cardinality, from)), ..self }
     }
 
     /// Validates and routes a `chunk` that a node created.
-    pub(crate) fn sort(
-        router: &'a Router,
+    pub(crate) fn route_chunk(
+        router: &'a LineRouter,
         queue: usize,
         permissions: &'a Permissions,
         chunk: &[u8],
-    ) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
-        let (sender, body) = Sender::of(chunk)?;
+    ) -> Result<(Vec<RoutedChunk>, RequestStats), RemoteWriteParseError> {
+        let (sender, body) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
         let mut request_router = Self::new(router, queue, permissions, sender);
 
-        let mut message = Message::new(body, Version::One)?;
+        let mut message = RemoteWriteParser::new(body, RemoteWriteVersion::V1)?;
         while let Some(item) = message.next_item()? {
-            request_router.add(item);
-            request_router.copy_from(&mut message);
+            request_router.add_item(item);
+            request_router.copy_undecoded_series(&mut message);
         }
 
-        let chunks = request_router.pieces(true);
-        Ok((chunks, request_router.taken))
+        let chunks = request_router.take_chunks(true);
+        Ok((chunks, request_router.stats))
     }
 
-    pub(crate) fn add(&mut self, item: Item<'_>) {
+    pub(crate) fn add_item(&mut self, item: RemoteWriteItem<'_>) {
         match item {
-            Item::Series(series) => self.add_series(series),
-            Item::Family { name, bytes } => self.add_metadata(name, bytes),
+            RemoteWriteItem::Series(series) => self.add_series(series),
+            RemoteWriteItem::FamilyMetadata { name, bytes } => self.add_metadata(name, bytes),
         }
     }
 
@@ -126,171 +134,184 @@ impl<'a> Sorter<'a> {
         if !self.permissions.allows_name(name) {
             return;
         }
-        if self.router.rules().rule_on(name, 0) == Ruling::Dropped {
+        if self.router.rules().apply_to_name(name, 0) == RuleOutcome::Dropped {
             return;
         }
 
-        for (link_set, _) in self.router.sets_for(self.queue, name, 0) {
-            self.cutter(link_set).chunker.add_family(metadata);
+        for (link_set, _) in self.router.route_series(self.queue, name, 0) {
+            self.output_for(link_set).chunker.add_family_metadata(metadata);
         }
     }
 
     /// Fast path: copies the next series in `message` without decoding them, unless permissions, rules, routes or
     /// cardinality tracking need their names.
-    pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
+    pub(crate) fn copy_undecoded_series(&mut self, message: &mut RemoteWriteParser<'_>) {
         let rules = self.router.rules();
-        let needs_names = rules.reads_names() || self.permissions.prefixes().is_some();
+        let needs_names = rules.depends_on_names() || self.permissions.allowed_prefixes().is_some();
         if needs_names {
             return;
         }
-        let Some(routes) = self.router.sets_for_all(self.queue) else { return };
+        let Some(routes) = self.router.unconditional_routes(self.queue) else { return };
 
-        let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.of(from));
+        let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.counter_for(from));
         let mut node_buffer = Vec::new();
         let mut link_buffer = Vec::new();
         let mut has_full_chunk = false;
-        let copied_samples = message.copy_while(|series, remaining_bytes| {
-            let series = series.retagged(rules.edits(), &mut node_buffer);
-            if has_full_chunk || !has_time(series.time_ms) {
+        let copied_samples = message.copy_verbatim_while(|series, remaining_bytes| {
+            let series = series.with_tag_edits(rules.tag_edits(), &mut node_buffer);
+            if has_full_chunk || !is_valid_timestamp(series.time_ms) {
                 return false;
             }
             // Counting a series requires its name.
             if let Some(counter) = &mut counter
-                && !counter.has_counted(series.key)
+                && !counter.is_counted_today(series.key)
             {
                 return false;
             }
 
             for (index, (link_set, edits)) in routes.iter().enumerate() {
-                let output = self.cutter(*link_set);
-                output.chunker.add_verbatim(series.retagged(edits, &mut link_buffer), remaining_bytes);
+                let output = self.output_for(*link_set);
+                output.chunker.add_verbatim(series.with_tag_edits(edits, &mut link_buffer), remaining_bytes);
                 if index > 0 {
                     output.copies += 1;
                 }
-                has_full_chunk |= output.chunker.has_full();
+                has_full_chunk |= output.chunker.has_completed_chunk();
             }
             true
         });
 
         rules.count_tagged(copied_samples);
-        self.taken.floats += copied_samples;
+        self.stats.floats += copied_samples;
     }
 
     /// Validates and counts a series, applies the node's rules, and routes it.
-    fn add_series(&mut self, mut series: Series<'_>) {
-        if !has_room(&series.labels) {
-            return self.refuse(Reason::TooLong, &quote(&series.labels), &series.points);
+    fn add_series(&mut self, mut series: RemoteWriteSeries<'_>) {
+        if !is_within_label_size_limit(&series.labels) {
+            return self.reject_points(
+                RejectionReason::TooLong,
+                &format_rejected_labels(&series.labels),
+                &series.points,
+            );
         }
-        let Some(name) = series.name() else {
-            return self.refuse(Reason::Name, &quote(&series.labels), &series.points);
+        let Some(name) = series.tagged_name() else {
+            return self.reject_points(
+                RejectionReason::Name,
+                &format_rejected_labels(&series.labels),
+                &series.points,
+            );
         };
         if !self.permissions.allows_name(name.as_bytes()) {
-            return self.refuse(Reason::NotAllowed, &name, &series.points);
+            return self.reject_points(RejectionReason::NotAllowed, &name, &series.points);
         }
         self.reject_invalid_points(&mut series, &name);
 
         let samples = series.points.len() as u64;
         let floats = count_floats(&series.points);
-        self.taken.floats += floats;
-        self.taken.histograms += samples - floats;
-        self.taken.exemplars += series.exemplars() as u64;
-        if self.taken.example.is_empty() {
-            self.taken.example = String::from_utf8_lossy(&for_graphite(name.as_bytes())).into();
+        self.stats.floats += floats;
+        self.stats.histograms += samples - floats;
+        self.stats.exemplars += series.exemplar_count() as u64;
+        if self.stats.example_name.is_empty() {
+            self.stats.example_name = String::from_utf8_lossy(&to_graphite_name(name.as_bytes())).into();
         }
 
-        match self.router.rules().rule_on(name.as_bytes(), samples) {
-            Ruling::Dropped => {}
-            Ruling::Passed(Cow::Borrowed(new_name)) if new_name == name.as_bytes() => {
+        match self.router.rules().apply_to_name(name.as_bytes(), samples) {
+            RuleOutcome::Dropped => {}
+            RuleOutcome::Passed(Cow::Borrowed(new_name)) if new_name == name.as_bytes() => {
                 self.tag_and_route(&series, &name)
             }
-            Ruling::Passed(new_name) => self.rename(series, &name, &new_name, Self::tag_and_route),
+            RuleOutcome::Passed(new_name) => {
+                self.rename_series(series, &name, &new_name, Self::tag_and_route)
+            }
         }
     }
 
     /// Removes and rejects the points whose timestamp is out of range or whose histogram is invalid.
-    fn reject_invalid_points(&mut self, series: &mut Series<'_>, name: &str) {
-        let out_of_range: Vec<_> = series.points.extract_if(.., |point| !has_time(point.time_ms)).collect();
-        self.refuse(Reason::Timestamp, name, &out_of_range);
+    fn reject_invalid_points(&mut self, series: &mut RemoteWriteSeries<'_>, name: &str) {
+        let out_of_range: Vec<_> =
+            series.points.extract_if(.., |point| !is_valid_timestamp(point.time_ms)).collect();
+        self.reject_points(RejectionReason::Timestamp, name, &out_of_range);
 
         for point in series.points.extract_if(.., |point| !point.is_valid()) {
             let value_and_time = format!(" {INVALID_HISTOGRAM} {}", point.time_ms / 1000);
-            let line = [&for_graphite(name.as_bytes()), value_and_time.as_bytes()].concat();
-            self.taken.refused.refuse(Reason::Value, &line);
+            let line = [&to_graphite_name(name.as_bytes()), value_and_time.as_bytes()].concat();
+            self.stats.rejections.reject(RejectionReason::Value, &line);
         }
     }
 
     /// Applies the node's rules that tag every metric, and routes the series.
-    fn tag_and_route(&mut self, series: &Series<'_>, name: &str) {
+    fn tag_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         let rules = self.router.rules();
         rules.count_tagged(series.points.len() as u64);
-        self.retag(series, name, rules.edits(), Self::keep);
+        self.retag_series(series, name, rules.tag_edits(), Self::admit_and_route);
     }
 
     /// Passes the renamed series to `next_step`, or rejects it if `new_name` is invalid.
-    fn rename(
+    fn rename_series(
         &mut self,
-        series: Series<'_>,
+        series: RemoteWriteSeries<'_>,
         old_name: &str,
         new_name: &[u8],
-        next_step: impl FnOnce(&mut Self, &Series<'_>, &str),
+        next_step: impl FnOnce(&mut Self, &RemoteWriteSeries<'_>, &str),
     ) {
         let new_name = String::from_utf8_lossy(new_name);
-        let labels = labels_of(&new_name, &[]);
+        let labels = labels_from_series_name(&new_name, &[]);
         let series = series.with_labels(&labels);
 
         let has_path = !new_name.is_empty() && !new_name.starts_with(';');
-        match series.name() {
-            Some(name) if has_path && has_room(&series.labels) => next_step(self, &series, &name),
+        match series.tagged_name() {
+            Some(name) if has_path && is_within_label_size_limit(&series.labels) => {
+                next_step(self, &series, &name)
+            }
             _ => {
-                self.taken.broken += series.points.len() as u64;
-                self.refuse(Reason::Name, old_name, &series.points);
+                self.stats.invalidated_count += series.points.len() as u64;
+                self.reject_points(RejectionReason::Name, old_name, &series.points);
             }
         }
     }
 
     /// Passes the series to `next_step` with `edits` applied, or rejects it if its labels become too long.
-    fn retag(
+    fn retag_series(
         &mut self,
-        series: &Series<'_>,
+        series: &RemoteWriteSeries<'_>,
         name: &str,
         edits: &TagEdits,
-        next_step: impl FnOnce(&mut Self, &Series<'_>, &str),
+        next_step: impl FnOnce(&mut Self, &RemoteWriteSeries<'_>, &str),
     ) {
         if edits.is_empty() {
             return next_step(self, series, name);
         }
 
         let mut series = series.clone();
-        series.retag(edits);
+        series.apply_tag_edits(edits);
 
-        match String::from_utf8(edits.of(name.as_bytes())) {
-            Ok(name) if has_room(&series.labels) => next_step(self, &series, &name),
+        match String::from_utf8(edits.apply(name.as_bytes())) {
+            Ok(name) if is_within_label_size_limit(&series.labels) => next_step(self, &series, &name),
             _ => {
-                self.taken.broken += series.points.len() as u64;
-                self.refuse(Reason::TooLong, name, &series.points);
+                self.stats.invalidated_count += series.points.len() as u64;
+                self.reject_points(RejectionReason::TooLong, name, &series.points);
             }
         }
     }
 
     /// Applies the series limit, and adds the series to the chunks of its link sets.
-    fn keep(&mut self, series: &Series<'_>, name: &str) {
+    fn admit_and_route(&mut self, series: &RemoteWriteSeries<'_>, name: &str) {
         if let Some((cardinality, from)) = self.cardinality {
-            self.key.clear();
-            series.write_key(&mut self.key);
-            if !cardinality.of(from).admits(&self.key, name.as_bytes()) {
+            self.series_key.clear();
+            series.write_key(&mut self.series_key);
+            if !cardinality.counter_for(from).try_admit(&self.series_key, name.as_bytes()) {
                 // The response counts only the samples that are written.
                 let floats = count_floats(&series.points);
-                self.taken.floats -= floats;
-                self.taken.histograms -= series.points.len() as u64 - floats;
-                return self.refuse(Reason::TooManySeries, name, &series.points);
+                self.stats.floats -= floats;
+                self.stats.histograms -= series.points.len() as u64 - floats;
+                return self.reject_points(RejectionReason::TooManySeries, name, &series.points);
             }
         }
 
         // The first link set that gets the series counts its samples. All others get copies.
         let mut is_copy = false;
-        if let Some(routes) = self.router.sets_for_all(self.queue) {
+        if let Some(routes) = self.router.unconditional_routes(self.queue) {
             for (link_set, edits) in routes {
-                self.retag(series, name, edits, |this, series, name| {
+                self.retag_series(series, name, edits, |this, series, name| {
                     this.add_to_link_set(*link_set, series, name, is_copy);
                     is_copy = true;
                 });
@@ -299,87 +320,93 @@ impl<'a> Sorter<'a> {
         }
 
         let samples = series.points.len() as u64;
-        for (link_set, new_name) in self.router.sets_for(self.queue, name.as_bytes(), samples) {
-            let mut add = |this: &mut Self, series: &Series<'_>, name: &str| {
+        for (link_set, new_name) in self.router.route_series(self.queue, name.as_bytes(), samples) {
+            let mut add = |this: &mut Self, series: &RemoteWriteSeries<'_>, name: &str| {
                 this.add_to_link_set(link_set, series, name, is_copy);
                 is_copy = true;
             };
             match new_name {
                 None => add(self, series, name),
-                Some(new_name) => self.rename(series.clone(), name, &new_name, add),
+                Some(new_name) => self.rename_series(series.clone(), name, &new_name, add),
             }
         }
     }
 
     /// Adds a series to one link set. Points that fit into no chunk are rejected, unless they are copies.
-    fn add_to_link_set(&mut self, link_set: usize, series: &Series<'_>, name: &str, is_copy: bool) {
-        let output = self.cutter(link_set);
-        let oversized_points = output.chunker.add(series, name.len());
+    fn add_to_link_set(
+        &mut self,
+        link_set: usize,
+        series: &RemoteWriteSeries<'_>,
+        name: &str,
+        is_copy: bool,
+    ) {
+        let output = self.output_for(link_set);
+        let oversized_points = output.chunker.add_series(series, name.len());
         if is_copy {
             let added_points = series.points.len() - oversized_points.len();
             output.copies += u32::try_from(added_points).unwrap_or(0);
         } else {
-            self.refuse(Reason::TooLong, name, &oversized_points);
+            self.reject_points(RejectionReason::TooLong, name, &oversized_points);
         }
     }
 
-    fn cutter(&mut self, link_set: usize) -> &mut LinkSetChunks {
-        self.cutters
+    fn output_for(&mut self, link_set: usize) -> &mut LinkSetChunks {
+        self.outputs
             .entry(link_set)
-            .or_insert_with(|| LinkSetChunks { chunker: Cutter::new(&self.sender), copies: 0 })
+            .or_insert_with(|| LinkSetChunks { chunker: RemoteWriteChunker::new(&self.sender), copies: 0 })
     }
 
-    fn refuse(&mut self, reason: Reason, name: &str, points: &[Point<'_>]) {
+    fn reject_points(&mut self, reason: RejectionReason, name: &str, points: &[SamplePoint<'_>]) {
         for point in points {
             // Beyond the limit, rejections are only counted and need no text.
             let mut line = String::new();
-            if self.taken.refused.refused.len() < REFUSED_KEPT_MAX {
+            if self.stats.rejections.rejected.len() < MAX_LISTED_REJECTIONS {
                 line.push_str(name);
-                write_sample(point.float.map_or(f64::NAN, f64::from_bits), point.time_ms, &mut line);
+                write_sample(point.float_bits.map_or(f64::NAN, f64::from_bits), point.time_ms, &mut line);
             }
-            self.taken.refused.refuse(reason, line.trim_end().as_bytes());
+            self.stats.rejections.reject(reason, line.trim_end().as_bytes());
         }
     }
 
     /// Removes and returns the full chunks, or all chunks at the end of the request.
-    pub(crate) fn pieces(&mut self, is_end: bool) -> Vec<RoutedPiece> {
+    pub(crate) fn take_chunks(&mut self, is_end: bool) -> Vec<RoutedChunk> {
         let mut chunks = Vec::new();
-        for (&link_set, output) in &mut self.cutters {
+        for (&link_set, output) in &mut self.outputs {
             if is_end {
-                output.chunker.close();
+                output.chunker.complete_chunk();
             }
 
-            for chunk in output.chunker.take() {
-                let copies = chunk.metrics().min(output.copies);
+            for chunk in output.chunker.take_completed_chunks() {
+                let copies = chunk.metric_count().min(output.copies);
                 output.copies -= copies;
-                chunks.push(RoutedPiece { link_set, piece: chunk, copies });
+                chunks.push(RoutedChunk { link_set, chunk, copies });
             }
         }
         chunks
     }
 }
 
-fn count_floats(points: &[Point<'_>]) -> u64 {
-    points.iter().filter(|point| point.float.is_some()).count() as u64
+fn count_floats(points: &[SamplePoint<'_>]) -> u64 {
+    points.iter().filter(|point| point.float_bits.is_some()).count() as u64
 }
 
-fn has_room(labels: &[Label<'_>]) -> bool {
+fn is_within_label_size_limit(labels: &[LabelPair<'_>]) -> bool {
     let total_bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
-    total_bytes <= LABELS_BYTES_MAX
+    total_bytes <= MAX_TOTAL_LABEL_BYTES
 }
 
-fn has_time(time_ms: i64) -> bool {
-    (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&time_ms.div_euclid(1000))
+fn is_valid_timestamp(time_ms: i64) -> bool {
+    (MIN_TIMESTAMP..=MAX_TIMESTAMP).contains(&time_ms.div_euclid(1000))
 }
 
 /// Formats the labels of a rejected series, so that its sender can identify it.
-fn quote(labels: &[Label<'_>]) -> String {
-    let mut text = match labels.iter().find(|(name, _)| *name == NAME) {
+fn format_rejected_labels(labels: &[LabelPair<'_>]) -> String {
+    let mut text = match labels.iter().find(|(name, _)| *name == NAME_LABEL) {
         Some((_, metric_name)) => truncate_and_escape(metric_name),
         None => String::new(),
     };
 
-    let other_labels = labels.iter().filter(|(name, _)| *name != NAME);
+    let other_labels = labels.iter().filter(|(name, _)| *name != NAME_LABEL);
     for (name, value) in other_labels.take(MAX_QUOTED_LABELS) {
         text += &format!(";{}={}", truncate_and_escape(name), truncate_and_escape(value));
     }
@@ -387,29 +414,29 @@ fn quote(labels: &[Label<'_>]) -> String {
 }
 
 fn truncate_and_escape(bytes: &[u8]) -> String {
-    let prefix = bytes[..bytes.len().min(QUOTED_BYTES)].escape_ascii();
-    let ellipsis = if bytes.len() > QUOTED_BYTES { "..." } else { "" };
+    let prefix = bytes[..bytes.len().min(MAX_QUOTED_BYTES)].escape_ascii();
+    let ellipsis = if bytes.len() > MAX_QUOTED_BYTES { "..." } else { "" };
     format!("{prefix}{ellipsis}")
 }
 
 #[cfg(test)]
 mod tests {
-    use forwarder::remote_write::protobuf::{put_nested, put_number};
+    use forwarder::remote_write::protobuf::{put_message_field, put_varint_field};
     use proptest::prelude::*;
     use topology::Topology;
 
     use super::*;
-    use crate::ingest::route::{LinkFilter, QueueLink};
-    use crate::ingest::rules::Rules;
+    use crate::ingest::route::{LinkFilter, RoutableLink};
+    use crate::ingest::rules::NodeRules;
 
     /// A chunk with two samples of a series. The second one can take the fast path.
-    fn piece(labels: &BTreeMap<String, String>) -> Vec<u8> {
+    fn encode_chunk(labels: &BTreeMap<String, String>) -> Vec<u8> {
         let labels: Vec<_> = labels.clone().into_iter().collect();
         let mut chunk = vec![0, 0];
         for time_ms in [1_700_000_000_000, 1_700_000_000_001] {
-            put_nested(1, &mut chunk, |out| {
-                Series::default().with_labels(&labels).write_key(out);
-                put_nested(2, out, |out| put_number(2, time_ms, out));
+            put_message_field(1, &mut chunk, |out| {
+                RemoteWriteSeries::default().with_labels(&labels).write_key(out);
+                put_message_field(2, out, |out| put_varint_field(2, time_ms, out));
             });
         }
         chunk
@@ -432,22 +459,22 @@ mod tests {
             let rules = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}")).unwrap().agents.remove(0).rules;
             let router = if is_on_link {
                 let filter = LinkFilter { rules: rules.into(), ..LinkFilter::default() };
-                Router::new(&[vec![QueueLink { link: 0, takes: filter, ring: None }]])
+                LineRouter::new(&[vec![RoutableLink { link: 0, filter, ring: None }]])
             } else {
-                Router::to_one_link().with_rules(Rules::new(&rules))
+                LineRouter::with_one_link().with_rules(NodeRules::new(&rules))
             };
             labels.insert("__name__".into(), name);
 
-            let (chunks, _) = Sorter::sort(&router, 0, &Permissions::of_everybody(), &piece(&labels)).unwrap();
+            let (chunks, _) = RequestRouter::route_chunk(&router, 0, &Permissions::unrestricted(), &encode_chunk(&labels)).unwrap();
 
             labels.retain(|label, _| label != "name" && label != "pod");
             labels.extend([("dc".into(), "eu".into()), ("Z".into(), "é".into())]);
-            prop_assert_eq!(&chunks[0].piece.content, &piece(&labels));
+            prop_assert_eq!(&chunks[0].chunk.content, &encode_chunk(&labels));
         }
     }
 
     /// Processes one series with a sample at this timestamp, and returns the rejection reasons.
-    fn refused(labels: &[Label<'_>], time_ms: i64) -> Vec<Reason> {
+    fn rejection_reasons(labels: &[LabelPair<'_>], time_ms: i64) -> Vec<RejectionReason> {
         let mut message = vec![0x0a, 13, 0x12, 11, 0x10];
         // The timestamp is a varint of ten bytes.
         for index in 0..10 {
@@ -455,29 +482,37 @@ mod tests {
             let continuation = if index < 9 { 0x80 } else { 0 };
             message.push(bits | continuation);
         }
-        let Ok(Some(Item::Series(mut series))) = Message::new(&message, Version::One).unwrap().next_item()
+        let Ok(Some(RemoteWriteItem::Series(mut series))) =
+            RemoteWriteParser::new(&message, RemoteWriteVersion::V1).unwrap().next_item()
         else {
             panic!()
         };
         series.labels = labels.into();
 
-        let router = Router::to_one_link();
-        let permissions = Permissions::of_everybody();
-        let mut request_router = Sorter::new(&router, 0, &permissions, Sender::default());
-        request_router.add(Item::Series(series));
+        let router = LineRouter::with_one_link();
+        let permissions = Permissions::unrestricted();
+        let mut request_router =
+            RequestRouter::new(&router, 0, &permissions, RemoteWriteSenderInfo::default());
+        request_router.add_item(RemoteWriteItem::Series(series));
 
-        assert_eq!(request_router.pieces(true).len() + request_router.taken.refused.refused.len(), 1);
-        request_router.taken.refused.refused.iter().map(|rejection| rejection.reason).collect()
+        assert_eq!(
+            request_router.take_chunks(true).len() + request_router.stats.rejections.rejected.len(),
+            1
+        );
+        request_router.stats.rejections.rejected.iter().map(|rejection| rejection.reason).collect()
     }
 
     #[test]
     fn a_sample_that_no_database_accepts_is_rejected() {
         const TIME_MS: i64 = 1_700_000_000_001;
-        assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b' '; 16_000])], TIME_MS), []);
-        assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b'x'; 17_000])], TIME_MS), [Reason::TooLong]);
-        assert_eq!(refused(&[(b"a", b"b")], TIME_MS), [Reason::Name]);
+        assert_eq!(rejection_reasons(&[(NAME_LABEL, b"a"), (b"b", &[b' '; 16_000])], TIME_MS), []);
+        assert_eq!(
+            rejection_reasons(&[(NAME_LABEL, b"a"), (b"b", &[b'x'; 17_000])], TIME_MS),
+            [RejectionReason::TooLong]
+        );
+        assert_eq!(rejection_reasons(&[(b"a", b"b")], TIME_MS), [RejectionReason::Name]);
         for time_ms in [i64::MIN, -1000, 0, 1_700_000_000, i64::MAX] {
-            assert_eq!(refused(&[(NAME, b"a")], time_ms), [Reason::Timestamp]);
+            assert_eq!(rejection_reasons(&[(NAME_LABEL, b"a")], time_ms), [RejectionReason::Timestamp]);
         }
     }
 }

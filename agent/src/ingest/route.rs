@@ -1,4 +1,4 @@
-//! Groups lines by destination links, according to their queue's [`Routes`]. Lines are routed before they are batched,
+//! Groups lines by destination links, according to their queue's [`RoutingTable`]. Lines are routed before they are batched,
 //! so a batch belongs to one queue and one link set, and is never split. Does no I/O.
 
 use std::borrow::Cow;
@@ -8,39 +8,39 @@ use memchr::memchr;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use topology::exporter_label::TagEdits;
-use topology::model::Routes;
-pub use topology::model::{LinkFilter, QueueLink};
+use topology::model::RoutingTable;
+pub use topology::model::{LinkFilter, RoutableLink};
 
-use line::{Checked, Reason, fault_of_new_name};
+use line::{RejectionReason, ValidatedLines, rename_rejection_reason};
 use spool::{LinkIndex, LinkSet};
 
-use crate::ingest::decisions::{CachedDecision, Decisions};
-use crate::ingest::rules::Rules;
+use crate::ingest::decisions::{CachedDecision, DecisionCache};
+use crate::ingest::rules::NodeRules;
 
 /// Routes lines to link sets. The node's rules are applied first.
 #[derive(Debug, Clone)]
-pub struct Router {
+pub struct LineRouter {
     link_sets: Vec<LinkSet>,
     /// The links to ring shards.
-    shards: Vec<LinkIndex>,
+    shard_links: Vec<LinkIndex>,
     queues: Vec<QueueRoutes>,
-    rules: Arc<Rules>,
-    decisions: Arc<Mutex<Decisions>>,
+    rules: Arc<NodeRules>,
+    cache: Arc<Mutex<DecisionCache>>,
 }
 
 /// The routes of one queue.
 #[derive(Debug, Clone)]
 struct QueueRoutes {
-    routes: Routes,
+    routes: RoutingTable,
     /// The global index of this queue's first link set.
     first_set: usize,
-    /// See [`Routes::unconditional`]. These routes need no cache. The set indices are global.
+    /// See [`RoutingTable::unconditional_sets`]. These routes need no cache. The set indices are global.
     unconditional: Option<Vec<(usize, TagEdits)>>,
 }
 
 /// All lines for one link set, in order.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Piece<'a> {
+pub struct RoutedLines<'a> {
     /// The link set index.
     pub link_set: usize,
     /// Whole lines.
@@ -59,11 +59,11 @@ struct LinkSetBuffers {
     /// The bytes to reserve when a buffer gets its first line.
     initial_capacity: usize,
     /// The lines that a link's rules made invalid, with their original names.
-    invalid_lines: Vec<(Reason, Vec<u8>)>,
+    invalid_lines: Vec<(RejectionReason, Vec<u8>)>,
 }
 
 /// A line that is being routed, and whether any link set has stored or rejected it so far.
-struct Routed<'a> {
+struct LineRoutingState<'a> {
     name: &'a [u8],
     /// The rest of the line, including the newline.
     fields: &'a [u8],
@@ -71,21 +71,21 @@ struct Routed<'a> {
     is_rejected: bool,
 }
 
-impl Router {
+impl LineRouter {
     /// Creates a router without rules. Each queue's links must be in topology file order.
-    pub fn new(queues: &[Vec<QueueLink>]) -> Self {
+    pub fn new(queues: &[Vec<RoutableLink>]) -> Self {
         let all_links = queues.iter().flatten();
         let shards = all_links.filter(|link| link.ring.is_some()).map(|link| LinkIndex(link.link)).collect();
         let mut router = Self {
             link_sets: Vec::new(),
-            shards,
+            shard_links: shards,
             queues: Vec::new(),
             rules: Arc::default(),
-            decisions: Arc::default(),
+            cache: Arc::default(),
         };
 
         for (queue, links) in queues.iter().enumerate() {
-            let routes = Routes::new(links);
+            let routes = RoutingTable::new(links);
             let first_set = router.link_sets.len();
             for set in routes.link_sets() {
                 let links = set.iter().copied().map(LinkIndex).collect();
@@ -93,7 +93,7 @@ impl Router {
             }
 
             // Convert the queue's set indexes to global indexes.
-            let mut unconditional = routes.unconditional();
+            let mut unconditional = routes.unconditional_sets();
             if let Some(sets) = &mut unconditional {
                 for (set, _) in sets {
                     *set += first_set;
@@ -106,17 +106,17 @@ impl Router {
     }
 
     /// A router for one queue, whose lines all go to one link.
-    pub fn to_one_link() -> Self {
-        Self::new(&[vec![QueueLink { link: 0, takes: LinkFilter::default(), ring: None }]])
+    pub fn with_one_link() -> Self {
+        Self::new(&[vec![RoutableLink { link: 0, filter: LinkFilter::default(), ring: None }]])
     }
 
     /// The same router with these rules.
-    pub(crate) fn with_rules(self, rules: impl Into<Arc<Rules>>) -> Self {
+    pub(crate) fn with_rules(self, rules: impl Into<Arc<NodeRules>>) -> Self {
         Self { rules: rules.into(), ..self }
     }
 
-    /// The rules to apply before [`Self::sort`].
-    pub(crate) fn rules(&self) -> &Arc<Rules> {
+    /// The rules to apply before [`Self::route_lines`].
+    pub(crate) fn rules(&self) -> &Arc<NodeRules> {
         &self.rules
     }
 
@@ -127,33 +127,33 @@ impl Router {
 
     /// Whether a link set is a ring shard.
     pub(crate) fn is_shard(&self, link_set: usize) -> bool {
-        self.link_sets[link_set].links.first().is_some_and(|link| self.shards.contains(link))
+        self.link_sets[link_set].links.first().is_some_and(|link| self.shard_links.contains(link))
     }
 
     /// The link sets that get every metric of a queue, each with the changes to its tags. `None` if routing depends on
     /// the name.
-    pub(crate) fn sets_for_all(&self, queue: usize) -> Option<&[(usize, TagEdits)]> {
+    pub(crate) fn unconditional_routes(&self, queue: usize) -> Option<&[(usize, TagEdits)]> {
         self.queues[queue].unconditional.as_deref()
     }
 
     /// Returns the link sets for a series with `metrics` samples, each with the new name if the series is renamed for
     /// that set. All sets after the first get a copy.
-    pub(crate) fn sets_for(
+    pub(crate) fn route_series(
         &self,
         queue: usize,
         name: &[u8],
         metrics: u64,
     ) -> SmallVec<[(usize, Option<Vec<u8>>); 2]> {
         let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
-        if !routes.reads_names() {
+        if !routes.depends_on_names() {
             return smallvec![(*first_set, None)];
         }
 
-        let mut cache = self.decisions.lock();
-        let decision = cache.look_up(queue, std::iter::once(name), metrics, decider(routes)).get(0);
+        let mut cache = self.cache.lock();
+        let decision = cache.look_up(queue, std::iter::once(name), metrics, link_set_selector(routes)).get(0);
 
         let mut destinations = SmallVec::new();
-        for (set, new_name) in self.ways(decision, name, metrics) {
+        for (set, new_name) in self.decode_destinations(decision, name, metrics) {
             let new_name = if new_name == name { None } else { Some(new_name.to_vec()) };
             destinations.push((first_set + set, new_name));
         }
@@ -162,33 +162,41 @@ impl Router {
 
     /// Groups a queue's lines by link set. Lines that a link's rules make invalid are added to `lines` as rejected,
     /// and their number is also returned.
-    pub(crate) fn sort<'a>(&self, queue: usize, lines: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
+    pub(crate) fn route_lines<'a>(
+        &self,
+        queue: usize,
+        lines: &'a mut ValidatedLines,
+    ) -> (Vec<RoutedLines<'a>>, u64) {
         let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
         let timestamps = lines.timestamps;
 
         // Fast path: all lines go to the same links, and need not be copied.
-        if !routes.reads_names() {
+        if !routes.depends_on_names() {
             if lines.lines.is_empty() {
                 return (Vec::new(), 0);
             }
-            let group =
-                Piece { link_set: *first_set, lines: Cow::Borrowed(&lines.lines), copies: 0, timestamps };
+            let group = RoutedLines {
+                link_set: *first_set,
+                lines: Cow::Borrowed(&lines.lines),
+                copies: 0,
+                timestamps,
+            };
             return (vec![group], 0);
         }
 
         // The buffers live in `lines`, so that the next call can reuse them.
-        let buffers = std::mem::take(&mut lines.sorted);
+        let buffers = std::mem::take(&mut lines.routed_lines);
         let mut output = LinkSetBuffers::new(buffers, routes.link_sets().len(), lines.lines.len());
         self.distribute_lines(queue, lines, &mut output);
         for (reason, line) in &output.invalid_lines {
-            lines.refuse(*reason, line);
+            lines.reject(*reason, line);
         }
-        lines.sorted = output.buffers;
+        lines.routed_lines = output.buffers;
 
         let mut groups = Vec::new();
-        for (set, buffer) in lines.sorted.iter().enumerate() {
+        for (set, buffer) in lines.routed_lines.iter().enumerate() {
             if !buffer.is_empty() {
-                groups.push(Piece {
+                groups.push(RoutedLines {
                     link_set: first_set + set,
                     lines: Cow::Borrowed(buffer),
                     copies: output.copies[set],
@@ -200,27 +208,27 @@ impl Router {
     }
 
     /// Copies each line to the buffers of its link sets, under the name that it has there.
-    fn distribute_lines(&self, queue: usize, lines: &Checked, output: &mut LinkSetBuffers) {
+    fn distribute_lines(&self, queue: usize, lines: &ValidatedLines, output: &mut LinkSetBuffers) {
         let QueueRoutes { routes, first_set, .. } = &self.queues[queue];
 
-        if let Some(sets) = self.sets_for_all(queue) {
+        if let Some(sets) = self.unconditional_routes(queue) {
             let mut new_name = Vec::new();
             for (name, fields) in lines.split_lines() {
-                let mut line = Routed::new(name, fields);
+                let mut line = LineRoutingState::new(name, fields);
                 for (set, edits) in sets {
                     new_name.clear();
-                    edits.write(name, &mut new_name);
+                    edits.apply_into(name, &mut new_name);
                     output.add_line(set - first_set, &mut line, &new_name);
                 }
             }
             return;
         }
 
-        let mut cache = self.decisions.lock();
-        let decisions = cache.look_up(queue, lines.names(), 1, decider(routes));
+        let mut cache = self.cache.lock();
+        let decisions = cache.look_up(queue, lines.names(), 1, link_set_selector(routes));
         for ((name, fields), decision) in lines.split_lines().zip(decisions.iter()) {
-            let mut line = Routed::new(name, fields);
-            for (set, new_name) in self.ways(decision, name, 1) {
+            let mut line = LineRoutingState::new(name, fields);
+            for (set, new_name) in self.decode_destinations(decision, name, 1) {
                 output.add_line(set, &mut line, new_name);
             }
         }
@@ -229,7 +237,7 @@ impl Router {
     /// Decodes the cached decision for `name` into link sets, each with the name to use there. If there is no set,
     /// counts the `metrics` as unrouted.
     #[inline]
-    fn ways<'d>(
+    fn decode_destinations<'d>(
         &self,
         decision: CachedDecision<'d>,
         name: &'d [u8],
@@ -254,16 +262,19 @@ impl Router {
 
     /// Routes `lines` that are already in canonical form.
     #[cfg(test)]
-    pub(crate) fn pieces(&self, queue: usize, lines: &[u8]) -> Vec<Piece<'static>> {
-        if !self.queues[queue].routes.reads_names() && !lines.is_empty() {
+    pub(crate) fn route_canonical_lines(&self, queue: usize, lines: &[u8]) -> Vec<RoutedLines<'static>> {
+        if !self.queues[queue].routes.depends_on_names() && !lines.is_empty() {
             let link_set = self.queues[queue].first_set;
-            return vec![Piece { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
+            return vec![RoutedLines { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
         }
 
-        let mut checked = Checked::default();
-        line::check_accepted(lines, 0, &mut checked);
-        let (groups, _) = self.sort(queue, &mut checked);
-        groups.into_iter().map(|group| Piece { lines: group.lines.into_owned().into(), ..group }).collect()
+        let mut checked = ValidatedLines::default();
+        line::validate_accepted_lines(lines, 0, &mut checked);
+        let (groups, _) = self.route_lines(queue, &mut checked);
+        groups
+            .into_iter()
+            .map(|group| RoutedLines { lines: group.lines.into_owned().into(), ..group })
+            .collect()
     }
 }
 
@@ -282,8 +293,8 @@ impl LinkSetBuffers {
 
     /// Adds `line` to a link set under `new_name`. If that name is invalid, rejects the line, but only once.
     #[inline]
-    fn add_line(&mut self, set: usize, line: &mut Routed<'_>, new_name: &[u8]) {
-        if let Some(reason) = fault_of_new_name(new_name, line.fields)
+    fn add_line(&mut self, set: usize, line: &mut LineRoutingState<'_>, new_name: &[u8]) {
+        if let Some(reason) = rename_rejection_reason(new_name, line.fields)
             && new_name != line.name
         {
             if !line.is_rejected {
@@ -307,7 +318,7 @@ impl LinkSetBuffers {
     }
 }
 
-impl<'a> Routed<'a> {
+impl<'a> LineRoutingState<'a> {
     fn new(name: &'a [u8], fields: &'a [u8]) -> Self {
         Self { name, fields, is_stored: false, is_rejected: false }
     }
@@ -315,9 +326,9 @@ impl<'a> Routed<'a> {
 
 /// Returns a function that selects the link sets for a name. If any set renames the metric, the text lists the name for
 /// every set, each followed by a space.
-fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
+fn link_set_selector(routes: &RoutingTable) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
-        let (sets, new_names): (_, Vec<_>) = routes.sets_for(name).into_iter().unzip();
+        let (sets, new_names): (_, Vec<_>) = routes.link_sets_for_name(name).into_iter().unzip();
 
         let is_renamed = new_names.iter().any(|new_name| **new_name != *name);
         if is_renamed {
@@ -332,23 +343,32 @@ fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
-    use topology::model::Pattern;
+    use topology::model::NamePattern;
 
     use super::*;
 
-    fn matching(link: usize, pattern: &str) -> QueueLink {
-        QueueLink { link, takes: LinkFilter::matching([Pattern::parse(pattern).unwrap()]), ring: None }
+    fn link_matching(link: usize, pattern: &str) -> RoutableLink {
+        RoutableLink {
+            link,
+            filter: LinkFilter::from_patterns([NamePattern::parse(pattern).unwrap()]),
+            ring: None,
+        }
     }
 
-    fn way(link: usize, filter: LinkFilter) -> QueueLink {
-        QueueLink { link, takes: filter, ring: None }
+    fn link_with_filter(link: usize, filter: LinkFilter) -> RoutableLink {
+        RoutableLink { link, filter, ring: None }
     }
 
     /// Checks the links and the lines of each group.
-    fn check(queues: &[Vec<QueueLink>], queue: usize, lines: &str, expected: &[(&[usize], &str)]) {
-        let router = Router::new(queues);
+    fn assert_routing(
+        queues: &[Vec<RoutableLink>],
+        queue: usize,
+        lines: &str,
+        expected: &[(&[usize], &str)],
+    ) {
+        let router = LineRouter::new(queues);
 
-        let groups = router.pieces(queue, lines.as_bytes());
+        let groups = router.route_canonical_lines(queue, lines.as_bytes());
 
         assert_eq!(groups.len(), expected.len(), "{groups:?}");
         for (group, &(expected_links, expected_lines)) in groups.iter().zip(expected) {
@@ -362,15 +382,20 @@ mod tests {
 
     #[test]
     fn without_patterns_every_link_gets_everything() {
-        let queues = [vec![way(0, LinkFilter::default()), way(1, LinkFilter::default())]];
-        check(&queues, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
-        check(&queues, 0, "", &[]);
+        let queues =
+            [vec![link_with_filter(0, LinkFilter::default()), link_with_filter(1, LinkFilter::default())]];
+        assert_routing(&queues, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
+        assert_routing(&queues, 0, "", &[]);
     }
 
     #[test]
     fn the_first_matching_pattern_routes_a_line() {
-        let queues = [vec![matching(0, "a.*"), way(1, LinkFilter::default()), matching(2, "**")]];
-        check(
+        let queues = [vec![
+            link_matching(0, "a.*"),
+            link_with_filter(1, LinkFilter::default()),
+            link_matching(2, "**"),
+        ]];
+        assert_routing(
             &queues,
             0,
             "a.x 1 1\na.y 1 1\nb 1 1\na.z 1 1\n",
@@ -380,24 +405,29 @@ mod tests {
 
     #[test]
     fn subscribers_also_get_the_lines_that_links_match() {
-        let queues =
-            [vec![matching(0, "a.*"), way(1, LinkFilter::default()), way(2, LinkFilter::everything())]];
-        check(&queues, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
+        let queues = [vec![
+            link_matching(0, "a.*"),
+            link_with_filter(1, LinkFilter::default()),
+            link_with_filter(2, LinkFilter::copy_all()),
+        ]];
+        assert_routing(&queues, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
     }
 
     #[test]
-    fn a_ring_has_one_piece_for_each_shard_and_each_line_counts_once() {
+    fn a_ring_has_one_group_per_shard_and_each_line_counts_once() {
         let shards = (0..48).map(|shard| format!("store{shard}")).collect::<Vec<_>>().join(", ");
         let text = format!(
             "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shards}], replicas: 3 }} }} }} }}"
         );
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();
-        let links = links
-            .map(|(index, link)| QueueLink { ring: link.ring.clone(), ..way(index, LinkFilter::default()) });
+        let links = links.map(|(index, link)| RoutableLink {
+            ring: link.ring.clone(),
+            ..link_with_filter(index, LinkFilter::default())
+        });
         let lines: String = (0..1000).map(|host| format!("web{host}.load 1 1\n")).collect();
 
-        let groups = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
+        let groups = LineRouter::new(&[links.collect()]).route_canonical_lines(0, lines.as_bytes());
 
         let total_lines: u32 = groups.iter().map(|group| forwarder::batch::count_metrics(&group.lines)).sum();
         let copies: u32 = groups.iter().map(|group| group.copies).sum();
@@ -408,30 +438,36 @@ mod tests {
 
     #[test]
     fn each_queue_has_its_own_link_sets() {
-        let queues = [vec![way(0, LinkFilter::default())], vec![way(1, LinkFilter::default())]];
-        check(&queues, 0, "a 1 1\n", &[(&[0], "a 1 1\n")]);
-        check(&queues, 1, "a 1 1\n", &[(&[1], "a 1 1\n")]);
+        let queues = [
+            vec![link_with_filter(0, LinkFilter::default())],
+            vec![link_with_filter(1, LinkFilter::default())],
+        ];
+        assert_routing(&queues, 0, "a 1 1\n", &[(&[0], "a 1 1\n")]);
+        assert_routing(&queues, 1, "a 1 1\n", &[(&[1], "a 1 1\n")]);
     }
 
     #[test]
-    fn the_rules_of_links_rename_drop_and_break_lines() {
+    fn link_rules_rename_drop_and_invalidate_lines() {
         let text = "mesh: m\nagents: { a: { forward: [{ name: g, to: 'graphite://g', rules: [{ rename: a*, to: $1 }, { drop: d }] },
             { name: h, to: 'graphite://h', match: a*, copy: true }] } }";
         let links = topology::Topology::parse(text).unwrap().agents.remove(0).forward.into_iter();
-        let router = Router::new(&[links.enumerate().map(|(index, link)| way(index, link.takes)).collect()]);
+        let router = LineRouter::new(&[links
+            .enumerate()
+            .map(|(index, link)| link_with_filter(index, link.filter))
+            .collect()]);
 
         for round in 1..3 {
-            let mut checked = Checked::default();
-            line::check_accepted(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
+            let mut checked = ValidatedLines::default();
+            line::validate_accepted_lines(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
 
-            let (groups, invalidated_count) = router.sort(0, &mut checked);
+            let (groups, invalidated_count) = router.route_lines(0, &mut checked);
 
             let groups: Vec<_> =
                 groups.iter().map(|group| (str::from_utf8(&group.lines).unwrap(), group.copies)).collect();
             assert_eq!(groups, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
             assert_eq!(invalidated_count, 1);
-            assert_eq!(checked.refused[0].line, b"a 2 1");
-            assert_eq!(router.rules.shown()[0].metrics, round);
+            assert_eq!(checked.rejected[0].line, b"a 2 1");
+            assert_eq!(router.rules.views()[0].metrics, round);
         }
     }
 }

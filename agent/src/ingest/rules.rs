@@ -5,42 +5,42 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use line::{Checked, Reason, Refused, Revision};
+use line::{LineRevision, RejectedLine, RejectionReason, ValidatedLines};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::exporter_label::TagEdits;
-use topology::model::{Action, PatternList, Rule, Ruling, apply_rules, tag_edits};
+use topology::model::{PatternList, Rule, RuleAction, RuleOutcome, apply_rules, split_final_tag_edits};
 
-use crate::ingest::decisions::{CachedDecision, Decisions, Found};
+use crate::ingest::decisions::{CachedDecision, DecisionCache, DecisionLookup};
 
 /// The maximum number of rules listed in the status. `/metrics` includes all rules.
-pub(crate) const RULES_SHOWN: usize = 10;
+pub(crate) const MAX_RULES_SHOWN: usize = 10;
 
 /// The rules of one node.
 #[derive(Debug, Default)]
-pub struct Rules {
+pub struct NodeRules {
     rules: Vec<Rule>,
     /// The number of leading rules that need pattern matching.
-    matched: usize,
+    pattern_rule_count: usize,
     /// `None` if no rule needs pattern matching.
-    state: Option<Mutex<State>>,
+    matcher: Option<Mutex<RuleMatcher>>,
     /// The effect of the other rules, which tag every metric. Caching it would store a copy of every name.
-    edits: TagEdits,
-    tagged: AtomicU64,
-    unrouted: AtomicU64,
+    tag_edits: TagEdits,
+    tagged_metrics: AtomicU64,
+    unrouted_metrics: AtomicU64,
 }
 
 /// Finds the rules that match a name.
 #[derive(Debug)]
-struct State {
+struct RuleMatcher {
     patterns: PatternList,
     /// Caches the rules that apply to each name, and the new name followed by a space.
-    decisions: Decisions,
+    cache: DecisionCache,
 }
 
 /// A rule that drops or renames, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RuleShown {
+pub(crate) struct RuleView {
     /// Such as `drop web.**`.
     pub(crate) rule: String,
     /// `drop` or `rename`.
@@ -49,142 +49,148 @@ pub(crate) struct RuleShown {
     pub(crate) metrics: u64,
 }
 
-impl Rules {
+impl NodeRules {
     /// Compiles `rules`.
     pub fn new(rules: &[Rule]) -> Self {
-        let (pattern_rules, edits) = tag_edits(rules);
+        let (pattern_rules, edits) = split_final_tag_edits(rules);
         let matcher = if pattern_rules.is_empty() {
             None
         } else {
             let patterns = PatternList::new(pattern_rules.iter().map(|rule| &rule.pattern));
-            Some(Mutex::new(State { patterns, decisions: Decisions::default() }))
+            Some(Mutex::new(RuleMatcher { patterns, cache: DecisionCache::default() }))
         };
 
-        Self { rules: rules.to_vec(), matched: pattern_rules.len(), edits, state: matcher, ..Self::default() }
+        Self {
+            rules: rules.to_vec(),
+            pattern_rule_count: pattern_rules.len(),
+            tag_edits: edits,
+            matcher,
+            ..Self::default()
+        }
     }
 
     /// Drops and renames `lines`. Rejects lines that a rename makes invalid, and returns their number.
-    pub fn apply(&self, lines: &mut Checked) -> u64 {
-        let rejected_before = lines.refused_count();
+    pub fn apply(&self, lines: &mut ValidatedLines) -> u64 {
+        let rejected_before = lines.rejected_count();
 
-        if let Some(matcher) = &self.state {
+        if let Some(matcher) = &self.matcher {
             let mut matcher = matcher.lock();
             let decisions = matcher.look_up(&self.rules, lines.names(), 1);
             let revisions = decisions.iter().enumerate().filter_map(|(index, decision)| {
-                let revision = self.revision(decision)?;
+                let revision = self.decode_revision(decision)?;
                 Some((index, revision))
             });
-            lines.revise(revisions);
+            lines.apply_revisions(revisions);
         }
 
-        if !self.edits.is_empty() {
-            self.count_tagged(lines.count() as u64);
-            lines.rename_all(|name, out| self.edits.write(name, out));
+        if !self.tag_edits.is_empty() {
+            self.count_tagged(lines.valid_count() as u64);
+            lines.rename_all(|name, out| self.tag_edits.apply_into(name, out));
         }
 
-        lines.refused_count() - rejected_before
+        lines.rejected_count() - rejected_before
     }
 
     /// Whether any rule depends on the name of a metric.
-    pub(crate) fn reads_names(&self) -> bool {
-        self.state.is_some()
+    pub(crate) fn depends_on_names(&self) -> bool {
+        self.matcher.is_some()
     }
 
-    /// The changes that the final rules make to every metric. [`Self::rule_on`] leaves them to the caller.
-    pub(crate) fn edits(&self) -> &TagEdits {
-        &self.edits
+    /// The changes that the final rules make to every metric. [`Self::apply_to_name`] leaves them to the caller.
+    pub(crate) fn tag_edits(&self) -> &TagEdits {
+        &self.tag_edits
     }
 
-    /// Counts `metrics` to which [`Self::edits`] were applied.
+    /// Counts `metrics` to which [`Self::tag_edits`] were applied.
     pub(crate) fn count_tagged(&self, metrics: u64) {
-        self.tagged.fetch_add(metrics, Ordering::Relaxed);
+        self.tagged_metrics.fetch_add(metrics, Ordering::Relaxed);
     }
 
     /// Applies the rules to the `name` of a series with `metrics` samples.
-    pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
-        let Some(matcher) = &self.state else { return Ruling::Passed(name.into()) };
+    pub(crate) fn apply_to_name<'n>(&self, name: &'n [u8], metrics: u64) -> RuleOutcome<'n> {
+        let Some(matcher) = &self.matcher else { return RuleOutcome::Passed(name.into()) };
 
         let mut matcher = matcher.lock();
         let decision = matcher.look_up(&self.rules, std::iter::once(name), metrics).get(0);
-        match self.revision(decision) {
-            None => Ruling::Passed(name.into()),
-            Some(Revision::Named(new_name)) => Ruling::Passed(new_name.to_vec().into()),
-            Some(_) => Ruling::Dropped,
+        match self.decode_revision(decision) {
+            None => RuleOutcome::Passed(name.into()),
+            Some(LineRevision::Rename(new_name)) => RuleOutcome::Passed(new_name.to_vec().into()),
+            Some(_) => RuleOutcome::Dropped,
         }
     }
 
     /// Returns `None` if the metric is unchanged.
     #[inline]
-    fn revision<'d>(&self, decision: CachedDecision<'d>) -> Option<Revision<'d>> {
+    fn decode_revision<'d>(&self, decision: CachedDecision<'d>) -> Option<LineRevision<'d>> {
         if let [new_name @ .., _space] = decision.text {
-            return Some(Revision::Named(new_name));
+            return Some(LineRevision::Rename(new_name));
         }
 
         let last_rule = *decision.indexes.last()?;
         match self.rules[last_rule].action {
-            Action::Drop => Some(Revision::Dropped),
+            RuleAction::Drop => Some(LineRevision::Drop),
             _ => None,
         }
     }
 
     /// Whether a `clean` rule matches the original `name`.
-    pub(crate) fn cleans(&self, name: &[u8]) -> bool {
-        self.rules.iter().any(|rule| matches!(rule.action, Action::Clean(_)) && rule.takes(name))
+    pub(crate) fn has_clean_rule_for(&self, name: &[u8]) -> bool {
+        self.rules.iter().any(|rule| matches!(rule.action, RuleAction::Clean(_)) && rule.applies_to(name))
     }
 
     /// Cleans and revalidates lines that were rejected for name bytes that a `clean` rule replaces.
-    pub(super) fn clean_refused(&self, lines: &mut Checked, now_seconds: i64) {
+    pub(super) fn clean_rejected_names(&self, lines: &mut ValidatedLines, now_seconds: i64) {
         let rejections: Vec<_> =
-            lines.refused.extract_if(.., |rejection| self.can_clean(rejection)).collect();
+            lines.rejected.extract_if(.., |rejection| self.can_clean(rejection)).collect();
 
-        for Refused { mut line, .. } in rejections {
+        for RejectedLine { mut line, .. } in rejections {
             let path_end = metric_path_len(&line);
             for byte in &mut line[..path_end] {
                 if !byte.is_ascii_graphic() {
                     *byte = b'_';
                 }
             }
-            line::check(&line, now_seconds, lines);
+            line::validate_lines(&line, now_seconds, lines);
         }
     }
 
     /// Whether a line with all three fields was rejected for a name that a `clean` rule matches.
-    fn can_clean(&self, rejection: &Refused) -> bool {
-        let Refused { reason, line } = rejection;
+    fn can_clean(&self, rejection: &RejectedLine) -> bool {
+        let RejectedLine { reason, line } = rejection;
         let path = &line[..metric_path_len(line)];
-        *reason == Reason::Name && line::field_count(line) == 3 && self.cleans(path)
+        *reason == RejectionReason::Name && line::field_count(line) == 3 && self.has_clean_rule_for(path)
     }
 
     /// Counts `metrics` that per-link rules dropped for every link.
     pub(super) fn count_unrouted(&self, metrics: u64) {
-        self.unrouted.fetch_add(metrics, Ordering::Relaxed);
+        self.unrouted_metrics.fetch_add(metrics, Ordering::Relaxed);
     }
 
     /// The rules that drop or rename, with their counts.
-    pub(crate) fn shown(&self) -> Vec<RuleShown> {
-        let metrics_by_rule = match &self.state {
-            Some(matcher) => matcher.lock().decisions.metrics(),
+    pub(crate) fn views(&self) -> Vec<RuleView> {
+        let metrics_by_rule = match &self.matcher {
+            Some(matcher) => matcher.lock().cache.metric_counts_by_index(),
             None => HashMap::new(),
         };
 
         let mut views = Vec::new();
         for (index, rule) in self.rules.iter().enumerate() {
-            if rule.action == Action::Keep {
+            if rule.action == RuleAction::Keep {
                 continue;
             }
 
-            let action = if rule.renames() { "rename" } else { "drop" };
-            let metrics = if index < self.matched {
+            let action = if rule.can_rename() { "rename" } else { "drop" };
+            let metrics = if index < self.pattern_rule_count {
                 metrics_by_rule.get(&index).copied().unwrap_or(0)
             } else {
-                self.tagged.load(Ordering::Relaxed)
+                self.tagged_metrics.load(Ordering::Relaxed)
             };
-            views.push(RuleShown { rule: rule.to_string(), action: action.to_owned(), metrics });
+            views.push(RuleView { rule: rule.to_string(), action: action.to_owned(), metrics });
         }
 
-        let unrouted_metrics = self.unrouted.load(Ordering::Relaxed);
+        let unrouted_metrics = self.unrouted_metrics.load(Ordering::Relaxed);
         if unrouted_metrics > 0 {
-            views.push(RuleShown {
+            views.push(RuleView {
                 rule: "drop for each link".to_owned(),
                 action: "drop".to_owned(),
                 metrics: unrouted_metrics,
@@ -194,27 +200,27 @@ impl Rules {
     }
 
     /// Returns the rules with the most matches, in topology order.
-    pub(crate) fn busiest(&self) -> Vec<RuleShown> {
-        let mut rules: Vec<_> = self.shown().into_iter().enumerate().collect();
+    pub(crate) fn most_matched_rules(&self) -> Vec<RuleView> {
+        let mut rules: Vec<_> = self.views().into_iter().enumerate().collect();
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
-        rules.truncate(RULES_SHOWN);
+        rules.truncate(MAX_RULES_SHOWN);
 
         rules.sort_by_key(|(index, _)| *index);
         rules.into_iter().map(|(_, rule)| rule).collect()
     }
 }
 
-impl State {
+impl RuleMatcher {
     fn look_up<'n>(
         &mut self,
         rules: &[Rule],
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
-    ) -> Found<'_> {
-        self.decisions.look_up(0, names, metrics, |name, text| {
+    ) -> DecisionLookup<'_> {
+        self.cache.look_up(0, names, metrics, |name, text| {
             let (outcome, applied_rules) =
-                apply_rules(rules, name, |start, name| self.patterns.first(start, name));
-            if let Ruling::Passed(Cow::Owned(new_name)) = outcome {
+                apply_rules(rules, name, |start, name| self.patterns.first_match(start, name));
+            if let RuleOutcome::Passed(Cow::Owned(new_name)) = outcome {
                 text.extend_from_slice(&new_name);
                 text.push(b' ');
             }
@@ -230,21 +236,21 @@ fn metric_path_len(line: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use line::{Reason, check};
+    use line::{RejectionReason, validate_lines};
     use proptest::prelude::*;
     use topology::Topology;
-    use topology::model::try_rules;
+    use topology::model::apply_rules_uncompiled;
 
     use super::*;
 
-    fn rules(list: &str) -> Rules {
+    fn rules(list: &str) -> NodeRules {
         let topology = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: {list} }} }}")).unwrap();
-        Rules::new(&topology.agents[0].rules)
+        NodeRules::new(&topology.agents[0].rules)
     }
 
-    fn applied(rules: &Rules, lines: &str) -> Checked {
-        let mut checked = Checked::default();
-        check(lines.as_bytes(), 1_700_000_000, &mut checked);
+    fn validate_and_apply(rules: &NodeRules, lines: &str) -> ValidatedLines {
+        let mut checked = ValidatedLines::default();
+        validate_lines(lines.as_bytes(), 1_700_000_000, &mut checked);
         rules.apply(&mut checked);
         checked
     }
@@ -254,9 +260,9 @@ mod tests {
         let drop_rules: Vec<_> = (0..50).map(|number| format!("{{ drop: m{number} }}")).collect();
         let rules = rules(&format!("[{}]", drop_rules.join(", ")));
 
-        applied(&rules, "m40 1\nm30 1\nm40 1\n");
+        validate_and_apply(&rules, "m40 1\nm30 1\nm40 1\n");
 
-        let counts: Vec<_> = rules.busiest().iter().map(|view| view.metrics).collect();
+        let counts: Vec<_> = rules.most_matched_rules().iter().map(|view| view.metrics).collect();
         assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
     }
 
@@ -265,23 +271,23 @@ mod tests {
         let rules = rules("[{ keep: a.kept }, { drop: a.* }, { rename: b.**, to: c.$1 }]");
 
         for _ in 0..3 {
-            let checked = applied(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
+            let checked = validate_and_apply(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
             assert_eq!(checked.lines, b"a.kept 1 1700000000\nc.y.z;t=1 3 1700000000\nd 4 1700000000\n");
-            assert_eq!((checked.count(), checked.refused_count()), (3, 0));
+            assert_eq!((checked.valid_count(), checked.rejected_count()), (3, 0));
         }
 
-        let counts: Vec<_> = rules.shown().into_iter().map(|view| (view.rule, view.metrics)).collect();
+        let counts: Vec<_> = rules.views().into_iter().map(|view| (view.rule, view.metrics)).collect();
         assert_eq!(counts, [("drop a.*".to_owned(), 6), ("rename b.** to c.$1".to_owned(), 3)]);
     }
 
     #[test]
     fn a_line_that_a_rename_makes_invalid_is_rejected() {
         let rules = rules("[{ rename: a*, to: $1$1 }]");
-        let checked = applied(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
+        let checked = validate_and_apply(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
 
-        let reasons: Vec<_> = checked.refused.iter().map(|rejection| rejection.reason).collect();
-        assert_eq!((checked.count(), &*checked.lines), (0, &b""[..]));
-        assert_eq!(reasons, [Reason::Name, Reason::Name, Reason::TooLong]);
+        let reasons: Vec<_> = checked.rejected.iter().map(|rejection| rejection.reason).collect();
+        assert_eq!((checked.valid_count(), &*checked.lines), (0, &b""[..]));
+        assert_eq!(reasons, [RejectionReason::Name, RejectionReason::Name, RejectionReason::TooLong]);
     }
 
     proptest! {
@@ -293,14 +299,14 @@ mod tests {
         ) {
             let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}, {{ untag: '**', names: t }}, {{ tag: '**', with: {{ u: b }} }}]"));
             let line = |name: &[u8]| [name, b" 1 1700000000\n"].concat();
-            let expected_line = |name: &String| match try_rules(&rules.rules, name.as_bytes()).0 {
-                Ruling::Passed(name) => line(&name),
-                Ruling::Dropped => Vec::new(),
+            let expected_line = |name: &String| match apply_rules_uncompiled(&rules.rules, name.as_bytes()).0 {
+                RuleOutcome::Passed(name) => line(&name),
+                RuleOutcome::Dropped => Vec::new(),
             };
             let lines: Vec<u8> = names.iter().flat_map(|name| line(name.as_bytes())).collect();
 
             for _ in 0..2 {
-                let actual = applied(&rules, std::str::from_utf8(&lines).unwrap());
+                let actual = validate_and_apply(&rules, std::str::from_utf8(&lines).unwrap());
                 prop_assert_eq!(&actual.lines, &names.iter().flat_map(expected_line).collect::<Vec<_>>());
                 prop_assert_eq!(actual.names().flat_map(line).collect::<Vec<_>>(), &actual.lines[..]);
             }

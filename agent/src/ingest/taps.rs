@@ -1,40 +1,40 @@
 //! Copies ingested metrics for `packetboat tap`.
 //!
 //! The agent only copies bytes; the command filters the lines. A slow reader misses metrics and never causes
-//! backpressure. The stream is a sequence of records: a [`CopyHead`] as one line of JSON, then the batch content.
+//! backpressure. The stream is a sequence of records: a [`TapRecordHeader`] as one line of JSON, then the batch content.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use forwarder::batch::count_metrics;
-use line::Sender;
+use line::SenderIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 /// The maximum number of concurrent taps.
-pub(crate) const TAPS_MAX: usize = 8;
+pub(crate) const MAX_TAPS: usize = 8;
 /// A tap misses metrics while this many bytes are queued for its reader.
-const WAITING_BYTES_MAX: usize = 2 << 20;
+const MAX_BUFFERED_BYTES: usize = 2 << 20;
 
 /// The taps of an agent.
 #[derive(Debug, Default)]
-pub(crate) struct Taps {
+pub(crate) struct TapRegistry {
     /// Avoids locking while no tap is open.
-    has_any: AtomicBool,
-    open: Mutex<Vec<Weak<Tap>>>,
+    has_open_taps: AtomicBool,
+    taps: Mutex<Vec<Weak<TapStream>>>,
 }
 
 /// The buffer for one `tap` command. Dropping it closes the tap.
 #[derive(Debug, Default)]
-pub(crate) struct Tap {
-    waiting: Mutex<Waiting>,
-    filled: Notify,
+pub(crate) struct TapStream {
+    buffer: Mutex<TapBuffer>,
+    record_added: Notify,
 }
 
 /// The records that a tap's reader has not read yet.
 #[derive(Debug, Default)]
-struct Waiting {
+struct TapBuffer {
     stream: Vec<u8>,
     missed_metrics: u64,
 }
@@ -42,7 +42,7 @@ struct Waiting {
 /// The header of each record.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CopyHead {
+pub(crate) struct TapRecordHeader {
     pub(crate) sender: String,
     pub(crate) input: String,
     /// The length of the content.
@@ -51,69 +51,69 @@ pub(crate) struct CopyHead {
     pub(crate) missed_metrics: u64,
 }
 
-impl Taps {
+impl TapRegistry {
     /// Opens a tap, unless there are too many.
-    pub(crate) fn open(&self) -> Option<Arc<Tap>> {
-        let mut taps = self.open.lock();
+    pub(crate) fn open_tap(&self) -> Option<Arc<TapStream>> {
+        let mut taps = self.taps.lock();
         taps.retain(|tap| tap.strong_count() > 0);
-        if taps.len() >= TAPS_MAX {
+        if taps.len() >= MAX_TAPS {
             return None;
         }
 
         let tap = Arc::default();
         taps.push(Arc::downgrade(&tap));
-        self.has_any.store(true, Ordering::Relaxed);
+        self.has_open_taps.store(true, Ordering::Relaxed);
         Some(tap)
     }
 
     /// Gives all taps a copy of `content`: whole lines, or a chunk of a request.
-    pub(crate) fn copy(&self, from: &Sender, content: &[u8]) {
-        if !self.has_any.load(Ordering::Relaxed) || content.is_empty() {
+    pub(crate) fn copy_to_all(&self, from: &SenderIdentity, content: &[u8]) {
+        if !self.has_open_taps.load(Ordering::Relaxed) || content.is_empty() {
             return;
         }
 
-        let mut taps = self.open.lock();
+        let mut taps = self.taps.lock();
         taps.retain(|tap| tap.strong_count() > 0);
         for tap in taps.iter().filter_map(Weak::upgrade) {
-            tap.add(from, content);
+            tap.add_record(from, content);
         }
-        self.has_any.store(!taps.is_empty(), Ordering::Relaxed);
+        self.has_open_taps.store(!taps.is_empty(), Ordering::Relaxed);
     }
 }
 
-impl Tap {
-    fn add(&self, from: &Sender, content: &[u8]) {
-        let mut buffer = self.waiting.lock();
-        if buffer.stream.len() >= WAITING_BYTES_MAX {
+impl TapStream {
+    fn add_record(&self, from: &SenderIdentity, content: &[u8]) {
+        let mut buffer = self.buffer.lock();
+        if buffer.stream.len() >= MAX_BUFFERED_BYTES {
             buffer.missed_metrics += u64::from(count_metrics(content));
             return;
         }
 
-        let header = CopyHead {
+        let header = TapRecordHeader {
             sender: from.peer.to_string(),
             input: from.input.as_str().to_owned(),
             bytes: content.len() as u64,
             missed_metrics: 0,
         };
-        header.write(&mut buffer.stream);
+        header.write_to(&mut buffer.stream);
         buffer.stream.extend_from_slice(content);
-        self.filled.notify_one();
+        self.record_added.notify_one();
     }
 
     /// Waits for the next part of the stream. Cancel-safe.
-    pub(crate) async fn next(&self) -> Vec<u8> {
-        self.filled.notified().await;
+    pub(crate) async fn wait_for_records(&self) -> Vec<u8> {
+        self.record_added.notified().await;
 
-        let Waiting { mut stream, missed_metrics } = std::mem::take(&mut *self.waiting.lock());
+        let TapBuffer { mut stream, missed_metrics } = std::mem::take(&mut *self.buffer.lock());
         if missed_metrics > 0 {
-            CopyHead { missed_metrics, ..CopyHead::default() }.write(&mut stream);
+            TapRecordHeader { missed_metrics, ..TapRecordHeader::default() }.write_to(&mut stream);
         }
         stream
     }
 }
 
-impl CopyHead {
-    fn write(&self, stream: &mut Vec<u8>) {
+impl TapRecordHeader {
+    fn write_to(&self, stream: &mut Vec<u8>) {
         // Serializing strings and numbers cannot fail.
         drop(serde_json::to_writer(&mut *stream, self));
         stream.push(b'\n');
@@ -122,40 +122,40 @@ impl CopyHead {
 
 #[cfg(test)]
 mod tests {
-    use line::Input;
+    use line::InputKind;
 
     use super::*;
 
-    fn web() -> Sender {
-        Sender { input: Input::Graphite, peer: "web".into() }
+    fn web_sender() -> SenderIdentity {
+        SenderIdentity { input: InputKind::Graphite, peer: "web".into() }
     }
 
     #[tokio::test]
     async fn a_tap_that_nobody_reads_counts_what_it_misses() {
-        let taps = Taps::default();
-        let lines = "a 1 1\n".repeat(WAITING_BYTES_MAX / 6 + 1);
-        let tap = taps.open().unwrap();
+        let taps = TapRegistry::default();
+        let lines = "a 1 1\n".repeat(MAX_BUFFERED_BYTES / 6 + 1);
+        let tap = taps.open_tap().unwrap();
 
-        taps.copy(&web(), lines.as_bytes());
-        taps.copy(&web(), b"b 1 1\nc 1 1\n");
-        let stream = String::from_utf8(tap.next().await).unwrap();
+        taps.copy_to_all(&web_sender(), lines.as_bytes());
+        taps.copy_to_all(&web_sender(), b"b 1 1\nc 1 1\n");
+        let stream = String::from_utf8(tap.wait_for_records().await).unwrap();
         assert!(stream.contains(&lines));
         assert!(stream.ends_with("\"missed_metrics\":2}\n"));
 
-        taps.copy(&web(), b"d 1 1\n");
-        assert!(tap.next().await.ends_with(b"\"missed_metrics\":0}\nd 1 1\n"));
+        taps.copy_to_all(&web_sender(), b"d 1 1\n");
+        assert!(tap.wait_for_records().await.ends_with(b"\"missed_metrics\":0}\nd 1 1\n"));
     }
 
     #[test]
     fn closed_taps_free_their_slots_and_cost_nothing() {
-        let taps = Taps::default();
-        let mut open_taps: Vec<_> = std::iter::from_fn(|| taps.open()).collect();
-        assert_eq!(open_taps.len(), TAPS_MAX);
+        let taps = TapRegistry::default();
+        let mut open_taps: Vec<_> = std::iter::from_fn(|| taps.open_tap()).collect();
+        assert_eq!(open_taps.len(), MAX_TAPS);
 
         open_taps.clear();
-        taps.copy(&web(), b"a 1 1\n");
+        taps.copy_to_all(&web_sender(), b"a 1 1\n");
 
-        assert!(!taps.has_any.load(Ordering::Relaxed));
-        assert!(taps.open().is_some());
+        assert!(!taps.has_open_taps.load(Ordering::Relaxed));
+        assert!(taps.open_tap().is_some());
     }
 }

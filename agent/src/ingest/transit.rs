@@ -5,18 +5,18 @@
 //! own sequence numbers, and keeps the invalid lines as dead letters. Lines for ring shards always get new sequence
 //! numbers.
 
-use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
+use forwarder::batch::{MAX_BATCH_RAW_BYTES, count_metrics};
 use forwarder::crc::crc32c;
-use forwarder::{Batch, Encoding, Label, LogThrottle, Part, Wall};
-use line::{Checked, Input, Reason, Refused, Sender};
+use forwarder::{Batch, BatchEncoding, BatchOrigin, BatchPart, LogThrottle, WallTime};
+use line::{InputKind, RejectedLine, RejectionReason, SenderIdentity, ValidatedLines};
 use memchr::memrchr;
 use parking_lot::Mutex;
-use spool::{Number, PeerBatch, RawBatch, Sealed, StoredAs};
+use spool::{GlobalBatchId, PeerBatch, PeerBatchStorage, RawBatch, SealedBatch};
 use tokio::time::Instant;
 
-use crate::ingest::requests::{RoutedPiece, Sorter};
-use crate::ingest::route::Router;
-use crate::ingest::taps::Taps;
+use crate::ingest::requests::{RequestRouter, RoutedChunk};
+use crate::ingest::route::LineRouter;
+use crate::ingest::taps::TapRegistry;
 use crate::users::TrustedPeer;
 
 /// The log shows at most this much of a rejected line.
@@ -25,26 +25,26 @@ const MAX_LOGGED_LINE_BYTES: usize = 100;
 /// The batch is in a routing loop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("loop: it has passed `{0}` twice")]
-pub(crate) struct Loop(String);
+pub(crate) struct RoutingLoopError(String);
 
 /// Rejects a batch that is in a routing loop.
-pub(crate) fn check_hops(origin: &Label, node: &str) -> Result<(), Loop> {
-    if origin.goes_round(node) { Err(Loop(node.to_owned())) } else { Ok(()) }
+pub(crate) fn check_for_routing_loop(origin: &BatchOrigin, node: &str) -> Result<(), RoutingLoopError> {
+    if origin.is_in_routing_loop(node) { Err(RoutingLoopError(node.to_owned())) } else { Ok(()) }
 }
 
 /// Logs rejected lines from peers, because the producers already have a receipt and never see the rejection. The first
 /// rejection per node and reason is logged immediately, then at most one per minute.
 #[derive(Debug, Default)]
-pub(super) struct RefusedLines(Mutex<LogThrottle>);
+pub(super) struct PeerRejectionLog(Mutex<LogThrottle>);
 
-impl RefusedLines {
+impl PeerRejectionLog {
     /// Records that lines from `node` were rejected, and logs it unless throttled.
-    pub(super) fn came(&self, node: &str, lines: &Checked) {
-        let Some(Refused { reason, line }) = lines.refused.first() else { return };
+    pub(super) fn log_rejections(&self, node: &str, lines: &ValidatedLines) {
+        let Some(RejectedLine { reason, line }) = lines.rejected.first() else { return };
         let reason = reason.as_str();
 
         let mut throttle = self.0.lock();
-        if let Some(failures) = throttle.failed(Instant::now(), &format!("{node} {reason}")) {
+        if let Some(failures) = throttle.record_failure(Instant::now(), &format!("{node} {reason}")) {
             let batches = failures.attempts;
             let line = String::from_utf8_lossy(&line[..line.len().min(MAX_LOGGED_LINE_BYTES)]);
             tracing::warn!(
@@ -60,68 +60,68 @@ impl RefusedLines {
 }
 
 /// A peer batch and the context needed to route it.
-pub(super) struct Transit<'a> {
-    pub(super) router: &'a Router,
-    pub(super) taps: &'a Taps,
+pub(super) struct PeerBatchRouter<'a> {
+    pub(super) router: &'a LineRouter,
+    pub(super) taps: &'a TapRegistry,
     /// The origin of the batch.
-    pub(super) from: &'a Sender,
+    pub(super) origin: &'a SenderIdentity,
     pub(super) queue: usize,
     pub(super) peer: &'a TrustedPeer,
     pub(super) batch: &'a Batch,
 }
 
 /// The accepted metrics from one part.
-enum Sorted {
+enum RoutedBatchPart {
     /// All metrics are unchanged and go to the same links.
-    Whole(Sealed),
+    Unchanged(SealedBatch),
     /// At least one batch per link set.
-    Changed(Vec<Sealed>),
+    Changed(Vec<SealedBatch>),
 }
 
-impl Transit<'_> {
+impl PeerBatchRouter<'_> {
     /// Returns one [`PeerBatch`] per part. `content` is the decoded content of all parts. The result is empty for a
     /// batch without an origin, which does not come from a node.
-    pub(super) fn peer_batches(
+    pub(super) fn route_parts(
         &self,
         mut content: &[u8],
         now_seconds: i64,
-        seal_dead_letters: impl Fn(&mut Checked) -> Option<Sealed>,
+        seal_dead_letters: impl Fn(&mut ValidatedLines) -> Option<SealedBatch>,
     ) -> Vec<PeerBatch> {
-        let Some(origin) = &self.batch.label else { return Vec::new() };
+        let Some(origin) = &self.batch.origin else { return Vec::new() };
         let hops = origin.hops.join(",");
-        let is_expected = self.peer.stands_before(&origin.origin);
+        let is_expected = self.peer.may_relay_origin(&origin.node);
 
-        let mut lines = Checked::default();
+        let mut lines = ValidatedLines::default();
         let mut peer_batches = Vec::with_capacity(self.batch.parts.len());
         for part in &self.batch.parts {
             let (part_content, rest) = content.split_at(content.len().min(part.raw_bytes as usize));
             content = rest;
 
             let mut lost_lines = 0;
-            let stored_as = match self.sort(part, part_content, now_seconds, &mut lines) {
-                Sorted::Whole(batch) if is_expected => StoredAs::Whole(batch),
-                Sorted::Whole(batch) => StoredAs::Renumbered(vec![batch]),
-                Sorted::Changed(mut batches) => {
+            let stored_as = match self.route_part(part, part_content, now_seconds, &mut lines) {
+                RoutedBatchPart::Unchanged(batch) if is_expected => PeerBatchStorage::Unchanged(batch),
+                RoutedBatchPart::Unchanged(batch) => PeerBatchStorage::Renumbered(vec![batch]),
+                RoutedBatchPart::Changed(mut batches) => {
                     if let Some(dead_letters) = seal_dead_letters(&mut lines) {
                         batches.push(dead_letters);
                     }
                     // The remaining rejected lines did not become dead letters.
-                    lost_lines = lines.refused_count();
-                    StoredAs::Renumbered(batches)
+                    lost_lines = lines.rejected_count();
+                    PeerBatchStorage::Renumbered(batches)
                 }
             };
 
             peer_batches.push(PeerBatch {
-                number: Number { origin: origin.origin.clone(), epoch: origin.epoch, seq: part.seq },
-                content: crc32c(part_content),
-                accepted_at: self.batch.accepted(),
+                id: GlobalBatchId { origin: origin.node.clone(), epoch: origin.epoch, seq: part.seq },
+                checksum: crc32c(part_content),
+                accepted_at: self.batch.accepted_period(),
                 sent_by: self.peer.name().clone(),
-                is_expected,
+                is_on_expected_route: is_expected,
                 lane: origin.lane,
                 hops: hops.clone(),
-                kept: stored_as,
+                stored_as,
                 lost_lines,
-                came_at: Wall(now_seconds * 1000),
+                arrived_at: WallTime(now_seconds * 1000),
             });
         }
         peer_batches
@@ -129,96 +129,116 @@ impl Transit<'_> {
 
     /// Validates the `content` of a part, and applies permissions, rules and routes. Leaves the rejected lines in
     /// `lines`.
-    fn sort(&self, part: &Part, content: &[u8], now_seconds: i64, lines: &mut Checked) -> Sorted {
+    fn route_part(
+        &self,
+        part: &BatchPart,
+        content: &[u8],
+        now_seconds: i64,
+        lines: &mut ValidatedLines,
+    ) -> RoutedBatchPart {
         lines.clear();
-        if self.batch.encoding == Encoding::Request {
-            return self.sort_request(part, content, lines);
+        if self.batch.encoding == BatchEncoding::Request {
+            return self.route_remote_write_part(part, content, lines);
         }
 
-        line::check_accepted(content, now_seconds, lines);
-        self.peer.permissions().refuse_names(lines, 0);
+        line::validate_accepted_lines(content, now_seconds, lines);
+        self.peer.permissions().reject_forbidden_names(lines, 0);
         self.router.rules().apply(lines);
-        self.taps.copy(self.from, &lines.lines);
+        self.taps.copy_to_all(self.origin, &lines.lines);
 
         let timestamps = lines.timestamps.unwrap_or_default();
-        let (groups, invalidated_count) = self.router.sort(self.queue, lines);
+        let (groups, invalidated_count) = self.router.route_lines(self.queue, lines);
         if let [group] = &groups[..]
             && invalidated_count == 0
             && group.lines == content
             && !self.router.is_shard(group.link_set)
         {
-            return self.whole(part, group.link_set, timestamps);
+            return self.forward_unchanged(part, group.link_set, timestamps);
         }
 
         let mut sealed_batches = Vec::new();
         for mut group in groups {
-            for raw in batches(&group.lines) {
+            for raw in split_into_batches(&group.lines) {
                 let batch = RawBatch {
                     raw: raw.to_vec(),
                     lines: count_metrics(raw),
-                    accepted_at: self.batch.accepted(),
+                    accepted_at: self.batch.accepted_period(),
                     timestamps,
                     ..RawBatch::default()
                 };
-                sealed_batches.push(self.seal(batch, group.link_set, &mut group.copies));
+                sealed_batches.push(self.seal_batch(batch, group.link_set, &mut group.copies));
             }
         }
-        Sorted::Changed(sealed_batches)
+        RoutedBatchPart::Changed(sealed_batches)
     }
 
-    /// Like [`Self::sort`], for a chunk of a remote write request.
-    fn sort_request(&self, part: &Part, content: &[u8], lines: &mut Checked) -> Sorted {
-        let Ok((chunks, stats)) = Sorter::sort(self.router, self.queue, self.peer.permissions(), content)
+    /// Like [`Self::route_part`], for a chunk of a remote write request.
+    fn route_remote_write_part(
+        &self,
+        part: &BatchPart,
+        content: &[u8],
+        lines: &mut ValidatedLines,
+    ) -> RoutedBatchPart {
+        let Ok((chunks, stats)) =
+            RequestRouter::route_chunk(self.router, self.queue, self.peer.permissions(), content)
         else {
-            lines.refuse(Reason::Fields, content);
-            return Sorted::Changed(Vec::new());
+            lines.reject(RejectionReason::Fields, content);
+            return RoutedBatchPart::Changed(Vec::new());
         };
-        *lines = stats.refused;
+        *lines = stats.rejections;
 
         let is_unchanged =
-            stats.broken == 0 && matches!(&chunks[..], [only] if only.piece.content == content);
+            stats.invalidated_count == 0 && matches!(&chunks[..], [only] if only.chunk.content == content);
         let mut sealed_batches = Vec::new();
-        for RoutedPiece { link_set, piece, mut copies } in chunks {
-            self.taps.copy(self.from, &piece.content);
-            let batch = RawBatch::of_piece(piece, self.batch.accepted());
+        for RoutedChunk { link_set, chunk: piece, mut copies } in chunks {
+            self.taps.copy_to_all(self.origin, &piece.content);
+            let batch = RawBatch::from_chunk(piece, self.batch.accepted_period());
             if is_unchanged {
-                return self.whole(part, link_set, batch.timestamps);
+                return self.forward_unchanged(part, link_set, batch.timestamps);
             }
-            sealed_batches.push(self.seal(batch, link_set, &mut copies));
+            sealed_batches.push(self.seal_batch(batch, link_set, &mut copies));
         }
-        Sorted::Changed(sealed_batches)
+        RoutedBatchPart::Changed(sealed_batches)
     }
 
     /// Wraps a part that is forwarded unchanged.
-    fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
-        let mut lines_by_input = [0; Input::ALL.len()];
-        lines_by_input[self.from.input as usize] = part.lines;
+    fn forward_unchanged(
+        &self,
+        part: &BatchPart,
+        link_set: usize,
+        timestamps: (i64, i64),
+    ) -> RoutedBatchPart {
+        let mut lines_by_input = [0; InputKind::ALL.len()];
+        lines_by_input[self.origin.input as usize] = part.lines;
 
-        let times = (self.batch.accepted(), timestamps);
-        let sealed = Sealed::passed(part, self.batch.encoding, link_set, times, lines_by_input);
-        Sorted::Whole(self.marked(sealed))
+        let times = (self.batch.accepted_period(), timestamps);
+        let sealed = SealedBatch::from_peer_part(part, self.batch.encoding, link_set, times, lines_by_input);
+        RoutedBatchPart::Unchanged(self.copy_unawaited_flag(sealed))
     }
 
-    fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
-        batch.count(batch.lines, self.from.input, copies);
+    fn seal_batch(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> SealedBatch {
+        batch.attribute_lines(batch.lines, self.origin.input, copies);
 
-        let has_shard_lines = self.router.is_shard(link_set) && self.batch.encoding != Encoding::Request;
-        let sealed =
-            if has_shard_lines { Sealed::to_be_joined(batch, link_set) } else { batch.seal(link_set) };
-        self.marked(sealed)
+        let has_shard_lines = self.router.is_shard(link_set) && self.batch.encoding != BatchEncoding::Request;
+        let sealed = if has_shard_lines {
+            SealedBatch::from_shard_lines(batch, link_set)
+        } else {
+            batch.seal(link_set)
+        };
+        self.copy_unawaited_flag(sealed)
     }
 
     /// Copies from the peer's batch whether a producer waited for it.
-    fn marked(&self, mut sealed: Sealed) -> Sealed {
-        sealed.is_unawaited = self.batch.label.as_ref().is_some_and(|origin| origin.is_unawaited);
+    fn copy_unawaited_flag(&self, mut sealed: SealedBatch) -> SealedBatch {
+        sealed.is_unawaited = self.batch.origin.as_ref().is_some_and(|origin| origin.is_unawaited);
         sealed
     }
 }
 
 /// Splits `lines` into batches at line boundaries. Renaming may have made them too large for one batch.
-fn batches(mut lines: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_into_batches(mut lines: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let end = memrchr(b'\n', &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)])?;
+        let end = memrchr(b'\n', &lines[..lines.len().min(MAX_BATCH_RAW_BYTES)])?;
         lines.split_off(..=end)
     })
 }

@@ -18,17 +18,17 @@
 //!
 //! This module depends on line validation and the intake, and does not access the spool directly.
 
-mod outstanding;
+mod buffer_pool;
+mod commits;
 mod pickle;
 mod read_delay;
-mod scratch;
 mod server;
 mod session;
 mod tcp;
+mod transport;
 mod udp;
 mod udp_drops;
 mod unix;
-mod wire;
 mod wrong_port;
 
 use std::net::SocketAddr;
@@ -40,30 +40,30 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::bind::{self, BindError};
 
 pub(crate) use pickle::serve_pickle;
-pub(crate) use session::SharedState;
+pub(crate) use session::GraphiteListenerState;
 pub(crate) use tcp::serve_tcp;
 pub(crate) use udp::serve_udp;
-pub(crate) use unix::{UnixSocket, UnixSocketError, is_left_over, serve_unix};
+pub(crate) use unix::{UnixSocket, UnixSocketError, is_stale_socket, serve_unix};
 
 /// During shutdown, the agent keeps reading a socket until it has been idle for this long.
-const STOP_QUIET: Duration = Duration::from_millis(50);
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The time limit for reading during shutdown.
-const STOP_READING: Duration = Duration::from_millis(500);
+const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shutdown grace period, within which every session must finish, including its commits.
-const STOP_GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Binds TCP and UDP to the same address. With port 0 both get the same free port. Must be
 /// called within a tokio runtime.
-pub(crate) fn bind(address: SocketAddr) -> Result<(TcpListener, UdpSocket), BindError> {
-    let listener = bind::tcp("graphite", address)?;
-    let socket = bind::udp("graphite over UDP", listener.local_addr().unwrap_or(address))?;
+pub(crate) fn bind_tcp_and_udp(address: SocketAddr) -> Result<(TcpListener, UdpSocket), BindError> {
+    let listener = bind::bind_tcp("graphite", address)?;
+    let socket = bind::bind_udp("graphite over UDP", listener.local_addr().unwrap_or(address))?;
     Ok((listener, socket))
 }
 
-/// Waits until `STOP_GRACE` has passed since `stop`. Cancel-safe.
-async fn grace_is_over(stop: &CancellationToken) {
+/// Waits until `SHUTDOWN_GRACE_PERIOD` has passed since `stop`. Cancel-safe.
+async fn wait_for_shutdown_deadline(stop: &CancellationToken) {
     stop.cancelled().await;
-    tokio::time::sleep(STOP_GRACE).await;
+    tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
 }
 
 #[cfg(test)]

@@ -27,53 +27,53 @@ use axum::extract::{Extension, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
-use forwarder::remote_write::{Message, Sender, TARGET_INFO, Version};
-use line::Input;
+use forwarder::remote_write::{RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, TARGET_INFO};
+use line::InputKind;
 use parking_lot::Mutex;
 use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use self::collisions::{Collisions, SampledSeries};
-use self::names::Resource;
+use self::collisions::{CollisionDetector, SampledSeries};
+use self::names::ResourceAttributes;
 use self::series::SeriesWriter;
-use self::translation::{Part, Translation, TranslationError};
-use self::transport::Transport;
-use super::post::{self, Backend, HttpClient, PostError, PostRequest};
+use self::translation::{OtlpTranslator, TranslationError, TranslationEvent};
+use self::transport::OtlpTransport;
+use super::post::{self, HttpClientIdentity, HttpInputBackend, PostError, PostRequest};
 use super::remote_write::pipeline::{
-    BODY_BYTES_MAX, Cutting, PipelineError, RequestPipeline, at_length, tenant,
+    MAX_BODY_BYTES, PipelineError, RequestPipeline, RequestSealer, block_in_place_if, parse_tenant,
 };
-use crate::clients::Clients;
+use crate::clients::ClientLimiter;
 
 /// How long a request waits for the rate limiter, memory or spool space. Also the retry delay given to the sender.
-const PATIENCE: Duration = Duration::from_secs(2);
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent keeps reading a rejected body before it responds.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Messages up to this size take about a millisecond, which does not justify a thread handoff.
-const QUICK_BYTES: usize = 64 << 10;
+const MAX_INLINE_MESSAGE_BYTES: usize = 64 << 10;
 /// The header that selects a non-default queue.
-const QUEUE: &str = "packetboat-queue";
+const QUEUE_HEADER: &str = "packetboat-queue";
 /// Series from consecutive points are buffered up to about this size before they are split into chunks.
-const GATHERED_BYTES: usize = 16 << 10;
+const SERIES_BUFFER_BYTES: usize = 16 << 10;
 
 /// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
 enum OtlpError {
     #[error("this port accepts OTLP: use gRPC, or POST to /v1/metrics")]
-    Method,
+    WrongMethod,
     #[error("the path must be /v1/metrics")]
-    Path,
+    WrongPath,
     #[error("Packetboat accepts only metrics; set OTEL_TRACES_EXPORTER=none and OTEL_LOGS_EXPORTER=none")]
-    Signal,
+    UnsupportedSignal,
     #[error("a login is required: set OTEL_EXPORTER_OTLP_HEADERS=authorization=Basic%20BASE64")]
-    Anonymous,
+    LoginRequired,
     #[error("the Content-Type must be application/x-protobuf or application/json")]
-    ContentType,
+    UnsupportedContentType,
     #[error("the compression must be gzip, or none")]
-    Encoding,
+    UnsupportedEncoding,
     #[error("the request body is malformed: {0}")]
-    Damaged(String),
-    #[error("the request exceeds {} MiB; send fewer data points per request", BODY_BYTES_MAX >> 20)]
+    MalformedBody(String),
+    #[error("the request exceeds {} MiB; send fewer data points per request", MAX_BODY_BYTES >> 20)]
     TooLarge,
     #[error(transparent)]
     Translation(#[from] TranslationError),
@@ -84,10 +84,12 @@ enum OtlpError {
 impl From<PipelineError> for OtlpError {
     fn from(error: PipelineError) -> Self {
         match error {
-            PipelineError::Post(PostError::Anonymous) => Self::Anonymous,
+            PipelineError::Post(PostError::LoginRequired) => Self::LoginRequired,
             // Connection errors have the kind `Other`; gzip errors do not.
-            PipelineError::Post(PostError::Body(error)) if error.kind() != std::io::ErrorKind::Other => {
-                Self::Damaged(error.to_string())
+            PipelineError::Post(PostError::TruncatedBody(error))
+                if error.kind() != std::io::ErrorKind::Other =>
+            {
+                Self::MalformedBody(error.to_string())
             }
             PipelineError::TooLarge => Self::TooLarge,
             error => Self::RequestPipeline(error),
@@ -98,21 +100,23 @@ impl From<PipelineError> for OtlpError {
 impl OtlpError {
     /// Whether the status should report the sender. Traces and logs are not reported, because the SDKs send them by
     /// default.
-    fn is_trouble(&self) -> bool {
+    fn is_reportable(&self) -> bool {
         match self {
-            Self::Method | Self::Signal => false,
-            Self::RequestPipeline(error) => error.is_trouble(),
+            Self::WrongMethod | Self::UnsupportedSignal => false,
+            Self::RequestPipeline(error) => error.is_reportable(),
             _ => true,
         }
     }
 
     fn status(&self) -> StatusCode {
         match self {
-            Self::Method => StatusCode::METHOD_NOT_ALLOWED,
-            Self::Path | Self::Signal => StatusCode::NOT_FOUND,
-            Self::Anonymous => StatusCode::UNAUTHORIZED,
-            Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::Damaged(_) | Self::Translation(TranslationError::Malformed) => StatusCode::BAD_REQUEST,
+            Self::WrongMethod => StatusCode::METHOD_NOT_ALLOWED,
+            Self::WrongPath | Self::UnsupportedSignal => StatusCode::NOT_FOUND,
+            Self::LoginRequired => StatusCode::UNAUTHORIZED,
+            Self::UnsupportedContentType | Self::UnsupportedEncoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::MalformedBody(_) | Self::Translation(TranslationError::Malformed) => {
+                StatusCode::BAD_REQUEST
+            }
             Self::TooLarge | Self::Translation(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::RequestPipeline(error) => error.status(),
         }
@@ -120,96 +124,107 @@ impl OtlpError {
 }
 
 /// The state that all OTLP listeners of a node share.
-pub(crate) type SharedCollisions = Arc<Mutex<Collisions>>;
+pub(crate) type SharedCollisionDetector = Arc<Mutex<CollisionDetector>>;
 
 /// Returns the listener's HTTP service.
-pub(crate) fn service(
-    backend: watch::Receiver<Backend>,
-    clients: Clients,
-    collisions: SharedCollisions,
+pub(crate) fn http_service(
+    backend: watch::Receiver<HttpInputBackend>,
+    clients: ClientLimiter,
+    collisions: SharedCollisionDetector,
 ) -> Router {
-    let pipeline = RequestPipeline::new(Input::Otlp, backend, clients, PATIENCE);
-    Router::new().fallback(answer).with_state((pipeline, collisions))
+    let pipeline = RequestPipeline::new(InputKind::Otlp, backend, clients, BACKPRESSURE_TIMEOUT);
+    Router::new().fallback(handle_request).with_state((pipeline, collisions))
 }
 
-async fn answer(
-    State((pipeline, collisions)): State<(RequestPipeline, SharedCollisions)>,
-    Extension(client): Extension<HttpClient>,
+async fn handle_request(
+    State((pipeline, collisions)): State<(RequestPipeline, SharedCollisionDetector)>,
+    Extension(client): Extension<HttpClientIdentity>,
     request: Request,
 ) -> Response {
-    let (head, mut body) = post::head_and_body(request);
+    let (head, mut body) = post::split_request(request);
     let address = client.address;
-    let error = match take(&pipeline, &collisions, client, &head, &mut body).await {
+    let error = match ingest_request(&pipeline, &collisions, client, &head, &mut body).await {
         Ok(receipt) => return receipt,
         Err(error) => error,
     };
 
-    if error.is_trouble() {
-        pipeline.note_trouble(address, &format!("OTLP: {error}"));
+    if error.is_reportable() {
+        pipeline.record_rejection(address, &format!("OTLP: {error}"));
     }
-    drop(timeout(DISCARD_TIMEOUT, post::read_on(&head, &mut body)).await);
+    drop(timeout(DISCARD_TIMEOUT, post::discard_body(&head, &mut body)).await);
 
-    let transport = Transport::of(&head).unwrap_or(Transport::Protobuf);
-    transport.refusal(&error)
+    let transport = OtlpTransport::from_request_head(&head).unwrap_or(OtlpTransport::Protobuf);
+    transport.error_response(&error)
 }
 
 /// Reads, translates and commits a request, and returns the receipt.
-async fn take(
+async fn ingest_request(
     pipeline: &RequestPipeline,
-    collisions: &Mutex<Collisions>,
-    client: HttpClient,
+    collisions: &Mutex<CollisionDetector>,
+    client: HttpClientIdentity,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin),
 ) -> Result<Response, OtlpError> {
-    transport::check_target(head)?;
-    let transport = Transport::of(head).ok_or(OtlpError::ContentType)?;
-    let tenant = tenant(&head.headers)?;
-    let queue = match head.headers.get(QUEUE) {
+    transport::check_method_and_path(head)?;
+    let transport = OtlpTransport::from_request_head(head).ok_or(OtlpError::UnsupportedContentType)?;
+    let tenant = parse_tenant(&head.headers)?;
+    let queue = match head.headers.get(QUEUE_HEADER) {
         Some(value) => String::from_utf8_lossy(value.as_bytes()),
         None => "/".into(),
     };
 
     let address = client.address;
-    let mut request = pipeline.open(client, &queue, &head.headers).await?;
-    let (mut message, _body_memory) = transport.read(pipeline, address, &head.headers, body).await?;
+    let mut request = pipeline.admit(client, &queue, &head.headers).await?;
+    let (mut message, _body_memory) = transport.read_body(pipeline, address, &head.headers, body).await?;
 
-    let transcoding_bytes = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
-    let memory = pipeline.memory(address, transcoding_bytes + translation::memory_for(message.len())).await?;
-    if transport == Transport::Json {
-        message = at_length(message.len() > QUICK_BYTES, || json::to_protobuf(&message))?;
+    let transcoding_bytes =
+        if transport == OtlpTransport::Json { json::max_protobuf_bytes(message.len()) } else { 0 };
+    let memory = pipeline
+        .reserve_memory(address, transcoding_bytes + translation::required_memory(message.len()))
+        .await?;
+    if transport == OtlpTransport::Json {
+        message =
+            block_in_place_if(message.len() > MAX_INLINE_MESSAGE_BYTES, || json::to_protobuf(&message))?;
     }
 
     let intake = request.intake.clone();
-    let routing = pipeline.routing(&mut request, &intake).await?;
+    let routing = pipeline.acquire_routing(&mut request, &intake).await?;
     let request_hash =
         pipeline.hash((address, &request.queue, request.permissions().login(), &tenant, &message));
     let destination_hash = pipeline.hash((&request.queue, &tenant));
-    let mut sealer = Cutting::new(&request, &routing, Sender::of_otlp(tenant), memory, message.len());
+    let mut sealer = RequestSealer::new(
+        &request,
+        &routing,
+        RemoteWriteSenderInfo::for_otlp_tenant(tenant),
+        memory,
+        message.len(),
+    );
 
     let settings = pipeline.backend().otlp;
     let system = rustix::system::uname();
     let default_host = if address.to_canonical().is_loopback() {
         system.nodename().to_string_lossy()
     } else {
-        (*request.from.peer).into()
+        (*request.sender.peer).into()
     };
     let writer = SeriesWriter::new(&settings, &default_host, intake.now().1);
 
     let now = Instant::now();
     let mut attribute_to_promote = None;
-    let on_resource = |resource: &Resource, series: &SampledSeries| {
-        if let Some(attribute) = collisions.lock().check(destination_hash, resource, series, now) {
+    let on_resource = |resource: &ResourceAttributes, series: &SampledSeries| {
+        if let Some(attribute) = collisions.lock().record_and_check(destination_hash, resource, series, now) {
             attribute_to_promote = Some(attribute);
         }
     };
-    let rejected_points =
-        at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &request, &mut sealer, on_resource))?;
+    let rejected_points = block_in_place_if(message.len() > MAX_INLINE_MESSAGE_BYTES, || {
+        translate_message(&message, writer, &request, &mut sealer, on_resource)
+    })?;
     let sealed_request = sealer.finish()?;
     drop(message);
 
-    let mut warning = sealed_request.refusals();
+    let mut warning = sealed_request.describe_rejections();
     if let Some(attribute) = attribute_to_promote {
-        intake.troubled_clients().resources_collided(&request.from, &attribute);
+        intake.client_errors().on_resource_collision(&request.sender, &attribute);
         if warning.is_empty() {
             warning = format!(
                 "several resources write the same series; add {attribute} to the agent's `otlp_promote_resource_attributes`"
@@ -217,84 +232,86 @@ async fn take(
         }
     }
 
-    let receipt = transport.receipt(rejected_points, &warning);
+    let receipt = transport.success_response(rejected_points, &warning);
     pipeline.commit(&mut request, routing, request_hash, sealed_request).await?;
     Ok(receipt)
 }
 
 /// Passes the series in `message` to `sealer`, and its resources to `on_resource`. Returns the number of points with a
 /// rejected sample.
-fn cut(
+fn translate_message(
     message: &[u8],
     writer: SeriesWriter<'_>,
     request: &PostRequest,
-    sealer: &mut Cutting<'_>,
-    mut on_resource: impl FnMut(&Resource, &SampledSeries),
+    sealer: &mut RequestSealer<'_>,
+    mut on_resource: impl FnMut(&ResourceAttributes, &SampledSeries),
 ) -> Result<u64, OtlpError> {
-    let mut buffer = Gathered::default();
-    let on_event = |event: Part<'_>| -> Result<(), OtlpError> {
+    let mut buffer = SeriesBuffer::default();
+    let on_event = |event: TranslationEvent<'_>| -> Result<(), OtlpError> {
         match event {
             // The agent generates this series, so lacking permission for it is not the sender's error.
-            Part::TargetInfo(_) if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
-            Part::Point(series) | Part::TargetInfo(series) => {
+            TranslationEvent::TargetInfo(_) if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {
+            }
+            TranslationEvent::Point(series) | TranslationEvent::TargetInfo(series) => {
                 buffer.series.extend_from_slice(series);
-                buffer.ends.push(SeriesGroup {
+                buffer.groups.push(SeriesGroup {
                     end: buffer.series.len(),
-                    is_accepted_point: matches!(event, Part::Point(_)),
+                    is_accepted_point: matches!(event, TranslationEvent::Point(_)),
                 });
             }
-            Part::Resource(resource, series) => on_resource(resource, series),
-            Part::Refused(reason, name) => {
-                sealer.refused().refuse(reason, name.as_bytes());
-                buffer.rejected += 1;
+            TranslationEvent::ResourceComplete(resource, series) => on_resource(resource, series),
+            TranslationEvent::RejectedPoint(reason, name) => {
+                sealer.rejections_mut().reject(reason, name.as_bytes());
+                buffer.rejected_points += 1;
             }
         }
 
-        if buffer.series.len() >= GATHERED_BYTES {
-            buffer.give_to(sealer)?;
+        if buffer.series.len() >= SERIES_BUFFER_BYTES {
+            buffer.flush(sealer)?;
         }
         Ok(())
     };
 
-    Translation::new(writer, on_event).request(message)?;
-    buffer.give_to(sealer)?;
-    Ok(buffer.rejected)
+    OtlpTranslator::new(writer, on_event).translate_request(message)?;
+    buffer.flush(sealer)?;
+    Ok(buffer.rejected_points)
 }
 
 /// Buffered series that have not been split into chunks yet.
 #[derive(Default)]
-struct Gathered {
+struct SeriesBuffer {
     series: Vec<u8>,
-    ends: Vec<SeriesGroup>,
+    groups: Vec<SeriesGroup>,
     /// The number of points rejected so far in this request.
-    rejected: u64,
+    rejected_points: u64,
 }
 
 /// The buffered series of one point, or one sample of `target_info`.
 struct SeriesGroup {
-    /// The end offset in [`Gathered::series`].
+    /// The end offset in [`SeriesBuffer::series`].
     end: usize,
     /// Whether this is a point, and none of its series has been rejected.
     is_accepted_point: bool,
 }
 
-impl Gathered {
-    fn give_to(&mut self, sealer: &mut Cutting<'_>) -> Result<(), OtlpError> {
-        let message = Message::new(&self.series, Version::One).map_err(PipelineError::from)?;
-        sealer.add_all(message, |unread_bytes| {
+impl SeriesBuffer {
+    fn flush(&mut self, sealer: &mut RequestSealer<'_>) -> Result<(), OtlpError> {
+        let message =
+            RemoteWriteParser::new(&self.series, RemoteWriteVersion::V1).map_err(PipelineError::from)?;
+        sealer.add_message(message, |unread_bytes| {
             let offset = self.series.len() - unread_bytes;
-            let index = self.ends.partition_point(|group| group.end < offset);
+            let index = self.groups.partition_point(|group| group.end < offset);
 
             // A point counts once, however many of its series are rejected.
-            let group = &mut self.ends[index];
+            let group = &mut self.groups[index];
             if group.is_accepted_point {
                 group.is_accepted_point = false;
-                self.rejected += 1;
+                self.rejected_points += 1;
             }
         })?;
 
         self.series.clear();
-        self.ends.clear();
+        self.groups.clear();
         Ok(())
     }
 }

@@ -13,47 +13,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use line::{Checked, Sender};
+use line::{SenderIdentity, ValidatedLines};
 use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::budget::{Budget, Share};
-use crate::clients::troubled_clients::TroubledClients;
+use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::client_errors::ClientErrorTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// The size of the chunks passed to the intake.
-const PIECE_BYTES: usize = 64 * 1024;
+const INGEST_CHUNK_BYTES: usize = 64 * 1024;
 /// The memory budget that all polls share for buffered response data.
-pub(crate) const MEMORY_BYTES: usize = 128 * 1024 * 1024;
+pub(crate) const MEMORY_BUDGET_BYTES: usize = 128 * 1024 * 1024;
 /// At startup, the first polls are staggered by this interval.
-const FIRST_GAP: Duration = Duration::from_millis(100);
+const STARTUP_STAGGER_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Target groups that are each limited to a quarter of [`MEMORY_BYTES`], which leaves memory for ordinary munin-nodes.
+/// Target groups that are each limited to a quarter of [`MEMORY_BUDGET_BYTES`], which leaves memory for ordinary munin-nodes.
 #[derive(Debug, Clone, Copy)]
-enum Greedy {
+enum PollMemoryGroup {
     Exporters,
     LargeMuninNodes,
 }
 
-impl Greedy {
+impl PollMemoryGroup {
     /// The budget identifies clients by address, so each group gets a dummy address.
-    fn share(self, memory: &Budget) -> Share {
+    fn new_reservation(self, memory: &ResourceBudget) -> BudgetShare {
         let dummy_address = Ipv4Addr::from(self as u32);
-        memory.share(Some(dummy_address.into()))
+        memory.empty_share(Some(dummy_address.into()))
     }
 }
 
 /// A target that can be polled for metrics.
-pub(crate) trait Ask: Send {
+pub(crate) trait Pollable: Send {
     /// Runs the poll scheduled for `due_seconds`, and passes the values to `context`.
-    fn ask(&mut self, due_seconds: i64, context: &Feed) -> impl Future<Output = Answer> + Send;
+    fn poll_metrics(
+        &mut self,
+        due_seconds: i64,
+        context: &PollContext,
+    ) -> impl Future<Output = PollOutcome> + Send;
 }
 
 /// The outcome of a poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum PollOutcome {
     /// All metrics are on disk.
     Complete,
     /// Some metrics are missing for the given reason, typically a failing plugin. This does not warrant an alert.
@@ -64,81 +68,81 @@ pub(crate) enum Answer {
 
 /// Everything that a poll needs to pass its metrics to the intake.
 #[derive(Clone)]
-pub(crate) struct Feed {
+pub(crate) struct PollContext {
     pub(crate) intake: Intake,
-    pub(crate) from: Sender,
+    pub(crate) sender: SenderIdentity,
     pub(crate) clock: Clock,
-    /// See [`MEMORY_BYTES`].
-    pub(crate) memory: Budget,
+    /// See [`MEMORY_BUDGET_BYTES`].
+    pub(crate) memory: ResourceBudget,
 }
 
 /// Polls one target.
-pub(crate) struct Poller<A> {
+pub(crate) struct TargetPoller<A> {
     /// The target's address.
     pub(crate) target: String,
-    pub(crate) every: Duration,
-    pub(crate) asks: A,
-    pub(crate) feed: Feed,
-    pub(crate) troubled: Arc<TroubledClients>,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) interval: Duration,
+    pub(crate) client: A,
+    pub(crate) context: PollContext,
+    pub(crate) client_errors: Arc<ClientErrorTracker>,
+    pub(crate) metrics: Arc<NodeMetrics>,
 }
 
-impl<A: Ask> Poller<A> {
+impl<A: Pollable> TargetPoller<A> {
     /// Polls until `stop`. `index` is the target's position in the staggered startup order.
     pub(crate) async fn run(mut self, index: u32, stop: CancellationToken) {
-        stop.run_until_cancelled(self.keep_asking(index)).await;
-        self.metrics.forget_poll(&self.target);
-        self.troubled.forget_poll(&self.target);
+        stop.run_until_cancelled(self.poll_forever(index)).await;
+        self.metrics.remove_poll_series(&self.target);
+        self.client_errors.clear_poll_failures(&self.target);
     }
 
-    async fn keep_asking(&mut self, index: u32) {
+    async fn poll_forever(&mut self, index: u32) {
         // After a reload, the initial delay must not skip a scheduled poll.
-        let (_, regular_delay) = self.next_due();
-        sleep(first_wait(index, self.every).min(regular_delay)).await;
+        let (_, regular_delay) = self.next_poll_time();
+        sleep(first_poll_delay(index, self.interval).min(regular_delay)).await;
 
-        let mut due_ms = self.feed.clock.now_ms();
+        let mut due_ms = self.context.clock.now_ms();
         loop {
             // Skip the poll while the spool is full, because its metrics could not be stored.
-            let outcome = if self.feed.intake.full().has(DEFAULT_QUEUE) {
-                Answer::Failed("the poll was skipped because the spool is full".to_owned())
+            let outcome = if self.context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+                PollOutcome::Failed("the poll was skipped because the spool is full".to_owned())
             } else {
-                self.asks.ask(due_ms / 1000, &self.feed).await
+                self.client.poll_metrics(due_ms / 1000, &self.context).await
             };
-            self.report(&outcome);
+            self.report_outcome(&outcome);
 
-            let (next_poll_ms, delay) = self.next_due();
+            let (next_poll_ms, delay) = self.next_poll_time();
             due_ms = next_poll_ms;
             sleep(delay).await;
         }
     }
 
     /// Returns the time of the next poll, and the delay until then.
-    fn next_due(&self) -> (i64, Duration) {
-        let now_ms = self.feed.clock.now_ms();
-        let due_ms = next_due_ms(&self.target, self.every, now_ms);
+    fn next_poll_time(&self) -> (i64, Duration) {
+        let now_ms = self.context.clock.now_ms();
+        let due_ms = next_due_ms(&self.target, self.interval, now_ms);
         let delay_ms = (due_ms - now_ms).max(0).unsigned_abs();
         (due_ms, Duration::from_millis(delay_ms))
     }
 
     /// Reports the outcome in the metrics, the log and the status.
-    fn report(&self, outcome: &Answer) {
+    fn report_outcome(&self, outcome: &PollOutcome) {
         let target = &self.target;
-        let is_up = !matches!(outcome, Answer::Failed(_));
-        self.metrics.polled(target, is_up);
+        let is_up = !matches!(outcome, PollOutcome::Failed(_));
+        self.metrics.record_poll_result(target, is_up);
 
         match outcome {
-            Answer::Complete => self.troubled.forget_poll(target),
-            Answer::Partial(reason) | Answer::Failed(reason) => {
+            PollOutcome::Complete => self.client_errors.clear_poll_failures(target),
+            PollOutcome::Partial(reason) | PollOutcome::Failed(reason) => {
                 tracing::debug!(%target, reason, "a poll target did not return all its metrics");
-                self.troubled.poll_failed(target, reason);
+                self.client_errors.on_poll_failed(target, reason);
             }
         }
     }
 }
 
 /// Returns the delay before the first poll, which is less than `interval`.
-fn first_wait(index: u32, interval: Duration) -> Duration {
-    Duration::from_secs_f64((FIRST_GAP * index).as_secs_f64() % interval.as_secs_f64())
+fn first_poll_delay(index: u32, interval: Duration) -> Duration {
+    Duration::from_secs_f64((STARTUP_STAGGER_INTERVAL * index).as_secs_f64() % interval.as_secs_f64())
 }
 
 /// Returns the next poll time after `now_ms`. The offset is a hash of the target's address, which spreads the polls
@@ -155,21 +159,22 @@ fn next_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     last_due_ms + interval_ms
 }
 
-impl Feed {
+impl PollContext {
     /// Passes `lines` to the intake and clears the buffer.
-    async fn hand_over(&self, lines: &mut String) -> PendingCommit {
-        let mut validated_lines = Checked::default();
-        line::check(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
-        let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, &mut validated_lines).await;
+    async fn ingest_lines(&self, lines: &mut String) -> PendingCommit {
+        let mut validated_lines = ValidatedLines::default();
+        line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
+        let pending =
+            self.intake.accept_with_backpressure(&self.sender, DEFAULT_QUEUE, &mut validated_lines).await;
 
         // Clear only after the await, so that a timeout does not lose the lines.
         lines.clear();
         pending
     }
 
-    /// Like [`Self::hand_over`], but requests an early commit and waits for it, because more lines are pending.
-    async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
-        self.hand_over(lines).await.committed().await
+    /// Like [`Self::ingest_lines`], but requests an early commit and waits for it, because more lines are pending.
+    async fn ingest_and_commit(&self, lines: &mut String) -> Result<(), CommitError> {
+        self.ingest_lines(lines).await.expedite_and_wait().await
     }
 }
 
@@ -191,7 +196,8 @@ mod tests {
 
     #[test]
     fn the_first_polls_are_staggered() {
-        let delays = [0, 1, 99, 105].map(|index| first_wait(index, Duration::from_secs(10)).as_millis());
+        let delays =
+            [0, 1, 99, 105].map(|index| first_poll_delay(index, Duration::from_secs(10)).as_millis());
         assert_eq!(delays, [0, 100, 9900, 500]);
     }
 }

@@ -9,114 +9,114 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::humanize::path_of;
-use forwarder::{Clock, Wall};
-use line::{Checked, Input, Sender};
-use spool::{LinkReport, Report, SpoolHandle, Stamps};
+use forwarder::humanize::to_metric_path_segment;
+use forwarder::{Clock, WallTime};
+use line::{InputKind, SenderIdentity, ValidatedLines};
+use spool::{LinkReport, ReportSkewCorrector, SpoolHandle, SpoolReport};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::metrics::Metrics;
-use crate::users::own_metrics;
+use crate::metrics::NodeMetrics;
+use crate::users::self_metric_prefix;
 
-pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
-const INTERVAL_SECONDS: i64 = 60;
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL_SECONDS: i64 = 60;
 
 /// Reports one agent's self-metrics.
-pub(crate) struct SelfMetrics {
+pub(crate) struct SelfMetricsReporter {
     /// The name of the agent.
     pub node: String,
     pub spool: SpoolHandle,
     pub intake: Intake,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<NodeMetrics>,
     pub clock: Clock,
     pub watermark_tracker: WatermarkTracker,
     /// The totals at the last report. Initially, the spool's totals at startup.
-    pub sent: Totals,
+    pub last_totals: LineTotals,
 }
 
 /// Line counts since the spool was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Totals {
+pub(crate) struct LineTotals {
     accepted: i64,
     /// Since the agent started.
-    refused: i64,
+    rejected: i64,
     dropped: i64,
     /// By link.
     delivered: BTreeMap<String, i64>,
 }
 
-impl Totals {
+impl LineTotals {
     /// Combines a spool's totals with `rejected_lines`, the number of lines rejected since startup.
-    pub(crate) fn of(report: &Report, rejected_lines: u64) -> Self {
+    pub(crate) fn from_report(report: &SpoolReport, rejected_lines: u64) -> Self {
         let link_drops: i64 = report.links.iter().map(LinkReport::dropped_lines).sum();
         let intake_drops: i64 = report.dropped.values().map(|amount| amount.lines).sum();
 
         Self {
             accepted: report.accepted.lines,
-            refused: i64::try_from(rejected_lines).unwrap_or(i64::MAX),
+            rejected: i64::try_from(rejected_lines).unwrap_or(i64::MAX),
             dropped: intake_drops + link_drops,
             delivered: report.links.iter().map(|link| (link.name.clone(), link.delivered.lines)).collect(),
         }
     }
 }
 
-impl SelfMetrics {
+impl SelfMetricsReporter {
     /// Reports every minute until `stop`, starting after one minute.
-    pub(crate) async fn keep_sending(mut self, stop: CancellationToken) {
-        let mut tick = interval_at(Instant::now() + INTERVAL, INTERVAL);
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut tick = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut minute = 0;
-        let mut stamps = Stamps::default();
+        let mut stamps = ReportSkewCorrector::default();
 
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
-            minute = next_minute(minute, self.clock.now_seconds());
-            stop.run_until_cancelled(self.send(minute, &mut stamps)).await;
+            minute = next_report_minute(minute, self.clock.now_seconds());
+            stop.run_until_cancelled(self.send_report(minute, &mut stamps)).await;
         }
     }
 
     /// Sends one report, unless the spool is full. In that case the next report also covers this minute.
-    async fn send(&mut self, minute: i64, stamps: &mut Stamps) {
-        if self.intake.full().has(DEFAULT_QUEUE) {
+    async fn send_report(&mut self, minute: i64, stamps: &mut ReportSkewCorrector) {
+        if self.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
             return;
         }
 
         let Ok(mut report) = self.spool.report().await else { return };
-        stamps.correct(&mut report, self.clock.read());
-        let totals = Totals::of(&report, self.metrics.refused_lines());
-        if is_in_the_way(&report, &totals, &self.sent) {
+        stamps.correct_timestamps(&mut report, self.clock.read());
+        let totals = LineTotals::from_report(&report, self.metrics.total_rejected_lines());
+        if would_displace_metrics(&report, &totals, &self.last_totals) {
             return;
         }
 
-        let mut values = figures(&report, &totals, &self.sent, self.clock.now());
-        values.extend(self.watermark_tracker.figures(self.clock.now()));
-        let mut lines = lines_of(&self.node, &values, minute);
+        let mut values = self_metric_values(&report, &totals, &self.last_totals, self.clock.now());
+        values.extend(self.watermark_tracker.self_metrics(self.clock.now()));
+        let mut lines = format_self_metrics(&self.node, &values, minute);
 
-        let sender = Sender { input: Input::Own, peer: self.node.as_str().into() };
-        let pending = self.intake.take(&sender, DEFAULT_QUEUE, &mut lines).await;
-        if pending.committed().await.is_ok() {
-            self.sent = totals;
+        let sender = SenderIdentity { input: InputKind::SelfMetrics, peer: self.node.as_str().into() };
+        let pending = self.intake.accept_without_backpressure(&sender, DEFAULT_QUEUE, &mut lines).await;
+        if pending.expedite_and_wait().await.is_ok() {
+            self.last_totals = totals;
         }
     }
 }
 
 /// Formats `values` as self-metrics of `node`, with the timestamp `minute`.
-pub(crate) fn lines_of(node: &str, values: &[(String, i64)], minute: i64) -> Checked {
+pub(crate) fn format_self_metrics(node: &str, values: &[(String, i64)], minute: i64) -> ValidatedLines {
     let mut text = String::new();
     for (name, value) in values {
         // Writing to a String cannot fail.
-        _ = writeln!(text, "{}{name} {value}", own_metrics(node));
+        _ = writeln!(text, "{}{name} {value}", self_metric_prefix(node));
     }
 
-    let mut lines = Checked::default();
-    line::check(text.as_bytes(), minute, &mut lines);
+    let mut lines = ValidatedLines::default();
+    line::validate_lines(text.as_bytes(), minute, &mut lines);
     lines
 }
 
 /// Whether the spool is nearly full and delivering nothing, so that a report would only displace other metrics.
-fn is_in_the_way(report: &Report, current: &Totals, previous: &Totals) -> bool {
+fn would_displace_metrics(report: &SpoolReport, current: &LineTotals, previous: &LineTotals) -> bool {
     let is_nearly_full = report.used_bytes >= report.limit_bytes / 4 * 3;
     let is_stalled = current.delivered == previous.delivered;
     is_nearly_full && is_stalled
@@ -124,29 +124,34 @@ fn is_in_the_way(report: &Report, current: &Totals, previous: &Totals) -> bool {
 
 /// Returns the timestamp for the report after `last_minute`. Two reports must not get the same minute, despite timer
 /// jitter.
-pub(crate) fn next_minute(last_minute: i64, now_seconds: i64) -> i64 {
-    const MAX_EARLY_SECONDS: i64 = INTERVAL_SECONDS / 2;
-    const MAX_LATE_SECONDS: i64 = 2 * INTERVAL_SECONDS;
+pub(crate) fn next_report_minute(last_minute: i64, now_seconds: i64) -> i64 {
+    const MAX_EARLY_SECONDS: i64 = REPORT_INTERVAL_SECONDS / 2;
+    const MAX_LATE_SECONDS: i64 = 2 * REPORT_INTERVAL_SECONDS;
 
-    let expected_minute = last_minute + INTERVAL_SECONDS;
+    let expected_minute = last_minute + REPORT_INTERVAL_SECONDS;
     let lateness = now_seconds - expected_minute;
     if (-MAX_EARLY_SECONDS..MAX_LATE_SECONDS).contains(&lateness) {
         return expected_minute;
     }
 
     // Start over from the current minute, for example at the first report or after a clock jump.
-    now_seconds - now_seconds.rem_euclid(INTERVAL_SECONDS)
+    now_seconds - now_seconds.rem_euclid(REPORT_INTERVAL_SECONDS)
 }
 
 /// Returns the name suffixes and values for one report. `previous` holds the totals at the last report.
-fn figures(report: &Report, current: &Totals, previous: &Totals, now: Wall) -> Vec<(String, i64)> {
-    let backlog_age = now.since(report.oldest().unwrap_or(now));
+fn self_metric_values(
+    report: &SpoolReport,
+    current: &LineTotals,
+    previous: &LineTotals,
+    now: WallTime,
+) -> Vec<(String, i64)> {
+    let backlog_age = now.since(report.oldest_accepted_at().unwrap_or(now));
     let saturate = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut values = vec![
         ("accepted".to_owned(), increase(current.accepted, previous.accepted)),
-        ("refused".to_owned(), increase(current.refused, previous.refused)),
+        ("refused".to_owned(), increase(current.rejected, previous.rejected)),
         ("dropped".to_owned(), increase(current.dropped, previous.dropped)),
-        ("backlog".to_owned(), report.waiting_lines()),
+        ("backlog".to_owned(), report.backlog_lines()),
         ("backlog_oldest_age_seconds".to_owned(), backlog_age.as_secs().cast_signed()),
         ("spool_bytes".to_owned(), saturate(report.used_bytes + report.wal_bytes)),
         ("spool_limit_bytes".to_owned(), saturate(report.limit_bytes)),
@@ -157,7 +162,7 @@ fn figures(report: &Report, current: &Totals, previous: &Totals, now: Wall) -> V
     let total_before_rename = renamed_link.map_or(0, |(_, lines)| *lines);
 
     for link in report.links.iter().filter(|link| link.is_configured) {
-        let path = path_of(&link.name);
+        let path = to_metric_path_segment(&link.name);
         let previous_total = previous.delivered.get(&link.name).copied().unwrap_or(total_before_rename);
         values.push((format!("links.{path}.delivered"), increase(link.delivered.lines, previous_total)));
         values.push((format!("links.{path}.backlog"), link.backlog.lines));
@@ -174,42 +179,42 @@ fn increase(current: i64, previous: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use forwarder::Lane;
-    use spool::{Amount, DropReason, LinkIndex, Spool, SpoolConfig};
+    use spool::{BatchTotals, DropReason, LinkIndex, Spool, SpoolConfig};
 
     use super::*;
-    use crate::ingest::route::Router;
+    use crate::ingest::route::LineRouter;
 
-    fn amount(lines: i64) -> Amount {
-        Amount { lines, ..Amount::default() }
+    fn line_amount(lines: i64) -> BatchTotals {
+        BatchTotals { lines, ..BatchTotals::default() }
     }
 
-    fn report(accepted: i64, delivered: i64, dropped: i64) -> Report {
+    fn spool_report(accepted: i64, delivered: i64, dropped: i64) -> SpoolReport {
         let link = LinkReport {
             name: "subscribers:/queue/graphite".to_owned(),
             is_configured: true,
-            backlog: amount(7),
-            oldest_ms: Some(Wall(20_500)),
-            delivered: amount(delivered),
-            dropped: [(DropReason::SpoolLimit, amount(dropped))].into(),
+            backlog: line_amount(7),
+            oldest_ms: Some(WallTime(20_500)),
+            delivered: line_amount(delivered),
+            dropped: [(DropReason::SpoolLimit, line_amount(dropped))].into(),
             ..LinkReport::default()
         };
-        Report {
-            accepted: amount(accepted),
+        SpoolReport {
+            accepted: line_amount(accepted),
             links: vec![link],
             used_bytes: 3000,
             wal_bytes: 96,
             limit_bytes: 5000,
-            ..Report::default()
+            ..SpoolReport::default()
         }
     }
 
     #[test]
     fn a_report_has_the_counts_since_the_last_one() {
-        let previous_totals = Totals::of(&report(100, 80, 9), 4);
-        let current_report = report(150, 125, 8);
-        let current_totals = Totals::of(&current_report, 6);
+        let previous_totals = LineTotals::from_report(&spool_report(100, 80, 9), 4);
+        let current_report = spool_report(150, 125, 8);
+        let current_totals = LineTotals::from_report(&current_report, 6);
 
-        let values = figures(&current_report, &current_totals, &previous_totals, Wall(30_000));
+        let values = self_metric_values(&current_report, &current_totals, &previous_totals, WallTime(30_000));
 
         let values: Vec<_> = values.iter().map(|(name, value)| (name.as_str(), *value)).collect();
         let expected = [
@@ -228,31 +233,39 @@ mod tests {
 
     #[test]
     fn a_renamed_link_does_not_report_its_lifetime_as_one_minute() {
-        let mut now = report(5009, 5009, 0);
+        let mut now = spool_report(5009, 5009, 0);
         now.links[0].name = "new".to_owned();
 
-        let values = figures(&now, &Totals::of(&now, 0), &Totals::of(&report(5000, 5000, 0), 0), Wall(0));
+        let values = self_metric_values(
+            &now,
+            &LineTotals::from_report(&now, 0),
+            &LineTotals::from_report(&spool_report(5000, 5000, 0), 0),
+            WallTime(0),
+        );
         assert!(values.contains(&("links.new.delivered".to_owned(), 9)), "{values:?}");
     }
 
     #[test]
     fn each_report_has_a_minute_of_its_own() {
         // Reports at 59.999 s past a minute, with some ms of delay.
-        let mut minutes = vec![next_minute(0, 1_700_000_039)];
+        let mut minutes = vec![next_report_minute(0, 1_700_000_039)];
         for now in [1_700_000_100, 1_700_000_159, 1_700_000_220] {
-            minutes.push(next_minute(*minutes.last().unwrap(), now));
+            minutes.push(next_report_minute(*minutes.last().unwrap(), now));
         }
 
         assert_eq!(minutes, [1_699_999_980, 1_700_000_040, 1_700_000_100, 1_700_000_160]);
-        assert_eq!(next_minute(1_700_000_040, 1_600_000_001), 1_599_999_960, "after a clock jump");
+        assert_eq!(next_report_minute(1_700_000_040, 1_600_000_001), 1_599_999_960, "after a clock jump");
     }
 
     #[test]
     fn there_is_no_report_while_the_spool_fills_up_and_delivers_nothing() {
-        let before = Totals::of(&report(100, 80, 0), 0);
+        let before = LineTotals::from_report(&spool_report(100, 80, 0), 0);
         let check = |used_bytes, delivered, expected| {
-            let report = Report { used_bytes, ..report(150, delivered, 0) };
-            assert_eq!(is_in_the_way(&report, &Totals::of(&report, 0), &before), expected);
+            let report = SpoolReport { used_bytes, ..spool_report(150, delivered, 0) };
+            assert_eq!(
+                would_displace_metrics(&report, &LineTotals::from_report(&report, 0), &before),
+                expected
+            );
         };
 
         check(3000, 80, false);
@@ -264,39 +277,39 @@ mod tests {
     async fn a_full_queue_gets_no_report() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
-        config.queues[0].refuse_at_bytes = Some(1);
+        config.queues[0].reject_at_bytes = Some(1);
         let clock = Clock::system();
-        let metrics = Arc::new(Metrics::new().unwrap());
+        let metrics = Arc::new(NodeMetrics::new().unwrap());
         let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         std::thread::spawn(|| worker.run());
-        let router = Router::to_one_link();
+        let router = LineRouter::with_one_link();
         let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), None);
 
-        let mut reporter = SelfMetrics {
+        let mut reporter = SelfMetricsReporter {
             node: "us-east".to_owned(),
             spool: spool.clone(),
             intake: intake.clone(),
             metrics,
             clock,
             watermark_tracker: WatermarkTracker::default(),
-            sent: Totals::default(),
+            last_totals: LineTotals::default(),
         };
 
         let reports = async {
             for minute in [1_700_000_040, 1_700_000_100] {
-                reporter.send(minute, &mut Stamps::default()).await;
+                reporter.send_report(minute, &mut ReportSkewCorrector::default()).await;
                 // After this, the agent knows that the queue is full.
-                spool.inspect(|_| ()).await.unwrap();
+                spool.run_on_thread(|_| ()).await.unwrap();
             }
         };
         tokio::select! {
             () = reports => {}
-            () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended"),
+            () = intake.run_batch_sealers(CancellationToken::new()) => panic!("sealing ended"),
         }
 
         let leases = spool
-            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
+            .run_on_thread(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
             .await
             .unwrap();
         let mut lines = Vec::new();

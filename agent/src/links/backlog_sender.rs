@@ -6,26 +6,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::Network;
+use forwarder::sink::graphite::SocketConnector;
 use forwarder::sink::stomp::{
-    LaneWindow, RECEIPT_DEADLINE, RequestAcks, StompSink, StompSinkSettings, WINDOW_BYTES,
+    AckRequester, DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, LaneWindow, StompSink, StompSinkSettings,
 };
-use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
-use forwarder::{Blame, Connect, Epoch, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
+use forwarder::wire::{SendSeqCounter, SenderStatusFeed, WatermarkFeed};
+use forwarder::{
+    Connect, Epoch, Lane, LinkPacer, LinkWatch, PacedSource, PoisonDetector, ReconnectBackoff, Sink,
+    pump_with_reconnect,
+};
 use futures_util::future::join_all;
-use spool::{LinkIndex, SpoolHandle, SpoolSource, draw_epoch};
+use spool::{LinkIndex, SpoolHandle, SpoolSource, generate_epoch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
-use crate::delivery::acks::source::{AckPaced, AckedLink};
+use crate::delivery::acks::source::{AckPacedSource, AckedLink};
 use crate::delivery::replay::observer::RestartObserver;
 use crate::ingest::intake::Intake;
-use crate::links::failover::Failover;
-use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
+use crate::links::failover::FailoverConnector;
+use crate::links::uplink::{
+    BacklogConnectionDemand, DatabaseConnector, DatabaseSendJob, OnDemandUplink, StompUplink,
+};
 
 /// The retry interval for sending watermarks to an agent in a failover list.
-const WATERMARKS_RETRY: Duration = Duration::from_secs(10);
+const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sends one backlog over dedicated connections.
 pub(crate) struct BacklogSender {
@@ -36,28 +41,28 @@ pub(crate) struct BacklogSender {
     pub(crate) spool: SpoolHandle,
     /// The index of the backlog in the spool.
     pub(crate) backlog: LinkIndex,
-    pub(crate) pace: Pace,
+    pub(crate) pacer: LinkPacer,
     /// Stores the metrics that a database rejects.
     pub(crate) intake: Intake,
     /// This agent's backlog size and current time, reported to the next hop.
-    pub(crate) news: NewsFeed,
+    pub(crate) sender_status: SenderStatusFeed,
     /// Reports to the next hop the time up to which the backlog is confirmed.
     pub(crate) watermarks: WatermarkFeed,
     /// Set if the backlog expects end-to-end acknowledgements.
     pub(crate) acks: Option<AckedLink>,
     pub(crate) watch: LinkWatch,
     /// Opens connections to Graphite.
-    pub(crate) network: Arc<dyn Network>,
-    pub(crate) observer: Arc<RestartObserver>,
+    pub(crate) network: Arc<dyn SocketConnector>,
+    pub(crate) restart_observer: Arc<RestartObserver>,
 }
 
 /// Sends the lanes of a backlog to a database until `stop`.
-struct SendLanes<'a> {
+struct SendLanesJob<'a> {
     sender: &'a BacklogSender,
     stop: CancellationToken,
 }
 
-impl SendJob for SendLanes<'_> {
+impl DatabaseSendJob for SendLanesJob<'_> {
     type Output = Result<()>;
 
     async fn run<C: Connect<Session: Sink> + Sync>(
@@ -70,11 +75,12 @@ impl SendJob for SendLanes<'_> {
 
 impl BacklogSender {
     /// Sends the backlog until `stop`.
-    pub(crate) async fn forward(&self, stop: CancellationToken) -> Result<()> {
+    pub(crate) async fn run(&self, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
-                let failover = Failover::new(upstream.clone(), &self.node);
-                let send_seqs = if upstream.is_agent { None } else { Some(self.start_run(draw_epoch()?)) };
+                let failover = FailoverConnector::new(upstream.clone(), &self.node);
+                let send_seqs =
+                    if upstream.is_agent { None } else { Some(self.start_send_seq_run(generate_epoch()?)) };
                 let new_uplink = |lane| {
                     StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
@@ -92,19 +98,19 @@ impl BacklogSender {
                     pacing: self.link.pacing,
                     network: Arc::clone(&self.network),
                     intake: self.intake.clone(),
-                    observer: Arc::clone(&self.observer),
+                    restart_observer: Arc::clone(&self.restart_observer),
                 };
-                connector.run(SendLanes { sender: self, stop }).await
+                connector.run(SendLanesJob { sender: self, stop }).await
             }
         }
     }
 
     /// Starts a new `run` of send sequence numbers. It must be unguessable, because it authenticates the replies.
-    pub(crate) fn start_run(&self, run: Epoch) -> SendSequence {
+    pub(crate) fn start_send_seq_run(&self, run: Epoch) -> SendSeqCounter {
         if let Some(acks) = &self.acks {
             acks.start_run(run);
         }
-        SendSequence::new(run)
+        SendSeqCounter::new(run)
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
@@ -115,16 +121,16 @@ impl BacklogSender {
             return pending().await;
         }
 
-        let failover = Failover::new(upstream.clone(), &self.node);
+        let failover = FailoverConnector::new(upstream.clone(), &self.node);
         let send_to_endpoint = async |index| {
             loop {
-                if let Ok(connection) = failover.dial(index).await {
+                if let Ok(connection) = failover.connect_to_endpoint(index).await {
                     // The sink sends the watermarks while it is polled.
                     let settings = self.stomp_settings(upstream, Lane::Fresh, None);
                     let mut sink = StompSink::new(connection, settings);
-                    while sink.event().await.is_ok() {}
+                    while sink.next_event().await.is_ok() {}
                 }
-                sleep(WATERMARKS_RETRY).await;
+                sleep(WATERMARK_RETRY_INTERVAL).await;
             }
         };
 
@@ -136,7 +142,7 @@ impl BacklogSender {
         &self,
         upstream: &StompUpstream,
         lane: Lane,
-        send_seqs: Option<SendSequence>,
+        send_seqs: Option<SendSeqCounter>,
     ) -> StompSinkSettings {
         StompSinkSettings {
             queue: self.destination.clone(),
@@ -146,13 +152,13 @@ impl BacklogSender {
             is_agent: upstream.is_agent,
             send_headers: upstream.send_headers.clone(),
             window: LaneWindow::new(lane),
-            window_bytes: WINDOW_BYTES,
-            receipt_deadline: RECEIPT_DEADLINE,
-            news: self.news.clone(),
+            window_bytes: DEFAULT_WINDOW_BYTES,
+            receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
+            sender_status: self.sender_status.clone(),
             watermarks: if lane == Lane::Fresh { self.watermarks.clone() } else { WatermarkFeed::default() },
             send_seqs,
-            acks: self.acks.clone().map(|acks| Arc::new(acks) as Arc<dyn RequestAcks>),
-            sends: Arc::default(),
+            acks: self.acks.clone().map(|acks| Arc::new(acks) as Arc<dyn AckRequester>),
+            batch_sent: Arc::default(),
         }
     }
 
@@ -164,16 +170,16 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         if !self.link.pacing.fresh_first {
-            return self.send(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop).await;
+            return self.send_lane(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop).await;
         }
 
-        let demand = BacklogNeeds::new(self.spool.clone(), self.backlog, self.watch.clone());
+        let demand = BacklogConnectionDemand::new(self.spool.clone(), self.backlog, self.watch.clone());
         let backlog_watch = self.watch.for_backlog();
         tokio::try_join!(
-            self.send(Lane::Fresh, new_uplink(Lane::Fresh), &self.watch, stop),
-            self.send(
+            self.send_lane(Lane::Fresh, new_uplink(Lane::Fresh), &self.watch, stop),
+            self.send_lane(
                 Lane::Backlog,
-                WhileNeeded { uplink: new_uplink(Lane::Backlog), needed: demand },
+                OnDemandUplink { uplink: new_uplink(Lane::Backlog), demand },
                 &backlog_watch,
                 stop
             ),
@@ -181,7 +187,7 @@ impl BacklogSender {
         Ok(())
     }
 
-    async fn send(
+    async fn send_lane(
         &self,
         lane: Lane,
         uplink: impl Connect<Session: Sink>,
@@ -189,17 +195,25 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
-        let source = AckPaced::new(source, lane, self.acks.as_ref());
-        let mut source = Paced::new(source, lane, self.pace.clone());
+        let source = AckPacedSource::new(source, lane, self.acks.as_ref());
+        let mut source = PacedSource::new(source, lane, self.pacer.clone());
 
         let pacing = self.link.pacing;
         let has_flow_control = pacing.max_rate.is_some() || self.acks.is_some();
-        if self.link.upstream.is_broker() && pacing.is_by_site() && !has_flow_control {
-            source.limit_catching_up();
+        if self.link.upstream.is_broker() && pacing.is_ordered_per_site() && !has_flow_control {
+            source.limit_catch_up_rate();
         }
 
         let is_ordered = !pacing.fresh_first;
-        keep_pumping(&mut source, uplink, Retry::default(), Blame::new(is_ordered), watch, stop).await?;
+        pump_with_reconnect(
+            &mut source,
+            uplink,
+            ReconnectBackoff::default(),
+            PoisonDetector::new(is_ordered),
+            watch,
+            stop,
+        )
+        .await?;
         Ok(())
     }
 }

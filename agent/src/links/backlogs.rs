@@ -3,43 +3,48 @@
 
 use spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 use topology::model::{
-    Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
+    Agent, Database, Link, LinkEncoding, MeshView, OverflowPolicy, Queue, RosterDatabase, backlog_name,
 };
 
-use crate::delivery::watermark::{FarEnd, Outlet};
-use crate::ingest::route::{LinkFilter, QueueLink, Router};
+use crate::delivery::watermark::{MetricOutlet, OutletDestination};
+use crate::ingest::route::{LineRouter, LinkFilter, RoutableLink};
 use crate::links::sequences;
 
-/// One backlog. It has the same index in [`Backlogs::all`] and in the spool.
+/// One backlog. It has the same index in [`AgentBacklogs::all`] and in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Backlog {
+pub(crate) struct BacklogDefinition {
     /// The index of its queue in the topology.
-    pub(crate) queue: usize,
+    pub(crate) queue_index: usize,
     /// The component that drains it.
-    pub(crate) drained_by: DrainedBy,
+    pub(crate) drained_by: BacklogDrainer,
     /// Its spool settings. Its name is the value of the `to` metric label.
-    pub(crate) link: LinkConfig,
+    pub(crate) config: LinkConfig,
 }
 
-impl Backlog {
+impl BacklogDefinition {
     /// The kind of next hop that receives this backlog of `agent`.
-    fn next_hop(&self, agent: &Agent) -> FarEnd {
-        let DrainedBy::Link { link: link_index, destination } = &self.drained_by else { return FarEnd::Node };
+    fn next_hop(&self, agent: &Agent) -> OutletDestination {
+        let BacklogDrainer::Link { link: link_index, destination } = &self.drained_by else {
+            return OutletDestination::Node;
+        };
         let link = &agent.forward[*link_index];
 
-        if let Some(database) = ListedDatabase::of_link(link, agent.host.as_deref()) {
-            FarEnd::Database(database.name)
+        if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
+            OutletDestination::Database(database.name)
         } else if link.upstream.is_broker() {
-            FarEnd::Broker { queue: queue_at_broker(link, destination), awaits_acks: self.link.awaits_acks }
+            OutletDestination::Broker {
+                queue: broker_queue_key(link, destination),
+                awaits_acks: self.config.awaits_acks,
+            }
         } else {
-            FarEnd::Node
+            OutletDestination::Node
         }
     }
 }
 
 /// The component that drains a backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DrainedBy {
+pub(crate) enum BacklogDrainer {
     /// The link with this index in `forward`, which sends the backlog to `destination`.
     Link { link: usize, destination: String },
     /// The STOMP clients that subscribe to the queue.
@@ -48,14 +53,14 @@ pub(crate) enum DrainedBy {
 
 /// All backlogs of an agent, and the router that assigns lines to them.
 #[derive(Debug, Clone)]
-pub(crate) struct Backlogs {
-    pub(crate) all: Vec<Backlog>,
-    pub(crate) router: Router,
+pub(crate) struct AgentBacklogs {
+    pub(crate) all: Vec<BacklogDefinition>,
+    pub(crate) router: LineRouter,
 }
 
-impl Backlogs {
+impl AgentBacklogs {
     /// Returns the backlogs of `agent`.
-    pub(crate) fn of(mesh: &MeshView, agent: &Agent) -> Self {
+    pub(crate) fn from_topology(mesh: &MeshView, agent: &Agent) -> Self {
         let mut all = Vec::new();
         let mut links_by_queue = Vec::new();
 
@@ -66,87 +71,92 @@ impl Backlogs {
                 let Some(mapping) = link.queues.iter().find(|mapping| mapping.queue == queue.name) else {
                     continue;
                 };
-                queue_links.push(QueueLink {
+                queue_links.push(RoutableLink {
                     link: all.len(),
-                    takes: link.takes.clone(),
+                    filter: link.filter.clone(),
                     ring: link.ring.clone(),
                 });
-                all.push(Backlog {
-                    queue: queue_index,
-                    drained_by: DrainedBy::Link {
+                all.push(BacklogDefinition {
+                    queue_index,
+                    drained_by: BacklogDrainer::Link {
                         link: link_index,
                         destination: mapping.destination.clone(),
                     },
-                    link: link_backlog_config(mesh, queue, link, &mapping.destination),
+                    config: link_backlog_config(mesh, queue, link, &mapping.destination),
                 });
             }
 
             if agent.serve {
-                queue_links.push(QueueLink { link: all.len(), takes: LinkFilter::everything(), ring: None });
-                all.push(Backlog {
-                    queue: queue_index,
-                    drained_by: DrainedBy::Subscribers,
-                    link: subscriber_backlog_config(mesh, queue_index),
+                queue_links.push(RoutableLink {
+                    link: all.len(),
+                    filter: LinkFilter::copy_all(),
+                    ring: None,
+                });
+                all.push(BacklogDefinition {
+                    queue_index,
+                    drained_by: BacklogDrainer::Subscribers,
+                    config: subscriber_backlog_config(mesh, queue_index),
                 });
             }
 
             links_by_queue.push(queue_links);
         }
 
-        let mut backlogs = Self { all, router: Router::new(&links_by_queue) };
-        backlogs.choose_sequences(&agent.forward);
+        let mut backlogs = Self { all, router: LineRouter::new(&links_by_queue) };
+        backlogs.assign_sequences(&agent.forward);
         backlogs
     }
 
     /// Sets the sequence from which each backlog draws its batch sequence numbers.
-    fn choose_sequences(&mut self, links: &[Link]) {
+    fn assign_sequences(&mut self, links: &[Link]) {
         let mut next_hops: Vec<_> = links.iter().map(link_target_kind).collect();
 
         // The subscribers count as one additional link.
-        next_hops.push(sequences::FarEnd::Other);
-        let link_index = |backlog: &Backlog| match backlog.drained_by {
-            DrainedBy::Link { link, .. } => link,
-            DrainedBy::Subscribers => links.len(),
+        next_hops.push(sequences::LinkTargetKind::Other);
+        let link_index = |backlog: &BacklogDefinition| match backlog.drained_by {
+            BacklogDrainer::Link { link, .. } => link,
+            BacklogDrainer::Subscribers => links.len(),
         };
 
         let backlog_sets = self.router.link_sets().iter();
         let link_sets =
             backlog_sets.map(|set| set.links.iter().map(|&backlog| link_index(&self.all[backlog])).collect());
-        let link_sequences = sequences::of_links(&next_hops, link_sets);
+        let link_sequences = sequences::assign_link_sequences(&next_hops, link_sets);
 
         for backlog in &mut self.all {
-            backlog.link.sequence = link_sequences[link_index(backlog)];
+            backlog.config.sequence = link_sequences[link_index(backlog)];
         }
     }
 
     /// The backlogs that lead to a database, or to a node that needs their watermarks.
-    pub(crate) fn outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<Outlet> {
+    pub(crate) fn watermark_outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<MetricOutlet> {
         let mut outlets = Vec::new();
         for backlog in &self.all {
-            let name = &backlog.link.name;
+            let name = &backlog.config.name;
             let next_hop = backlog.next_hop(agent);
 
-            if matches!(next_hop, FarEnd::Database(_)) || mesh.watermarked.contains(name) {
-                let queue = mesh.queues[backlog.queue].name.clone();
-                outlets.push(Outlet { backlog: name.clone(), queue, leads_to: next_hop });
+            if matches!(next_hop, OutletDestination::Database(_)) || mesh.watermarked_backlogs.contains(name)
+            {
+                let queue = mesh.queues[backlog.queue_index].name.clone();
+                outlets.push(MetricOutlet { backlog: name.clone(), queue, destination: next_hop });
             }
         }
         outlets
     }
 
     /// Returns the configuration of the spool that holds these backlogs.
-    pub(crate) fn spool(&self, mesh: &MeshView, agent: &Agent) -> SpoolConfig {
+    pub(crate) fn spool_config(&self, mesh: &MeshView, agent: &Agent) -> SpoolConfig {
         SpoolConfig {
             dir: agent.spool.dir.clone(),
             node: agent.name.clone(),
-            queues: mesh.queues.iter().map(queue).collect(),
-            links: self.all.iter().map(|backlog| backlog.link.clone()).collect(),
+            queues: mesh.queues.iter().map(queue_config).collect(),
+            links: self.all.iter().map(|backlog| backlog.config.clone()).collect(),
             link_sets: self.router.link_sets().to_vec(),
-            gathered: mesh.complete_origins.clone(),
+            fully_routed_origins: mesh.complete_origins.clone(),
             nodes: Some(mesh.nodes.clone()),
             max_size_bytes: agent.spool.max_size_bytes,
             when_full: agent.spool.when_full,
-            is_from_file: false,
+            is_from_spool_file: false,
         }
     }
 }
@@ -157,20 +167,20 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
     let name = backlog_name(&link.name, &queue.name, &default_queue.name);
     let database = link.upstream.database();
     let broker_queue =
-        if link.upstream.is_broker() { Some(queue_at_broker(link, destination).into()) } else { None };
+        if link.upstream.is_broker() { Some(broker_queue_key(link, destination).into()) } else { None };
 
     LinkConfig {
-        awaits_acks: mesh.acknowledged.contains_key(&name),
+        awaits_acks: mesh.end_to_end_backlogs.contains_key(&name),
         name,
-        leads_to: link.to.join(","),
+        downstream_nodes: link.to.join(","),
         sequence: 0,
-        takes: link.takes.clone(),
+        filter: link.filter.clone(),
         ring: link.ring.clone(),
-        max_size_bytes: least(link.max_size_bytes, backlog_size_limit(queue)),
+        max_size_bytes: stricter_limit(link.max_size_bytes, backlog_size_limit(queue)),
         fresh_first: link.pacing.fresh_first,
-        is_by_site: link.pacing.is_by_site(),
-        refuses_repeats: database.is_some_and(Database::needs_order),
-        is_plain: database.is_none() && link.encoding == Encoding::Plain,
+        is_ordered_per_site: link.pacing.is_ordered_per_site(),
+        rejects_duplicates: database.is_some_and(Database::requires_ordered_samples),
+        is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain,
         max_age: link.max_age,
         hold: link.hold,
         broker_queue,
@@ -180,12 +190,12 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
 /// The spool settings for the backlog that the subscribers of a queue drain.
 fn subscriber_backlog_config(mesh: &MeshView, queue_index: usize) -> LinkConfig {
     let queue = &mesh.queues[queue_index];
-    let readers = &mesh.fetchers[queue_index];
+    let readers = &mesh.subscribers_by_queue[queue_index];
     let reader_names: Vec<_> = readers.iter().map(|(name, _)| name.as_str()).collect();
 
     LinkConfig {
         name: BacklogName::Subscribers(&queue.name).to_string(),
-        leads_to: reader_names.join(","),
+        downstream_nodes: reader_names.join(","),
         max_size_bytes: backlog_size_limit(queue),
         fresh_first: readers.iter().any(|(_, pacing)| pacing.fresh_first),
         ..LinkConfig::default()
@@ -194,32 +204,32 @@ fn subscriber_backlog_config(mesh: &MeshView, queue_index: usize) -> LinkConfig 
 
 /// If a queue drops its oldest batches, its limit applies to each of its backlogs.
 fn backlog_size_limit(queue: &Queue) -> Option<u64> {
-    if queue.when_full == WhenFull::DropOldest { queue.max_size_bytes } else { None }
+    if queue.when_full == OverflowPolicy::DropOldest { queue.max_size_bytes } else { None }
 }
 
-fn queue(queue: &Queue) -> QueueConfig {
-    let reject_at_bytes = if queue.when_full == WhenFull::Refuse { queue.max_size_bytes } else { None };
-    QueueConfig { name: queue.name.clone(), refuse_at_bytes: reject_at_bytes }
+fn queue_config(queue: &Queue) -> QueueConfig {
+    let reject_at_bytes = if queue.when_full == OverflowPolicy::Refuse { queue.max_size_bytes } else { None };
+    QueueConfig { name: queue.name.clone(), reject_at_bytes }
 }
 
-fn link_target_kind(link: &Link) -> sequences::FarEnd {
+fn link_target_kind(link: &Link) -> sequences::LinkTargetKind {
     if link.ring.is_some() {
-        sequences::FarEnd::Shard
+        sequences::LinkTargetKind::Shard
     } else if link.upstream.is_broker() {
-        sequences::FarEnd::Broker
+        sequences::LinkTargetKind::Broker
     } else {
-        sequences::FarEnd::Other
+        sequences::LinkTargetKind::Other
     }
 }
 
 /// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
 /// renamed link keeps its record.
-fn queue_at_broker(link: &Link, destination: &str) -> String {
+fn broker_queue_key(link: &Link, destination: &str) -> String {
     format!("{} {destination}", link.to.join(","))
 }
 
 /// The lower of two limits, where `None` means unlimited.
-fn least(first: Option<u64>, second: Option<u64>) -> Option<u64> {
+fn stricter_limit(first: Option<u64>, second: Option<u64>) -> Option<u64> {
     match (first, second) {
         (Some(first), Some(second)) => Some(first.min(second)),
         (limit, None) | (None, limit) => limit,
@@ -236,19 +246,19 @@ mod tests {
 
     use super::*;
 
-    fn check(text: &str, expected: &[&str]) -> Backlogs {
+    fn assert_backlog_names(text: &str, expected: &[&str]) -> AgentBacklogs {
         let mesh = Topology::parse(text).unwrap();
-        let backlogs = Backlogs::of(&mesh.view("a"), mesh.agent("a").unwrap());
+        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node("a"), mesh.agent("a").unwrap());
 
-        let names: Vec<_> = backlogs.all.iter().map(|backlog| backlog.link.name.as_str()).collect();
+        let names: Vec<_> = backlogs.all.iter().map(|backlog| backlog.config.name.as_str()).collect();
         assert_eq!(names, expected);
         backlogs
     }
 
     #[test]
     fn without_a_link_subscribers_drain_the_backlog() {
-        let backlogs = check("mesh: m\nagents: { a: {} }", &["subscribers:/queue/graphite"]);
-        assert_eq!(backlogs.all[0].drained_by, DrainedBy::Subscribers);
+        let backlogs = assert_backlog_names("mesh: m\nagents: { a: {} }", &["subscribers:/queue/graphite"]);
+        assert_eq!(backlogs.all[0].drained_by, BacklogDrainer::Subscribers);
     }
 
     #[test]
@@ -257,13 +267,13 @@ mod tests {
 queues: [/queue/graphite, /queue/billing]
 brokers: { eu: { urls: [stomp://mq] } }
 agents: { a: { forward: { to: eu }, serve: true } }";
-        let backlogs = check(
+        let backlogs = assert_backlog_names(
             text,
             &["eu", "subscribers:/queue/graphite", "eu:/queue/billing", "subscribers:/queue/billing"],
         );
 
-        let billing = DrainedBy::Link { link: 0, destination: "/queue/billing".to_owned() };
-        assert_eq!((backlogs.all[2].queue, &backlogs.all[2].drained_by), (1, &billing));
+        let billing = BacklogDrainer::Link { link: 0, destination: "/queue/billing".to_owned() };
+        assert_eq!((backlogs.all[2].queue_index, &backlogs.all[2].drained_by), (1, &billing));
 
         let sets = backlogs.router.link_sets();
         assert_eq!((&*sets[0].links, sets[0].queue), (&[0, 1].map(LinkIndex)[..], 0));
@@ -279,11 +289,11 @@ agents:
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { d: { from: a, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap();
-        let view = mesh.view("a");
+        let view = mesh.view_for_node("a");
         let agent = mesh.agent("a").unwrap();
 
-        let links = Backlogs::of(&view, agent).spool(&view, agent).links;
-        assert_eq!(links.iter().map(|link| &*link.leads_to).collect::<Vec<_>>(), ["b,c", "", "b,d"]);
+        let links = AgentBacklogs::from_topology(&view, agent).spool_config(&view, agent).links;
+        assert_eq!(links.iter().map(|link| &*link.downstream_nodes).collect::<Vec<_>>(), ["b,c", "", "b,d"]);
     }
 
     #[test]
@@ -292,9 +302,9 @@ consumers: { d: { from: a, graphite: [g] } }";
 queues: { /queue/graphite: { max_size: 100MiB, when_full: drop_oldest } }
 brokers: { eu: { urls: [stomp://mq] }, us: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu, max_size: 50MiB }, { to: us }] } }";
-        let backlogs = check(text, &["eu", "us"]);
+        let backlogs = assert_backlog_names(text, &["eu", "us"]);
 
-        let limits: Vec<_> = backlogs.all.iter().map(|backlog| backlog.link.max_size_bytes).collect();
+        let limits: Vec<_> = backlogs.all.iter().map(|backlog| backlog.config.max_size_bytes).collect();
         assert_eq!(limits, [Some(50 << 20), Some(100 << 20)]);
     }
 }

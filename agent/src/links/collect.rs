@@ -3,49 +3,49 @@
 
 use std::sync::Arc;
 
-use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
-use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MAX};
-use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
+use forwarder::sink::store::{BatchStore, CommitFuture, StoreError, StoreSink};
+use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
+use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use line::{Checked, Input, Sender};
+use line::{InputKind, SenderIdentity, ValidatedLines};
 use spool::CommitChain;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Collect, Peer};
+use topology::model::{CollectLink, InboundPeer};
 
 use crate::delivery::DeliveryState;
 use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
 use crate::ingest::intake::Intake;
-use crate::ingest::transit::check_hops;
-use crate::links::failover::Failover;
-use crate::links::subscriber::{PREFETCH, PREFETCH_MAX, Subscriber};
+use crate::ingest::transit::check_for_routing_loop;
+use crate::links::failover::FailoverConnector;
+use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, UpstreamSubscriber};
 use crate::links::validator::IntakeLineValidator;
-use crate::peers::Neighbours;
+use crate::peers::PeerTracker;
 use crate::users::TrustedPeer;
 
 /// One node or broker to collect from.
-pub(crate) struct Collector {
-    into: SpoolConnector,
-    from: Collect,
+pub(crate) struct CollectorTask {
+    spool_connector: SpoolConnector,
+    config: CollectLink,
     settings: SubscriptionSettings,
     validator: Arc<IntakeLineValidator>,
     observer: Arc<ReaderDeliveryObserver>,
 }
 
-impl Collector {
+impl CollectorTask {
     /// Creates the collector for the `collect` entry of agent `node` in `mesh`. `origins` lists the expected batch
     /// origins.
     pub(crate) fn new(
         (mesh, node): (&str, &str),
-        collect: &Collect,
+        collect: &CollectLink,
         origins: Vec<String>,
         intake: Intake,
-        peers: Neighbours,
+        peers: PeerTracker,
         delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
         let validator =
-            IntakeLineValidator::new(&collect.from, intake.clone(), Input::Collect, clock.clone());
+            IntakeLineValidator::new(&collect.from, intake.clone(), InputKind::Collect, clock.clone());
         let observer = ReaderDeliveryObserver::new(
             &collect.from,
             &collect.upstream,
@@ -59,28 +59,28 @@ impl Collector {
         let settings = SubscriptionSettings {
             queue: collect.queue.clone(),
             mesh: mesh.into(),
-            prefetch: PREFETCH,
-            prefetch_max: PREFETCH_MAX,
+            prefetch: INITIAL_PREFETCH,
+            max_prefetch: MAX_PREFETCH,
             fresh_first: collect.pacing.fresh_first,
             subscribe_headers: collect.upstream.subscribe_headers.clone(),
-            unacked_max: UNACKED_MAX,
+            unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
             clock: clock.clone(),
         };
 
-        let peer = Peer { name: collect.from.clone(), origins };
-        let store = SpoolStore {
+        let peer = InboundPeer { name: collect.from.clone(), origins };
+        let store = CollectedBatchStore {
             intake,
             queue: collect.queue.clone(),
-            from: Sender { input: Input::Collect, peer: collect.name.as_str().into() },
+            sender: SenderIdentity { input: InputKind::Collect, peer: collect.name.as_str().into() },
             node: node.to_owned(),
-            peer: TrustedPeer::dialled(&peer),
+            peer: TrustedPeer::for_collection(&peer),
             clock,
-            chain: CommitChain::default(),
+            commit_chain: CommitChain::default(),
         };
 
         Self {
-            into: SpoolConnector { store },
-            from: collect.clone(),
+            spool_connector: SpoolConnector { store },
+            config: collect.clone(),
             settings,
             validator: Arc::new(validator),
             observer: Arc::new(observer),
@@ -89,67 +89,90 @@ impl Collector {
 
     /// Collects until `stop`.
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
-        let Collect { upstream, pacing, .. } = &self.from;
-        let node = &self.into.store.node;
+        let CollectLink { upstream, pacing, .. } = &self.config;
+        let node = &self.spool_connector.store.node;
         let hooks = SubscriptionHooks { validator: self.validator.clone(), observer: self.observer.clone() };
-        let subscribers = Subscriber::all(upstream, node, &self.settings, &hooks, *pacing);
+        let subscribers = UpstreamSubscriber::for_all_lanes(upstream, node, &self.settings, &hooks, *pacing);
 
         let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
-            let watch = subscriber.watch(watch);
-            let spool = self.into.clone();
-            keep_fetching(spool, Retry::default(), subscriber, Retry::default(), &watch, &stop).await;
+            let watch = subscriber.lane_watch(watch);
+            let spool = self.spool_connector.clone();
+            consume_with_reconnect(
+                spool,
+                ReconnectBackoff::default(),
+                subscriber,
+                ReconnectBackoff::default(),
+                &watch,
+                &stop,
+            )
+            .await;
         }));
 
-        let reply_broker = Failover::new(upstream.clone(), node);
-        self.observer.acknowledge(lanes.map(drop), reply_broker).await;
+        let reply_broker = FailoverConnector::new(upstream.clone(), node);
+        self.observer.run_with_acks(lanes.map(drop), reply_broker).await;
     }
 }
 
 /// Stores collected batches in the spool.
 #[derive(Clone)]
-struct SpoolStore {
+struct CollectedBatchStore {
     intake: Intake,
     queue: String,
-    from: Sender,
+    sender: SenderIdentity,
     node: String,
     /// The node that is collected from.
     peer: TrustedPeer,
     clock: Clock,
     /// The commit chain of the current session.
-    chain: CommitChain,
+    commit_chain: CommitChain,
 }
 
-impl Store for SpoolStore {
-    async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
-        if self.intake.full().has(&self.queue) {
+impl BatchStore for CollectedBatchStore {
+    async fn append(&self, batch: &Batch) -> Result<CommitFuture, StoreError> {
+        if self.intake.full_queues().is_queue_full(&self.queue) {
             return Err(StoreError::Full);
         }
         // Appending to a failed chain would fail an open batch that other senders share.
-        if let Some(failure) = self.chain.failure() {
+        if let Some(failure) = self.commit_chain.failure() {
             return Err(StoreError::Closed(failure.to_string()));
         }
 
         let mut lines = Vec::new();
-        batch.append_content(&mut lines).map_err(|error| StoreError::Refused(error.to_string()))?;
+        batch.append_content(&mut lines).map_err(|error| StoreError::Rejected(error.to_string()))?;
 
-        let commit = match &batch.label {
+        let commit = match &batch.origin {
             Some(origin) => {
-                check_hops(origin, &self.node).map_err(|error| StoreError::Refused(error.to_string()))?;
+                check_for_routing_loop(origin, &self.node)
+                    .map_err(|error| StoreError::Rejected(error.to_string()))?;
                 self.intake
-                    .accept_peer_batch(&self.chain, &self.from, &self.queue, &self.peer, batch, &lines)
+                    .accept_peer_batch(
+                        &self.commit_chain,
+                        &self.sender,
+                        &self.queue,
+                        &self.peer,
+                        batch,
+                        &lines,
+                    )
                     .await
             }
             None => {
-                let mut valid_lines = Checked::default();
+                let mut valid_lines = ValidatedLines::default();
                 // The validator has checked these lines.
-                line::check_accepted(&lines, self.clock.now_seconds(), &mut valid_lines);
+                line::validate_accepted_lines(&lines, self.clock.now_seconds(), &mut valid_lines);
                 // `accept` would wait for free space if the spool had just filled up.
-                self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut valid_lines).await
+                self.intake
+                    .accept_in_commit_chain(
+                        Some(&self.commit_chain),
+                        &self.sender,
+                        &self.queue,
+                        &mut valid_lines,
+                    )
+                    .await
             }
         };
 
         Ok(Box::pin(async move {
-            commit.committed().await.map_err(|error| StoreError::Closed(error.to_string()))
+            commit.expedite_and_wait().await.map_err(|error| StoreError::Closed(error.to_string()))
         }))
     }
 }
@@ -158,20 +181,20 @@ impl Store for SpoolStore {
 /// store.
 #[derive(Clone)]
 struct SpoolConnector {
-    store: SpoolStore,
+    store: CollectedBatchStore,
 }
 
 impl Connect for SpoolConnector {
-    type Session = StoreSink<SpoolStore>;
+    type Session = StoreSink<CollectedBatchStore>;
     type Error = StoreError;
 
     async fn connect(&mut self) -> Result<Self::Session, StoreError> {
-        if self.store.intake.full().has(&self.store.queue) {
+        if self.store.intake.full_queues().is_queue_full(&self.store.queue) {
             return Err(StoreError::Full);
         }
 
         // A failed commit fails only the rest of its own session.
-        let store = SpoolStore { chain: CommitChain::default(), ..self.store.clone() };
+        let store = CollectedBatchStore { commit_chain: CommitChain::default(), ..self.store.clone() };
         Ok(StoreSink::new(Arc::new(store)))
     }
 }

@@ -9,51 +9,54 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use forwarder::sink::graphite::Tcp;
-use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MAX};
-use forwarder::{Blame, Clock, Connect, Lane, LinkWatch, Retry, Sink, keep_fetching, keep_pumping};
+use forwarder::sink::graphite::TcpSocketConnector;
+use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
+use forwarder::{
+    Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
+    pump_with_reconnect,
+};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use line::Input;
+use line::InputKind;
 use spool::{
     LinkConfig, LinkIndex, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolReadError, SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
+use topology::model::{Consumer, Database, OverflowPolicy, RosterDatabase};
 
 use crate::delivery::DeliveryState;
-use crate::delivery::reader::written::WrittenBatches;
+use crate::delivery::reader::written::WrittenBatchCache;
 use crate::delivery::reader::{ReaderDeliveryObserver, ReaderRole};
 use crate::delivery::replay::observer::RestartObserver;
-use crate::delivery::watermark::{FarEnd, Outlet};
+use crate::delivery::watermark::{MetricOutlet, OutletDestination};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
-use crate::links::failover::Failover;
-use crate::links::subscriber::{PREFETCH, PREFETCH_MAX, Subscriber};
-use crate::links::uplink::{DatabaseConnector, PrometheusUplink, SendJob};
+use crate::links::failover::FailoverConnector;
+use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, UpstreamSubscriber};
+use crate::links::uplink::{DatabaseConnector, DatabaseSendJob, PrometheusUplink};
 use crate::links::validator::IntakeLineValidator;
-use crate::peers::Neighbours;
+use crate::peers::PeerTracker;
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
-pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
+pub(crate) const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The name of the backlog for samples that the database has rejected.
-const REFUSED: &str = "refused";
+const REJECTED_SAMPLES_BACKLOG: &str = "refused";
 
 /// A running consumer.
-pub(crate) struct Consuming {
+pub(crate) struct ConsumerTask {
     /// The name of its mesh.
     pub(crate) mesh: String,
     pub(crate) consumer: Consumer,
     /// Stores invalid lines as dead letters.
     pub(crate) intake: Intake,
-    pub(crate) neighbours: Neighbours,
+    pub(crate) peers: PeerTracker,
     pub(crate) delivery: DeliveryState,
-    pub(crate) written: WrittenBatches,
+    pub(crate) written_batches: WrittenBatchCache,
     pub(crate) clock: Clock,
 }
 
-impl Consuming {
+impl ConsumerTask {
     /// Consumes the queue until `stop`, and retries the rejected samples in `spool`.
     pub(crate) async fn run(
         &self,
@@ -64,18 +67,20 @@ impl Consuming {
         let Self { consumer, delivery, clock, .. } = self;
 
         // A batch that Graphite lost in a restart must not be skipped as a duplicate when it is replayed.
-        if !delivery.replays.is_repairing() {
+        if !delivery.replays.has_pending_restart() {
             self.load_written_batches(&spool).await?;
         }
 
-        let (subscribers, observer) = self.subscribers();
-        let lanes = join_all(subscribers.into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)));
-        let reply_broker = Failover::new(consumer.broker.clone(), &consumer.name);
-        let self_metrics = consumer_self_metrics::keep_writing(consumer, &delivery.watermarks, watch, clock);
+        let (subscribers, observer) = self.create_subscribers();
+        let lanes =
+            join_all(subscribers.into_iter().map(|subscriber| self.consume_lane(subscriber, watch, stop)));
+        let reply_broker = FailoverConnector::new(consumer.broker.clone(), &consumer.name);
+        let self_metrics =
+            consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
 
         tokio::try_join!(
-            observer.acknowledge(lanes.map(drop), reply_broker).map(Ok),
-            self.send_refused(spool, stop),
+            observer.run_with_acks(lanes.map(drop), reply_broker).map(Ok),
+            self.retry_rejected_samples(spool, stop),
             stop.run_until_cancelled(self_metrics).map(Ok),
         )?;
         Ok(())
@@ -83,9 +88,9 @@ impl Consuming {
 
     /// Fills the deduplication cache from the records in `spool`.
     async fn load_written_batches(&self, spool: &SpoolHandle) -> Result<()> {
-        let cache = self.written.clone();
+        let cache = self.written_batches.clone();
         let load =
-            move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| cache.insert(origin, ids));
+            move |spool: &mut Spool| spool.visit_recorded_batches(|origin, ids| cache.insert(origin, ids));
 
         match spool.read(load).await {
             Ok(()) => Ok(()),
@@ -98,21 +103,21 @@ impl Consuming {
     }
 
     /// The subscriptions to the queue, one for each lane, and the observer that they share.
-    pub(crate) fn subscribers(&self) -> (Vec<Subscriber>, Arc<ReaderDeliveryObserver>) {
-        let Self { mesh, consumer, intake, neighbours: peers, delivery, written: written_batches, clock } =
-            self;
+    pub(crate) fn create_subscribers(&self) -> (Vec<UpstreamSubscriber>, Arc<ReaderDeliveryObserver>) {
+        let Self { mesh, consumer, intake, peers, delivery, written_batches, clock } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
             mesh: mesh.as_str().into(),
-            prefetch: PREFETCH,
-            prefetch_max: PREFETCH_MAX,
+            prefetch: INITIAL_PREFETCH,
+            max_prefetch: MAX_PREFETCH,
             fresh_first: consumer.pacing.fresh_first,
             subscribe_headers: consumer.broker.subscribe_headers.clone(),
-            unacked_max: UNACKED_MAX,
+            unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
             clock: clock.clone(),
         };
 
-        let validator = IntakeLineValidator::new(&consumer.from, intake.clone(), Input::Queue, clock.clone());
+        let validator =
+            IntakeLineValidator::new(&consumer.from, intake.clone(), InputKind::Queue, clock.clone());
         let observer = Arc::new(ReaderDeliveryObserver::new(
             &consumer.from,
             &consumer.broker,
@@ -124,62 +129,80 @@ impl Consuming {
         ));
         let hooks = SubscriptionHooks { validator: Arc::new(validator), observer: observer.clone() };
 
-        let subscribers =
-            Subscriber::all(&consumer.broker, &consumer.name, &settings, &hooks, consumer.pacing);
+        let subscribers = UpstreamSubscriber::for_all_lanes(
+            &consumer.broker,
+            &consumer.name,
+            &settings,
+            &hooks,
+            consumer.pacing,
+        );
         (subscribers, observer)
     }
 
     /// Creates the observer for Graphite restarts. Once Graphite has lost its cache, a batch that was written before is
     /// no longer a duplicate.
-    pub(crate) fn observer(&self) -> Arc<RestartObserver> {
+    pub(crate) fn create_restart_observer(&self) -> Arc<RestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
-        let cache = self.written.clone();
-        self.delivery.replays.observer(name, Some(database), &self.clock, move || cache.clear())
+        let cache = self.written_batches.clone();
+        self.delivery.replays.new_restart_observer(name, Some(database), &self.clock, move || cache.clear())
     }
 
-    async fn fetch(&self, subscriber: Subscriber, watch: &LinkWatch, stop: &CancellationToken) {
+    async fn consume_lane(
+        &self,
+        subscriber: UpstreamSubscriber,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) {
         let Consumer { name, database, pacing, .. } = &self.consumer;
-        let watch = subscriber.watch(watch);
+        let watch = subscriber.lane_watch(watch);
         let connector = DatabaseConnector {
             name: name.clone(),
             database: database.clone(),
             pacing: *pacing,
-            network: Arc::new(Tcp),
+            network: Arc::new(TcpSocketConnector),
             intake: self.intake.clone(),
-            observer: self.observer(),
+            restart_observer: self.create_restart_observer(),
         };
-        connector.run(Consume { subscriber, watch, stop: stop.clone() }).await;
+        connector.run(ConsumeLaneJob { subscriber, watch, stop: stop.clone() }).await;
     }
 
-    async fn send_refused(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
+    async fn retry_rejected_samples(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
         let Database::Prometheus(upstream) = &self.consumer.database else { return Ok(()) };
 
         let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
-        let uplink = PrometheusUplink::for_refused(upstream.clone());
-        let observer = self.intake.metrics().link_observer(REFUSED, "consumer");
-        let watch = LinkWatch::new(REFUSED, self.clock.clone(), observer);
+        let uplink = PrometheusUplink::for_rejected_samples(upstream.clone());
+        let observer = self.intake.metrics().link_observer(REJECTED_SAMPLES_BACKLOG, "consumer");
+        let watch = LinkWatch::new(REJECTED_SAMPLES_BACKLOG, self.clock.clone(), observer);
 
-        keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, stop).await?;
+        pump_with_reconnect(
+            &mut source,
+            uplink,
+            ReconnectBackoff::default(),
+            PoisonDetector::new(true),
+            &watch,
+            stop,
+        )
+        .await?;
         Ok(())
     }
 }
 
 /// Drains a subscription into the database until `stop`, as a consumer does.
-struct Consume {
-    subscriber: Subscriber,
+struct ConsumeLaneJob {
+    subscriber: UpstreamSubscriber,
     watch: LinkWatch,
     stop: CancellationToken,
 }
 
-impl SendJob for Consume {
+impl DatabaseSendJob for ConsumeLaneJob {
     type Output = ();
 
     async fn run<C: Connect<Session: Sink> + Sync>(self, new_uplink: impl Fn() -> C + Send + Sync) {
-        keep_fetching(
+        consume_with_reconnect(
             new_uplink(),
-            Retry::default(),
+            ReconnectBackoff::default(),
             self.subscriber,
-            Retry::default(),
+            ReconnectBackoff::default(),
             &self.watch,
             &self.stop,
         )
@@ -188,42 +211,44 @@ impl SendJob for Consume {
 }
 
 /// The name of the backlog in the spool of `consumer`, if it has one.
-pub(crate) fn backlog(consumer: &Consumer) -> Option<&'static str> {
+pub(crate) fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
     match consumer.database {
-        Database::Prometheus(_) => Some(REFUSED),
+        Database::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
         Database::Graphite(_) => None,
     }
 }
 
 /// The outlet from `consumer` to its database.
-pub(crate) fn outlet(consumer: &Consumer) -> Outlet {
-    Outlet {
-        backlog: backlog(consumer).unwrap_or_default().to_owned(),
+pub(crate) fn database_outlet(consumer: &Consumer) -> MetricOutlet {
+    MetricOutlet {
+        backlog: retry_backlog_name(consumer).unwrap_or_default().to_owned(),
         queue: consumer.queue.clone(),
-        leads_to: FarEnd::Database(ListedDatabase::of(&consumer.database, consumer.host.as_deref()).name),
+        destination: OutletDestination::Database(
+            RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,
+        ),
     }
 }
 
 /// The spool of `consumer`.
-pub(crate) fn spool(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
+pub(crate) fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
     let mut links = Vec::new();
     let mut link_set = LinkSet { queue: 0, links: Vec::new() };
-    if let Some(name) = backlog(consumer) {
+    if let Some(name) = retry_backlog_name(consumer) {
         links.push(LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
         link_set.links.push(LinkIndex::FIRST);
     }
-    let max_size_bytes = if links.is_empty() { Some(DEAD_LETTERS_BYTES_MAX) } else { None };
+    let max_size_bytes = if links.is_empty() { Some(MAX_DEAD_LETTER_SPOOL_BYTES) } else { None };
 
     SpoolConfig {
         dir,
         node: consumer.name.clone(),
-        queues: vec![QueueConfig { name: consumer.queue.clone(), refuse_at_bytes: None }],
+        queues: vec![QueueConfig { name: consumer.queue.clone(), reject_at_bytes: None }],
         link_sets: vec![link_set],
         max_size_bytes,
         links,
-        gathered: Vec::new(),
+        fully_routed_origins: Vec::new(),
         nodes: None,
-        when_full: WhenFull::DropOldest,
-        is_from_file: false,
+        when_full: OverflowPolicy::DropOldest,
+        is_from_spool_file: false,
     }
 }

@@ -5,28 +5,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::sink::graphite::{Graphite, HungEndpoints, Tcp};
+use forwarder::sink::graphite::{GraphiteDestination, HungEndpoints, TcpSocketConnector};
 use forwarder::{
-    Batch, Clock, Encoding, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Part, Sink, SinkEnd,
+    Batch, BatchEncoding, BatchPart, Clock, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Sink,
+    SinkError,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, Database};
 
 use crate::delivery::watermark::WatermarkTracker;
-use crate::inputs::self_metrics::{INTERVAL, lines_of, next_minute};
+use crate::inputs::self_metrics::{REPORT_INTERVAL, format_self_metrics, next_report_minute};
 
 /// The timeout for writing the self-metrics.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The lease owner of a batch that is never retried.
-struct Nobody;
+struct NoRetryLeaseOwner;
 
-impl LeaseOwner for Nobody {
+impl LeaseOwner for NoRetryLeaseOwner {
     fn release(&self, _: LeaseKey) {}
 }
 
 /// Writes the self-metrics of `consumer` while `watch` reports that its link is up.
-pub(super) async fn keep_writing(
+pub(super) async fn run_self_metrics_writer(
     consumer: &Consumer,
     watermark_tracker: &WatermarkTracker,
     watch: &LinkWatch,
@@ -34,47 +35,57 @@ pub(super) async fn keep_writing(
 ) {
     let Database::Graphite(upstream) = &consumer.database else { return };
 
-    let mut ticker = interval_at(Instant::now() + INTERVAL, INTERVAL);
+    let mut ticker = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut minute = 0;
 
     loop {
         ticker.tick().await;
-        minute = next_minute(minute, clock.now_seconds());
+        minute = next_report_minute(minute, clock.now_seconds());
 
-        let metrics = watermark_tracker.figures(clock.now());
-        let lines = lines_of(&consumer.name, &metrics, minute).lines;
+        let metrics = watermark_tracker.self_metrics(clock.now());
+        let lines = format_self_metrics(&consumer.name, &metrics, minute).lines;
         if lines.is_empty() || watch.status().state != LinkState::Up {
             continue;
         }
 
         let hung_endpoints = HungEndpoints::default();
-        let graphite = Graphite::new(
+        let graphite = GraphiteDestination::new(
             &consumer.name,
             upstream,
             consumer.pacing,
-            Arc::new(Tcp),
+            Arc::new(TcpSocketConnector),
             &hung_endpoints,
             |_: &[u8]| (),
         );
-        if let Ok(Err(error)) = timeout(PATIENCE, write(&graphite, lines, clock.now_ms())).await {
+        if let Ok(Err(error)) =
+            timeout(WRITE_TIMEOUT, write_to_graphite(&graphite, lines, clock.now_ms())).await
+        {
             tracing::debug!(%error, "cannot write the consumer's self-metrics to Graphite");
         }
     }
 }
 
-async fn write(graphite: &Graphite, lines: Vec<u8>, now_ms: i64) -> Result<(), SinkEnd> {
+async fn write_to_graphite(
+    graphite: &GraphiteDestination,
+    lines: Vec<u8>,
+    now_ms: i64,
+) -> Result<(), SinkError> {
     let raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
-    let part = Part { seq: 0, lines: count_metrics(&lines), raw_bytes, body: lines.into(), plain: None };
-    let batch =
-        Batch { label: None, encoding: Encoding::Plain, parts: vec![part], accepted_ms: now_ms..=now_ms };
+    let part = BatchPart { seq: 0, lines: count_metrics(&lines), raw_bytes, body: lines.into(), plain: None };
+    let batch = Batch {
+        origin: None,
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: now_ms..=now_ms,
+    };
 
-    let mut sink = graphite.open().await?;
-    sink.send(Lease::new(LeaseKey(0), batch, Arc::new(Nobody))).await?;
+    let mut sink = graphite.open_sink().await?;
+    sink.send(Lease::new(LeaseKey(0), batch, Arc::new(NoRetryLeaseOwner))).await?;
 
     // Wait for the outcome of the batch, whatever it is.
-    sink.hurry();
-    while matches!(sink.event().await?, forwarder::Event::Room) {}
+    sink.request_receipts();
+    while matches!(sink.next_event().await?, forwarder::SinkEvent::CapacityAvailable) {}
     sink.close().await;
     Ok(())
 }

@@ -10,35 +10,38 @@
 /// The sequence of the links that need no dedicated sequence.
 const DEFAULT_SEQUENCE: u8 = 0;
 /// The highest sequence index. Every node tracks at least four epochs per origin, so additional links reuse sequences.
-const SEQUENCE_MAX: u8 = 3;
+const MAX_SEQUENCE_INDEX: u8 = 3;
 
 /// The kind of next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FarEnd {
+pub(super) enum LinkTargetKind {
     Broker,
     Shard,
     Other,
 }
 
 /// Returns the sequence index of each link. Each item of `link_sets` lists links that receive the same batches.
-pub(super) fn of_links(next_hops: &[FarEnd], link_sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
+pub(super) fn assign_link_sequences(
+    next_hops: &[LinkTargetKind],
+    link_sets: impl Iterator<Item = Vec<usize>>,
+) -> Vec<u8> {
     let groups = group_links(next_hops.len(), link_sets);
 
     // If there are shards, the highest sequence is reserved for them.
-    let has_shards = next_hops.contains(&FarEnd::Shard);
-    let max_broker_sequence = if has_shards { SEQUENCE_MAX - 1 } else { SEQUENCE_MAX };
+    let has_shards = next_hops.contains(&LinkTargetKind::Shard);
+    let max_broker_sequence = if has_shards { MAX_SEQUENCE_INDEX - 1 } else { MAX_SEQUENCE_INDEX };
 
     let mut group_sequences = vec![DEFAULT_SEQUENCE; groups.len()];
     let mut broker_sequence = 0;
     for (&group, next_hop) in groups.iter().zip(next_hops) {
         match next_hop {
-            FarEnd::Shard => group_sequences[group] = SEQUENCE_MAX,
-            FarEnd::Broker if group_sequences[group] == DEFAULT_SEQUENCE => {
+            LinkTargetKind::Shard => group_sequences[group] = MAX_SEQUENCE_INDEX,
+            LinkTargetKind::Broker if group_sequences[group] == DEFAULT_SEQUENCE => {
                 // Round robin, starting at 1.
                 broker_sequence = broker_sequence % max_broker_sequence + 1;
                 group_sequences[group] = broker_sequence;
             }
-            FarEnd::Broker | FarEnd::Other => {}
+            LinkTargetKind::Broker | LinkTargetKind::Other => {}
         }
     }
 
@@ -68,23 +71,27 @@ mod tests {
     use super::*;
 
     /// Each character of `links` is a link: `b` leads to a broker, and `s` to a shard.
-    fn sequence(links: &str, sets: &[&[usize]]) -> Vec<u8> {
+    fn sequences_for(links: &str, sets: &[&[usize]]) -> Vec<u8> {
         let parse_next_hop = |letter| match letter {
-            'b' => FarEnd::Broker,
-            's' => FarEnd::Shard,
-            _ => FarEnd::Other,
+            'b' => LinkTargetKind::Broker,
+            's' => LinkTargetKind::Shard,
+            _ => LinkTargetKind::Other,
         };
         let next_hops: Vec<_> = links.chars().map(parse_next_hop).collect();
-        of_links(&next_hops, sets.iter().map(|set| set.to_vec()))
+        assign_link_sequences(&next_hops, sets.iter().map(|set| set.to_vec()))
     }
 
     #[test]
     fn a_link_to_a_broker_shares_its_numbers_only_with_links_that_share_its_batches() {
-        assert_eq!(sequence("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
-        assert_eq!(sequence("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
-        assert_eq!(sequence("bb-", &[&[0, 2], &[1, 2]]), [1, 1, 1], "subscribers get the batches of both");
-        assert_eq!(sequence("ss-bbb", &[]), [3, 3, 0, 1, 2, 1], "a ring beside other links");
-        assert_eq!(sequence("b", &[&[0], &[0]]), [1], "two queues");
-        assert_eq!(sequence("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
+        assert_eq!(sequences_for("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
+        assert_eq!(sequences_for("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
+        assert_eq!(
+            sequences_for("bb-", &[&[0, 2], &[1, 2]]),
+            [1, 1, 1],
+            "subscribers get the batches of both"
+        );
+        assert_eq!(sequences_for("ss-bbb", &[]), [3, 3, 0, 1, 2, 1], "a ring beside other links");
+        assert_eq!(sequences_for("b", &[&[0], &[0]]), [1], "two queues");
+        assert_eq!(sequences_for("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
     }
 }

@@ -5,20 +5,22 @@
 
 use std::sync::Arc;
 
-use forwarder::dial::name_moved;
-use forwarder::sink::graphite::{Graphite, GraphiteSink, HungEndpoints, Network};
-use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, Refusals, WriteError};
-use forwarder::{Connect, Sink, SinkEnd};
-use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream};
+use forwarder::connect::wait_for_dns_change;
+use forwarder::sink::graphite::{GraphiteDestination, GraphiteSink, HungEndpoints, SocketConnector};
+use forwarder::sink::prometheus::{
+    PrometheusSink, RemoteWriteError, SampleRejectionObserver, SharedDatabaseState,
+};
+use forwarder::{Connect, Sink, SinkError};
+use topology::model::{Database, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
 use crate::delivery::replay::observer::RestartObserver;
+use crate::ingest::database_rejections::{DatabaseRejectionTracker, IgnoreRejections};
 use crate::ingest::intake::Intake;
-use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
 
 mod on_demand;
 mod stomp;
 
-pub(crate) use on_demand::{BacklogNeeds, WhileNeeded};
+pub(crate) use on_demand::{BacklogConnectionDemand, OnDemandUplink};
 pub(crate) use stomp::StompUplink;
 
 /// Connects a link or a consumer to its database. Only this type maps database kinds to uplinks.
@@ -26,17 +28,17 @@ pub(crate) struct DatabaseConnector {
     /// The name of the link or the consumer.
     pub(crate) name: String,
     pub(crate) database: Database,
-    pub(crate) pacing: Pacing,
+    pub(crate) pacing: LinkPacing,
     /// Opens connections to Graphite.
-    pub(crate) network: Arc<dyn Network>,
+    pub(crate) network: Arc<dyn SocketConnector>,
     /// Stores the metrics that the database rejects.
     pub(crate) intake: Intake,
-    pub(crate) observer: Arc<RestartObserver>,
+    pub(crate) restart_observer: Arc<RestartObserver>,
 }
 
 /// A job that sends batches to any kind of database. It acts as a generic closure, because each kind has its own sink
 /// type.
-pub(crate) trait SendJob {
+pub(crate) trait DatabaseSendJob {
     type Output;
 
     /// Runs the job. Each call to `new_uplink` creates the uplink for one lane.
@@ -48,8 +50,8 @@ pub(crate) trait SendJob {
 
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
-    pub(crate) async fn run<J: SendJob>(&self, job: J) -> J::Output {
-        let Self { name, database, pacing, network, intake, observer } = self;
+    pub(crate) async fn run<J: DatabaseSendJob>(&self, job: J) -> J::Output {
+        let Self { name, database, pacing, network, intake, restart_observer: observer } = self;
         match database {
             Database::Graphite(upstream) => {
                 let hung_endpoints = HungEndpoints::default();
@@ -75,9 +77,9 @@ impl DatabaseConnector {
 
 /// Connects to Graphite.
 pub(crate) struct GraphiteUplink {
-    graphite: Graphite,
+    graphite: GraphiteDestination,
     /// The name of the link, until its first connection is logged.
-    unconnected: Option<String>,
+    name_to_log: Option<String>,
 }
 
 impl GraphiteUplink {
@@ -86,67 +88,68 @@ impl GraphiteUplink {
     pub(crate) fn new(
         name: &str,
         upstream: &GraphiteUpstream,
-        pacing: Pacing,
-        network: Arc<dyn Network>,
+        pacing: LinkPacing,
+        network: Arc<dyn SocketConnector>,
         hung_endpoints: &HungEndpoints,
         intake: Intake,
         observer: Arc<RestartObserver>,
     ) -> Self {
-        let rejections = RefusedSamples::new(name, intake);
-        let on_long_name = move |line: &[u8]| rejections.has_long_name(line);
-        let graphite = Graphite::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
-            .observed_by(observer);
-        Self { graphite, unconnected: Some(name.to_owned()) }
+        let rejections = DatabaseRejectionTracker::new(name, intake);
+        let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
+        let graphite =
+            GraphiteDestination::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
+                .with_observer(observer);
+        Self { graphite, name_to_log: Some(name.to_owned()) }
     }
 }
 
 impl Connect for GraphiteUplink {
     type Session = GraphiteSink;
-    type Error = SinkEnd;
+    type Error = SinkError;
 
-    async fn connect(&mut self) -> Result<GraphiteSink, SinkEnd> {
-        let sink = self.graphite.open().await?;
-        if let Some(link) = self.unconnected.take() {
+    async fn connect(&mut self) -> Result<GraphiteSink, SinkError> {
+        let sink = self.graphite.open_sink().await?;
+        if let Some(link) = self.name_to_log.take() {
             tracing::info!(link, "connected to Graphite");
         }
         Ok(sink)
     }
 
-    async fn better(&mut self) {
-        name_moved(|| self.graphite.peers()).await;
+    async fn wait_for_preferred_endpoint(&mut self) {
+        wait_for_dns_change(|| self.graphite.peer_addresses()).await;
     }
 }
 
 /// Connects to a database that accepts Prometheus remote write.
 pub(crate) struct PrometheusUplink {
     upstream: PrometheusUpstream,
-    memory: LinkMemory,
-    refusals: Arc<dyn Refusals>,
+    memory: SharedDatabaseState,
+    rejections: Arc<dyn SampleRejectionObserver>,
 }
 
 impl PrometheusUplink {
     /// Creates the uplink for the link or consumer `name`. `intake` counts the metrics that the database rejects.
     pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
-        let rejections = Arc::new(RefusedSamples::new(name, intake));
-        Self { upstream, memory: LinkMemory::default(), refusals: rejections }
+        let rejections = Arc::new(DatabaseRejectionTracker::new(name, intake));
+        Self { upstream, memory: SharedDatabaseState::default(), rejections }
     }
 
     /// Creates an uplink for retrying metrics that the database has rejected.
-    pub(crate) fn for_refused(upstream: PrometheusUpstream) -> Self {
-        Self { upstream, memory: LinkMemory::default(), refusals: Arc::new(RefusedBefore) }
+    pub(crate) fn for_rejected_samples(upstream: PrometheusUpstream) -> Self {
+        Self { upstream, memory: SharedDatabaseState::default(), rejections: Arc::new(IgnoreRejections) }
     }
 }
 
 impl Connect for PrometheusUplink {
     type Session = PrometheusSink;
-    type Error = WriteError;
+    type Error = RemoteWriteError;
 
-    async fn connect(&mut self) -> Result<PrometheusSink, WriteError> {
-        let rejections = Arc::clone(&self.refusals);
+    async fn connect(&mut self) -> Result<PrometheusSink, RemoteWriteError> {
+        let rejections = Arc::clone(&self.rejections);
         PrometheusSink::open(&self.upstream, self.memory.clone(), rejections).await
     }
 
-    async fn better(&mut self) {
+    async fn wait_for_preferred_endpoint(&mut self) {
         // With a proxy, this node resolves only the proxy's name.
         let endpoint = match &self.upstream.proxy {
             Some(proxy) => &proxy.endpoint,
@@ -157,6 +160,6 @@ impl Connect for PrometheusUplink {
             Some(address) => vec![(endpoint.clone(), address)],
             None => Vec::new(),
         };
-        name_moved(connected_peers).await;
+        wait_for_dns_change(connected_peers).await;
     }
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::LinkObserver;
-use forwarder::remote_write::LeftOut;
+use forwarder::remote_write::OmittedDataCounts;
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 
-use super::{AGE_BUCKETS, MetricsError, Registry, SECONDS_BUCKETS};
+use super::{AGE_BUCKETS, DURATION_BUCKETS, MetricRegistry, MetricsError};
 
 /// The metric families for all links of a node.
 #[derive(Debug)]
@@ -18,21 +18,21 @@ pub(super) struct LinkMetrics {
     reconnects: IntCounterVec,
     confirm_seconds: HistogramVec,
     delivery_age_seconds: HistogramVec,
-    pub(super) left_out: LeftOutCounters,
+    pub(super) omitted: OmittedDataCounters,
 }
 
 /// Counts the parts of remote write requests that cannot be written as lines.
 #[derive(Debug, Clone)]
-pub(super) struct LeftOutCounters {
+pub(super) struct OmittedDataCounters {
     histograms: IntCounter,
     exemplars: IntCounter,
     metadata: IntCounter,
     long_samples: IntCounter,
 }
 
-impl LeftOutCounters {
-    fn new(registry: &Registry) -> Result<Self, MetricsError> {
-        let counters = registry.counters(
+impl OmittedDataCounters {
+    fn new(registry: &MetricRegistry) -> Result<Self, MetricsError> {
+        let counters = registry.register_counter_vec(
             "packetboat_remote_write_left_out_total",
             "Parts of remote write requests skipped because the next hop accepts only lines, by kind: histogram, \
              exemplar, metadata or long_sample.",
@@ -47,8 +47,8 @@ impl LeftOutCounters {
         })
     }
 
-    pub(super) fn add(&self, counts: LeftOut) {
-        let LeftOut { histograms, exemplars, metadata, long_samples } = counts;
+    pub(super) fn add(&self, counts: OmittedDataCounts) {
+        let OmittedDataCounts { histograms, exemplars, metadata, long_samples } = counts;
         let increments = [
             (&self.histograms, histograms),
             (&self.exemplars, exemplars),
@@ -64,40 +64,40 @@ impl LeftOutCounters {
 }
 
 impl LinkMetrics {
-    pub(super) fn new(registry: &Registry) -> Result<Self, MetricsError> {
+    pub(super) fn new(registry: &MetricRegistry) -> Result<Self, MetricsError> {
         let labels = &["to"];
         Ok(Self {
-            forwarded: registry.counters(
+            forwarded: registry.register_counter_vec(
                 "packetboat_forwarded_metrics_total",
                 "Metrics that the next hop confirmed.",
                 labels,
             )?,
-            delivered: registry.counters(
+            delivered: registry.register_counter_vec(
                 "packetboat_delivered_metrics_total",
                 "Metrics that the database confirmed.",
                 labels,
             )?,
-            up: registry.gauges(
+            up: registry.register_gauge_vec(
                 "packetboat_link_up",
                 "Whether the link is up: 0 while it is down, refused, stalled or paused.",
                 labels,
             )?,
-            reconnects: registry.counters(
+            reconnects: registry.register_counter_vec(
                 "packetboat_link_reconnects_total",
                 "Reconnects after the link lost its connection.",
                 labels,
             )?,
-            confirm_seconds: registry.histograms(
+            confirm_seconds: registry.register_link_histogram(
                 "packetboat_confirm_seconds",
                 "Time from sending a batch to its receipt.",
-                &SECONDS_BUCKETS,
+                &DURATION_BUCKETS,
             )?,
-            delivery_age_seconds: registry.histograms(
+            delivery_age_seconds: registry.register_link_histogram(
                 "packetboat_delivery_age_seconds",
                 "Time from accepting a batch's first metric to the batch's confirmation.",
                 &AGE_BUCKETS,
             )?,
-            left_out: LeftOutCounters::new(registry)?,
+            omitted: OmittedDataCounters::new(registry)?,
         })
     }
 
@@ -106,18 +106,18 @@ impl LinkMetrics {
     pub(super) fn observer(&self, to: &str, kind: &str) -> Arc<dyn LinkObserver> {
         let confirmed = if kind == "consumer" { &self.delivered } else { &self.forwarded };
         let labels = &[to];
-        Arc::new(OneLink {
+        Arc::new(LinkMetricsObserver {
             confirmed: confirmed.with_label_values(labels),
             up: self.up.with_label_values(labels),
             reconnects: self.reconnects.with_label_values(labels),
             confirm_seconds: self.confirm_seconds.with_label_values(labels),
             delivery_age_seconds: self.delivery_age_seconds.with_label_values(labels),
-            left_out: self.left_out.clone(),
+            omitted: self.omitted.clone(),
         })
     }
 
     /// Removes all series of the link `to`. Some of them may not exist.
-    pub(super) fn forget(&self, to: &str) {
+    pub(super) fn remove_link_series(&self, to: &str) {
         let labels = &[to];
         for counters in [&self.forwarded, &self.delivered, &self.reconnects] {
             drop(counters.remove_label_values(labels));
@@ -130,29 +130,29 @@ impl LinkMetrics {
 }
 
 /// The metrics of one link.
-struct OneLink {
+struct LinkMetricsObserver {
     confirmed: IntCounter,
     up: Gauge,
     reconnects: IntCounter,
     confirm_seconds: Histogram,
     delivery_age_seconds: Histogram,
-    left_out: LeftOutCounters,
+    omitted: OmittedDataCounters,
 }
 
-impl LinkObserver for OneLink {
-    fn link_up(&self, is_up: bool) {
+impl LinkObserver for LinkMetricsObserver {
+    fn on_up_changed(&self, is_up: bool) {
         self.up.set(f64::from(is_up));
     }
 
-    fn left_out(&self, counts: LeftOut) {
-        self.left_out.add(counts);
+    fn on_omitted(&self, counts: OmittedDataCounts) {
+        self.omitted.add(counts);
     }
 
-    fn reconnected(&self) {
+    fn on_reconnected(&self) {
         self.reconnects.inc();
     }
 
-    fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration) {
+    fn on_confirmed(&self, lines: u64, since_sent: Duration, age: Duration) {
         self.confirmed.inc_by(lines);
         self.confirm_seconds.observe(since_sent.as_secs_f64());
         self.delivery_age_seconds.observe(age.as_secs_f64());

@@ -39,7 +39,7 @@ impl ProcessUsage {
         })
     }
 
-    fn all(&self) -> [&dyn Collector; 7] {
+    fn collectors(&self) -> [&dyn Collector; 7] {
         [
             &self.cpu_seconds,
             &self.open_fds,
@@ -52,48 +52,48 @@ impl ProcessUsage {
     }
 
     /// Updates the metrics. A metric that cannot be read keeps its last value.
-    fn read(&self) {
-        if let Some(fd_count) = open_fds() {
-            self.open_fds.set(count(fd_count));
+    fn refresh(&self) {
+        if let Some(fd_count) = count_open_fds() {
+            self.open_fds.set(saturating_i64(fd_count));
         }
         if let Some(fd_limit) = getrlimit(Resource::Nofile).current {
-            self.max_fds.set(count(fd_limit));
+            self.max_fds.set(saturating_i64(fd_limit));
         }
 
         let Ok(text) = fs::read_to_string("/proc/self/stat") else { return };
-        let Some(stat) = Stat::parse(&text) else { return };
+        let Some(stat) = ProcessStat::parse(&text) else { return };
 
         // A counter cannot be set, so add the difference.
         let ticks_per_second = rustix::param::clock_ticks_per_second();
         let cpu_seconds = stat.cpu_ticks / ticks_per_second;
         self.cpu_seconds.inc_by(cpu_seconds.saturating_sub(self.cpu_seconds.get()));
 
-        self.virtual_bytes.set(count(stat.virtual_bytes));
-        self.resident_bytes.set(count(stat.resident_pages * rustix::param::page_size() as u64));
-        self.threads.set(count(stat.threads));
+        self.virtual_bytes.set(saturating_i64(stat.virtual_bytes));
+        self.resident_bytes.set(saturating_i64(stat.resident_pages * rustix::param::page_size() as u64));
+        self.threads.set(saturating_i64(stat.threads));
 
         if self.start_time.get() == 0 {
             // `/proc/stat` contains the boot time, but systemd hides that file from units.
             let boot_time = clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
-            self.start_time.set(boot_time + count(stat.start_ticks / ticks_per_second));
+            self.start_time.set(boot_time + saturating_i64(stat.start_ticks / ticks_per_second));
         }
     }
 }
 
 impl Collector for ProcessUsage {
     fn desc(&self) -> Vec<&Desc> {
-        self.all().into_iter().flat_map(Collector::desc).collect()
+        self.collectors().into_iter().flat_map(Collector::desc).collect()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        self.read();
-        self.all().into_iter().flat_map(Collector::collect).collect()
+        self.refresh();
+        self.collectors().into_iter().flat_map(Collector::collect).collect()
     }
 }
 
 /// Linux 6.2 and later report the count as the directory size. Older kernels require listing the directory, which fails
 /// if the process is out of file descriptors.
-fn open_fds() -> Option<u64> {
+fn count_open_fds() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";
 
     let directory_size = fs::metadata(DIRECTORY).ok()?.len();
@@ -106,13 +106,13 @@ fn open_fds() -> Option<u64> {
     Some(entries.saturating_sub(1) as u64)
 }
 
-fn count(number: impl TryInto<i64>) -> i64 {
+fn saturating_i64(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
 /// The exported fields of `/proc/self/stat`. See proc(5).
 #[derive(Debug, PartialEq, Eq)]
-struct Stat {
+struct ProcessStat {
     cpu_ticks: u64,
     threads: u64,
     /// Counted from boot.
@@ -121,7 +121,7 @@ struct Stat {
     resident_pages: u64,
 }
 
-impl Stat {
+impl ProcessStat {
     fn parse(text: &str) -> Option<Self> {
         // The name of the program may contain spaces and brackets. Field 3 follows it.
         let (_, after_name) = text.rsplit_once(')')?;
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn the_fields_are_found_behind_a_name_with_brackets() {
         let text = "7 (a) (b c) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 0 0 20 0 9 0 4242 8192000 300 18446744073709551615";
-        let expected = Stat {
+        let expected = ProcessStat {
             cpu_ticks: 200,
             threads: 9,
             start_ticks: 4242,
@@ -153,8 +153,8 @@ mod tests {
             resident_pages: 300,
         };
 
-        assert_eq!(Stat::parse(text), Some(expected));
-        assert_eq!(Stat::parse("7 (a) S 1"), None);
+        assert_eq!(ProcessStat::parse(text), Some(expected));
+        assert_eq!(ProcessStat::parse("7 (a) S 1"), None);
     }
 
     #[test]

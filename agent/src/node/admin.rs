@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use forwarder::{LinkState, LinkWatch, Wall};
+use forwarder::{LinkState, LinkWatch, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::watch;
@@ -21,10 +21,10 @@ const ADMIN_STATE_FILE: &str = "steering.json";
 /// The desired state, as set by admin commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Admin {
-    pub(super) draining_since_ms: Option<Wall>,
+pub(crate) struct DesiredAdminState {
+    pub(super) draining_since_ms: Option<WallTime>,
     /// Keyed by link name.
-    paused_since_ms: BTreeMap<String, Wall>,
+    paused_since_ms: BTreeMap<String, WallTime>,
 }
 
 /// An admin command from an operator.
@@ -40,33 +40,33 @@ pub(crate) enum AdminCommand {
 
 /// Applies and persists the admin commands for one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Orders {
+pub(super) struct AdminState {
     file: PathBuf,
-    wanted: watch::Sender<Admin>,
+    desired: watch::Sender<DesiredAdminState>,
 }
 
-impl Admin {
+impl DesiredAdminState {
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since_ms.is_some()
     }
 
     /// When `link` was paused, if it is paused.
-    pub(super) fn paused_since_ms(&self, link: &str) -> Option<Wall> {
+    pub(super) fn paused_since(&self, link: &str) -> Option<WallTime> {
         let (_, paused_since) =
-            self.paused_since_ms.iter().find(|(paused_link, _)| covers(paused_link, link))?;
+            self.paused_since_ms.iter().find(|(paused_link, _)| is_same_or_parent_link(paused_link, link))?;
         Some(*paused_since)
     }
 
     /// The name of the enclosing link, if `queue_link` is one queue of a link that is paused as a whole.
-    pub(super) fn paused_around(&self, queue_link: &str) -> Option<&str> {
+    pub(super) fn paused_parent_link(&self, queue_link: &str) -> Option<&str> {
         self.paused_since_ms
             .keys()
             .map(String::as_str)
-            .find(|paused_link| *paused_link != queue_link && covers(paused_link, queue_link))
+            .find(|paused_link| *paused_link != queue_link && is_same_or_parent_link(paused_link, queue_link))
     }
 
     /// Applies a command. Repeating a command that is already in effect keeps the original timestamp.
-    fn apply(&mut self, command: &AdminCommand, now: Wall) {
+    fn apply(&mut self, command: &AdminCommand, now: WallTime) {
         match command {
             AdminCommand::Drain => {
                 self.draining_since_ms.get_or_insert(now);
@@ -76,28 +76,28 @@ impl Admin {
                 self.paused_since_ms.entry(link.clone()).or_insert(now);
             }
             AdminCommand::Resume(link) => {
-                self.paused_since_ms.retain(|paused_link, _| !covers(link, paused_link))
+                self.paused_since_ms.retain(|paused_link, _| !is_same_or_parent_link(link, paused_link))
             }
         }
     }
 }
 
 /// Whether a command for the link `target` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
-pub(crate) fn covers(target: &str, link: &str) -> bool {
+pub(crate) fn is_same_or_parent_link(target: &str, link: &str) -> bool {
     link.strip_prefix(target).is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
 /// Runs a link until `stop`, except while an admin command has paused it.
-pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
+pub(super) async fn run_unless_paused<F: Future<Output = anyhow::Result<()>>>(
     run_link: impl Fn(CancellationToken) -> F,
     watch: &LinkWatch,
-    mut desired_state: watch::Receiver<Admin>,
+    mut desired_state: watch::Receiver<DesiredAdminState>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     while !stop.is_cancelled() {
-        let paused_since = desired_state.borrow().paused_since_ms(watch.name());
+        let paused_since = desired_state.borrow().paused_since(watch.name());
         let pause_change = async {
-            let has_changed = |state: &Admin| state.paused_since_ms(watch.name()) != paused_since;
+            let has_changed = |state: &DesiredAdminState| state.paused_since(watch.name()) != paused_since;
             if desired_state.wait_for(has_changed).await.is_err() {
                 // The agent is shutting down.
                 std::future::pending().await
@@ -126,45 +126,47 @@ pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
     Ok(())
 }
 
-impl Orders {
+impl AdminState {
     /// Loads the saved state from the spool directory `dir`.
-    pub(super) async fn read(dir: &Path) -> Self {
+    pub(super) async fn load(dir: &Path) -> Self {
         let file = dir.join(ADMIN_STATE_FILE);
         let result = match fs::read(&file).await {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             // Directory errors are reported when the spool is opened.
-            Err(_) if !file.exists() => Ok(Admin::default()),
+            Err(_) if !file.exists() => Ok(DesiredAdminState::default()),
             Err(error) => Err(error),
         };
 
         let state = result.unwrap_or_else(|error| {
             tracing::warn!(file = %file.display(), %error, "cannot read the admin state file; any drain or link pause is cancelled");
-            Admin::default()
+            DesiredAdminState::default()
         });
-        Self { file, wanted: watch::Sender::new(state) }
+        Self { file, desired: watch::Sender::new(state) }
     }
 
     /// Subscribes to the desired state.
-    pub(super) fn wanted(&self) -> watch::Receiver<Admin> {
-        self.wanted.subscribe()
+    pub(super) fn subscribe(&self) -> watch::Receiver<DesiredAdminState> {
+        self.desired.subscribe()
     }
 
     /// Applies and saves a command. An error means that it was not saved. The command takes effect anyway, because a
     /// full disk must not prevent a drain.
-    pub(super) async fn take(&self, command: &AdminCommand, now: Wall) -> io::Result<()> {
-        let mut state = self.wanted.borrow().clone();
+    pub(super) async fn apply_command(&self, command: &AdminCommand, now: WallTime) -> io::Result<()> {
+        let mut state = self.desired.borrow().clone();
         state.apply(command, now);
 
-        let result = self.keep(&state).await;
-        self.wanted.send_replace(state);
+        let result = self.save(&state).await;
+        self.desired.send_replace(state);
         result
     }
 
     /// Clears the pause of every link not in `links`, so that a future link with the same name does not start paused.
-    pub(super) async fn forget_other_links(&self, links: &[&str]) {
-        let exists = |name: &str| links.iter().any(|link| covers(name, link) || covers(link, name));
+    pub(super) async fn clear_pauses_except(&self, links: &[&str]) {
+        let exists = |name: &str| {
+            links.iter().any(|link| is_same_or_parent_link(name, link) || is_same_or_parent_link(link, name))
+        };
         let removed_links: Vec<String> =
-            self.wanted.borrow().paused_since_ms.keys().filter(|name| !exists(name)).cloned().collect();
+            self.desired.borrow().paused_since_ms.keys().filter(|name| !exists(name)).cloned().collect();
 
         for link in removed_links {
             tracing::warn!(
@@ -172,23 +174,23 @@ impl Orders {
                 "this paused link was removed from the topology; a link that takes over its backlog is not paused"
             );
             // If saving fails, the next start clears the pause again.
-            drop(self.take(&AdminCommand::Resume(link), Wall::EPOCH).await);
+            drop(self.apply_command(&AdminCommand::Resume(link), WallTime::EPOCH).await);
         }
     }
 
     /// Writes the state file, or removes it if nothing is drained or paused.
-    async fn keep(&self, state: &Admin) -> io::Result<()> {
-        if *state == Admin::default() {
+    async fn save(&self, state: &DesiredAdminState) -> io::Result<()> {
+        if *state == DesiredAdminState::default() {
             if let Err(error) = fs::remove_file(&self.file).await
                 && error.kind() != io::ErrorKind::NotFound
             {
                 return Err(error);
             }
         } else {
-            state_file::replace(&self.file, serde_json::to_vec(state)?).await?;
+            state_file::replace_atomically(&self.file, serde_json::to_vec(state)?).await?;
         }
 
-        state_file::sync_directory_of(&self.file).await
+        state_file::sync_parent_directory(&self.file).await
     }
 }
 
@@ -199,19 +201,21 @@ mod tests {
     #[tokio::test]
     async fn admin_commands_survive_a_restart_and_keep_their_first_timestamp() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = Orders::read(dir.path()).await;
+        let admin_state = AdminState::load(dir.path()).await;
         let link = || "eu".to_owned();
 
-        admin_state.take(&AdminCommand::Drain, Wall(1)).await.unwrap();
-        admin_state.take(&AdminCommand::Pause(link()), Wall(2)).await.unwrap();
-        admin_state.take(&AdminCommand::Drain, Wall(3)).await.unwrap();
+        admin_state.apply_command(&AdminCommand::Drain, WallTime(1)).await.unwrap();
+        admin_state.apply_command(&AdminCommand::Pause(link()), WallTime(2)).await.unwrap();
+        admin_state.apply_command(&AdminCommand::Drain, WallTime(3)).await.unwrap();
 
-        let expected =
-            Admin { draining_since_ms: Some(Wall(1)), paused_since_ms: [(link(), Wall(2))].into() };
-        assert_eq!(*Orders::read(dir.path()).await.wanted().borrow(), expected);
+        let expected = DesiredAdminState {
+            draining_since_ms: Some(WallTime(1)),
+            paused_since_ms: [(link(), WallTime(2))].into(),
+        };
+        assert_eq!(*AdminState::load(dir.path()).await.subscribe().borrow(), expected);
 
         for command in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
-            admin_state.take(&command, Wall(9)).await.unwrap();
+            admin_state.apply_command(&command, WallTime(9)).await.unwrap();
         }
         assert!(!dir.path().join(ADMIN_STATE_FILE).exists());
     }
@@ -219,25 +223,25 @@ mod tests {
     #[tokio::test]
     async fn an_admin_command_takes_effect_even_if_it_cannot_be_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = Orders::read(&dir.path().join("gone")).await;
+        let admin_state = AdminState::load(&dir.path().join("gone")).await;
 
-        assert!(admin_state.take(&AdminCommand::Drain, Wall(1)).await.is_err());
-        assert!(admin_state.wanted().borrow().is_draining());
+        assert!(admin_state.apply_command(&AdminCommand::Drain, WallTime(1)).await.is_err());
+        assert!(admin_state.subscribe().borrow().is_draining());
     }
 
     #[tokio::test]
     async fn a_pause_ends_with_its_link() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = Orders::read(dir.path()).await;
+        let admin_state = AdminState::load(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
-            admin_state.take(&AdminCommand::Pause(link.to_owned()), Wall(1)).await.unwrap();
+            admin_state.apply_command(&AdminCommand::Pause(link.to_owned()), WallTime(1)).await.unwrap();
         }
 
-        admin_state.forget_other_links(&["eu", "us", "older"]).await;
+        admin_state.clear_pauses_except(&["eu", "us", "older"]).await;
 
-        let state = Orders::read(dir.path()).await.wanted().borrow().clone();
+        let state = AdminState::load(dir.path()).await.subscribe().borrow().clone();
         assert_eq!(state.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
-        assert_eq!(state.paused_around("eu:/queue/b"), Some("eu"));
-        assert_eq!(state.paused_around("eu"), None);
+        assert_eq!(state.paused_parent_link("eu:/queue/b"), Some("eu"));
+        assert_eq!(state.paused_parent_link("eu"), None);
     }
 }

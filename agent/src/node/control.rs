@@ -12,95 +12,97 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Clock, Period, Wall};
+use forwarder::{Clock, TimeRange, WallTime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use spool::{CONTROL_SOCKET, Change, ReadConsistency, SpoolHandle, Touched};
+use spool::{AffectedBatches, CONTROL_SOCKET, ReadConsistency, SpoolChange, SpoolHandle};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
+use topology::model::{ListenSettings, MAX_UNIX_PATH_BYTES};
 
-use crate::delivery::replay::Replays;
+use crate::delivery::replay::ReplayManager;
 use crate::ingest::intake::Intake;
-use crate::ingest::taps::{TAPS_MAX, Tap};
-use crate::node::admin::{AdminCommand, Orders, covers};
-use crate::node::listeners::Sockets;
+use crate::ingest::taps::{MAX_TAPS, TapStream};
+use crate::node::admin::{AdminCommand, AdminState, is_same_or_parent_link};
+use crate::node::listeners::BoundSockets;
 use crate::status::NodeKind;
-use crate::status::monitor::Monitor;
+use crate::status::monitor::NodeMonitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
-const REQUEST_BYTES_MAX: u64 = 64 * 1024;
+const MAX_REQUEST_BYTES: u64 = 64 * 1024;
 /// Clients are served concurrently, because a tap or a replay may run for a long time.
-const CLIENTS_MAX: usize = TAPS_MAX + 4;
+const MAX_CLIENTS: usize = MAX_TAPS + 4;
 /// The timeout for reading a request, and again for writing the response.
-const CLIENT_TIME: Duration = Duration::from_secs(5);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the agent checks whether the socket has been deleted.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for opening the socket.
-const RETRY: Duration = Duration::from_secs(60);
+const SOCKET_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const ROOT_UID: u32 = 0;
 
 /// A request that a command sends to the running agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Request {
-    /// Modify the spool contents. The response is a list of [`spool::Touched`].
-    Change(Change),
-    /// List the batches in retry backoff. The response is a list of [`spool::RestingBatch`].
-    Resting,
+pub(crate) enum ControlRequest {
+    /// Modify the spool contents. The response is a list of [`spool::AffectedBatches`].
+    Change(SpoolChange),
+    /// List the batches in retry backoff. The response is a list of [`spool::BatchInBackoff`].
+    #[serde(rename = "resting")]
+    ListBatchesInBackoff,
     /// Drain the agent or pause a link. The response is `None`, or the error that prevented saving the command across
     /// restarts. The status shows when the command has taken effect.
-    Steer(AdminCommand),
-    /// The response is the [`crate::status::Status`].
+    #[serde(rename = "steer")]
+    Admin(AdminCommand),
+    /// The response is the [`crate::read_status::Status`].
     Status,
     /// Open a [tap](crate::ingest::taps). Its stream follows the empty response.
     Tap,
     /// Replay a time range from one site or from all. The response is the ID of the replay in the status.
-    Replay { first_ms: Wall, last_ms: Wall, site: Option<String> },
+    Replay { first_ms: WallTime, last_ms: WallTime, site: Option<String> },
 }
 
 /// The agent components that request handlers need.
-pub(super) struct Controlled {
+pub(super) struct ControlContext {
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
-    pub(super) monitor: Monitor,
-    pub(super) orders: Orders,
-    pub(super) listen: Listen,
+    pub(super) monitor: NodeMonitor,
+    pub(super) admin_state: AdminState,
+    pub(super) listen: ListenSettings,
     pub(super) clock: Clock,
-    pub(super) replays: Replays,
+    pub(super) replays: ReplayManager,
     /// Locked while a command pauses, resumes or drains.
-    pub(super) admin: Mutex<()>,
+    pub(super) admin_lock: Mutex<()>,
 }
 
 /// Opens the socket in `dir` immediately. The returned future serves requests forever.
-pub(super) fn serve(dir: PathBuf, context: Controlled) -> impl Future<Output = ()> {
-    let mut bind_result = bind(&dir);
+pub(super) fn serve(dir: PathBuf, context: ControlContext) -> impl Future<Output = ()> {
+    let mut bind_result = bind_control_socket(&dir);
 
     async move {
         loop {
             match bind_result {
-                Ok(listener) => answer_until_deleted(listener, &dir, &context).await,
+                Ok(listener) => serve_until_socket_deleted(listener, &dir, &context).await,
                 Err(error) => {
                     tracing::warn!(
                         dir = %dir.display(),
                         %error,
                         "cannot open the control socket, retrying in a minute; until then stop the agent to change its spool"
                     );
-                    sleep(RETRY).await;
+                    sleep(SOCKET_RETRY_INTERVAL).await;
                 }
             }
-            bind_result = bind(&dir);
+            bind_result = bind_control_socket(&dir);
         }
     }
 }
 
-async fn answer_until_deleted(listener: UnixListener, dir: &Path, context: &Controlled) {
+async fn serve_until_socket_deleted(listener: UnixListener, dir: &Path, context: &ControlContext) {
     let mut clients = FuturesUnordered::new();
 
     // If the whole directory was deleted, wait for the spool to recreate it.
@@ -111,21 +113,21 @@ async fn answer_until_deleted(listener: UnixListener, dir: &Path, context: &Cont
                     tracing::debug!(%error, "a control connection failed");
                 }
             }
-            connection = listener.accept(), if clients.len() < CLIENTS_MAX => match connection {
-                Ok((stream, _)) => clients.push(converse(stream, context)),
+            connection = listener.accept(), if clients.len() < MAX_CLIENTS => match connection {
+                Ok((stream, _)) => clients.push(handle_connection(stream, context)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept on the control socket, retrying in a minute");
-                    sleep(RETRY).await;
+                    sleep(SOCKET_RETRY_INTERVAL).await;
                 }
             },
-            () = sleep(POLL_INTERVAL) => {}
+            () = sleep(SOCKET_CHECK_INTERVAL) => {}
         }
     }
 }
 
 /// Opens the socket. The caller owns the spool, so a socket that already exists is left over from a crash.
-fn bind(dir: &Path) -> io::Result<UnixListener> {
-    at_socket(dir, |path| {
+fn bind_control_socket(dir: &Path) -> io::Result<UnixListener> {
+    with_socket_path(dir, |path| {
         if let Err(error) = fs::remove_file(path)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -137,9 +139,9 @@ fn bind(dir: &Path) -> io::Result<UnixListener> {
 
 /// Calls `operation` with a path to the socket. The path fits into a socket address, even if the path of `dir` is
 /// too long.
-fn at_socket<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn with_socket_path<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let path = dir.join(CONTROL_SOCKET);
-    if path.as_os_str().len() <= UNIX_PATH_BYTES_MAX {
+    if path.as_os_str().len() <= MAX_UNIX_PATH_BYTES {
         return operation(&path);
     }
 
@@ -149,72 +151,76 @@ fn at_socket<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> i
 }
 
 /// Handles one request. If the request opened a tap, then streams the tap.
-async fn converse(mut stream: UnixStream, context: &Controlled) -> io::Result<()> {
+async fn handle_connection(mut stream: UnixStream, context: &ControlContext) -> io::Result<()> {
     let mut request_line = String::new();
-    let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
-    timeout(CLIENT_TIME, reader.read_line(&mut request_line)).await??;
+    let mut reader = BufReader::new((&mut stream).take(MAX_REQUEST_BYTES));
+    timeout(CLIENT_TIMEOUT, reader.read_line(&mut request_line)).await??;
 
     let client_uid = stream.peer_cred()?.uid();
     let is_authorized = client_uid == ROOT_UID || client_uid == geteuid().as_raw();
     let mut tap = None;
     let response = if is_authorized {
-        carry_out(&request_line, context, &mut tap).await
+        handle_request(&request_line, context, &mut tap).await
     } else {
         Err("only root and the agent's own user may use its control socket".to_owned())
     };
 
     let mut response_line = serde_json::to_vec(&response)?;
     response_line.push(b'\n');
-    timeout(CLIENT_TIME, stream.write_all(&response_line)).await??;
+    timeout(CLIENT_TIMEOUT, stream.write_all(&response_line)).await??;
 
     match tap {
-        Some(tap) => pass_on(tap, stream).await,
+        Some(tap) => stream_tap(tap, stream).await,
         None => Ok(()),
     }
 }
 
 /// Streams a tap until the client disconnects.
-async fn pass_on(tap: Arc<Tap>, mut stream: UnixStream) -> io::Result<()> {
+async fn stream_tap(tap: Arc<TapStream>, mut stream: UnixStream) -> io::Result<()> {
     loop {
         tokio::select! {
-            chunk = tap.next() => stream.write_all(&chunk).await?,
+            chunk = tap.wait_for_records() => stream.write_all(&chunk).await?,
             _ = stream.read_u8() => return Ok(()),
         }
     }
 }
 
 /// Executes one request, and returns its response. Sets `tap` if the request opens one.
-async fn carry_out(
+async fn handle_request(
     request_line: &str,
-    context: &Controlled,
-    tap: &mut Option<Arc<Tap>>,
+    context: &ControlContext,
+    tap: &mut Option<Arc<TapStream>>,
 ) -> Result<Value, String> {
     let request = serde_json::from_str(request_line).map_err(|error| {
         format!("the agent runs a different version and does not support this command: {error}")
     })?;
 
     let response = match request {
-        Request::Steer(_) | Request::Tap if context.monitor.watched().node.kind == NodeKind::Consumer => {
+        ControlRequest::Admin(_) | ControlRequest::Tap
+            if context.monitor.components().node.kind == NodeKind::Consumer =>
+        {
             return Err("this directory belongs to a consumer, and the command is only for agents".to_owned());
         }
-        Request::Replay { first_ms, last_ms, site } => {
-            let range = Period { first: first_ms, last: last_ms };
-            let replay_id = context.replays.start(range, site.as_deref(), context.clock.now())?;
+        ControlRequest::Replay { first_ms, last_ms, site } => {
+            let range = TimeRange { first: first_ms, last: last_ms };
+            let replay_id = context.replays.start_manual(range, site.as_deref(), context.clock.now())?;
             serde_json::to_value(replay_id)
         }
-        Request::Change(change) => serde_json::to_value(make(change, context).await?),
-        Request::Resting => {
-            let batches = context.spool.inspect(|spool| spool.resting_batches()).await;
+        ControlRequest::Change(change) => serde_json::to_value(apply_spool_change(change, context).await?),
+        ControlRequest::ListBatchesInBackoff => {
+            let batches = context.spool.run_on_thread(|spool| spool.batches_in_backoff()).await;
             serde_json::to_value(batches.map_err(|error| error.to_string())?)
         }
-        Request::Steer(command) => serde_json::to_value(steer(&command, context).await?),
-        Request::Status => {
-            let status = context.monitor.status(ReadConsistency::Exact).await;
+        ControlRequest::Admin(command) => {
+            serde_json::to_value(handle_admin_command(&command, context).await?)
+        }
+        ControlRequest::Status => {
+            let status = context.monitor.read_status(ReadConsistency::Exact).await;
             serde_json::to_value(status.map_err(|error| error.to_string())?)
         }
-        Request::Tap => {
-            let Some(new_tap) = context.intake.taps().open() else {
-                return Err(format!("the agent already has {TAPS_MAX} taps: stop one of them"));
+        ControlRequest::Tap => {
+            let Some(new_tap) = context.intake.taps().open_tap() else {
+                return Err(format!("the agent already has {MAX_TAPS} taps: stop one of them"));
             };
             *tap = Some(new_tap);
             Ok(Value::Null)
@@ -224,30 +230,33 @@ async fn carry_out(
 }
 
 /// Validates and applies an admin command. `Ok(Some(error))` means that it took effect but could not be saved.
-async fn steer(command: &AdminCommand, context: &Controlled) -> Result<Option<String>, String> {
-    let _guard = context.admin.lock().await;
+async fn handle_admin_command(
+    command: &AdminCommand,
+    context: &ControlContext,
+) -> Result<Option<String>, String> {
+    let _guard = context.admin_lock.lock().await;
 
-    let node_state = context.monitor.watched();
+    let node_state = context.monitor.components();
     let links: Vec<&str> = node_state.links.iter().map(|link| link.watch.name()).collect();
     if let AdminCommand::Pause(link) | AdminCommand::Resume(link) = command
-        && !links.iter().any(|name| covers(link, name))
+        && !links.iter().any(|name| is_same_or_parent_link(link, name))
     {
         let link_list = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
         return Err(format!("the agent has no link `{link}`; it has {link_list}"));
     }
 
-    let desired_state = context.orders.wanted().borrow().clone();
+    let desired_state = context.admin_state.subscribe().borrow().clone();
     match command {
         AdminCommand::CancelDrain
             if desired_state.is_draining() && node_state.draining_since_ms.is_some() =>
         {
             // Check that the ports are still free, because the node exits if it cannot reopen them.
-            Sockets::bind_closed(&context.listen)
+            BoundSockets::bind_after_drain(&context.listen)
                 .await
                 .map_err(|error| format!("cannot cancel the drain: {error:#}"))?;
         }
         AdminCommand::Resume(link) => {
-            if let Some(parent_link) = desired_state.paused_around(link) {
+            if let Some(parent_link) = desired_state.paused_parent_link(link) {
                 return Err(format!(
                     "`{link}` is part of `{parent_link}`, which is paused as a whole: resume `{parent_link}`"
                 ));
@@ -257,17 +266,20 @@ async fn steer(command: &AdminCommand, context: &Controlled) -> Result<Option<St
     }
 
     tracing::info!(order = ?command, "received an admin command");
-    match context.orders.take(command, context.clock.now()).await {
+    match context.admin_state.apply_command(command, context.clock.now()).await {
         Ok(()) => Ok(None),
         Err(save_error) => Ok(Some(save_error.to_string())),
     }
 }
 
-async fn make(change: Change, context: &Controlled) -> Result<Vec<Touched>, String> {
+async fn apply_spool_change(
+    change: SpoolChange,
+    context: &ControlContext,
+) -> Result<Vec<AffectedBatches>, String> {
     let action = change.action.to_string();
     let is_dry_run = change.is_dry_run;
     let affected_batches =
-        context.spool.change(change, context.clock.now()).await.map_err(|error| error.to_string())?;
+        context.spool.apply_change(change, context.clock.now()).await.map_err(|error| error.to_string())?;
 
     if !is_dry_run {
         let metrics: u64 = affected_batches.iter().map(|batches| batches.lines).sum();
@@ -277,20 +289,20 @@ async fn make(change: Change, context: &Controlled) -> Result<Vec<Touched>, Stri
 }
 
 /// The agent's response or error message. `None` if no agent is running.
-pub(crate) type Asked<T> = io::Result<Option<Result<T, String>>>;
+pub(crate) type ControlResult<T> = io::Result<Option<Result<T, String>>>;
 
 /// Sends a request to the agent that owns the spool in `dir`.
-pub(crate) fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Asked<T> {
-    let Some(result) = open(dir, request)? else { return Ok(None) };
+pub(crate) fn send_request<T: DeserializeOwned>(dir: &Path, request: &ControlRequest) -> ControlResult<T> {
+    let Some(result) = send_streaming_request(dir, request)? else { return Ok(None) };
     Ok(Some(result.map(|(response, _stream)| response)))
 }
 
-/// Like [`ask`], but also returns the stream that follows the response.
-pub(crate) fn open<T: DeserializeOwned>(
+/// Like [`send_request`], but also returns the stream that follows the response.
+pub(crate) fn send_streaming_request<T: DeserializeOwned>(
     dir: &Path,
-    request: &Request,
-) -> Asked<(T, io::BufReader<net::UnixStream>)> {
-    let mut stream = match at_socket(dir, |path| net::UnixStream::connect(path)) {
+    request: &ControlRequest,
+) -> ControlResult<(T, io::BufReader<net::UnixStream>)> {
+    let mut stream = match with_socket_path(dir, |path| net::UnixStream::connect(path)) {
         Ok(stream) => io::BufReader::new(stream),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
             return Ok(None);

@@ -3,17 +3,17 @@
 
 /// Returns a copy of `value`, and releases all free memory. The original's allocations are scattered across the freed
 /// heap, where each would pin a whole page.
-pub(super) fn compact<T: Clone>(value: T) -> T {
+pub(super) fn reallocate_and_trim<T: Clone>(value: T) -> T {
     // Trimming also coalesces small free chunks, so the copy is not allocated in them.
-    trim();
+    release_free_memory();
     let copy = value.clone();
 
     drop(value);
-    trim();
+    release_free_memory();
     copy
 }
 
-fn trim() {
+fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     #[expect(
         unsafe_code,

@@ -5,36 +5,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::sink::graphite::Tcp;
-use forwarder::{Clock, LinkWatch, Pace};
+use forwarder::sink::graphite::TcpSocketConnector;
+use forwarder::{Clock, LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
-use line::{Input, Sender};
-use spool::{LinkIndex, Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
+use line::{InputKind, SenderIdentity};
+use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};
 use tokio::time::{sleep, timeout};
-use topology::model::{Link, Poll, PollTarget, reply_queue};
+use topology::model::{Link, PollSettings, PollTarget, reply_queue_name};
 
-use crate::clients::budget::Budget;
+use crate::clients::budget::ResourceBudget;
 use crate::delivery::DeliveryState;
-use crate::delivery::acks::receiver::Receiver;
+use crate::delivery::acks::receiver::AckReceiver;
 use crate::delivery::acks::source::AckedLink;
-use crate::delivery::reader::written::WrittenBatches;
+use crate::delivery::reader::written::WrittenBatchCache;
 use crate::ingest::intake::Intake;
-use crate::inputs::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
-use crate::inputs::poll::prometheus::Scraper;
-use crate::inputs::poll::{self, Ask, Feed, Poller};
-use crate::inputs::self_metrics::{SelfMetrics, Totals};
+use crate::inputs::poll::munin::{ClaimedMetricNames, MuninHistoryPositions, MuninNode, MuninSettings};
+use crate::inputs::poll::prometheus::ExporterScraper;
+use crate::inputs::poll::{self, PollContext, Pollable, TargetPoller};
+use crate::inputs::self_metrics::{LineTotals, SelfMetricsReporter};
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::collect::Collector;
-use crate::links::consume::Consuming;
-use crate::links::failover::Failover;
-use crate::metrics::Metrics;
-use crate::node::admin::{Orders, unless_paused};
-use crate::node::listeners::Guards;
-use crate::node::setup::{Job, Setup};
+use crate::links::collect::CollectorTask;
+use crate::links::consume::ConsumerTask;
+use crate::links::failover::FailoverConnector;
+use crate::metrics::NodeMetrics;
+use crate::node::admin::{AdminState, run_unless_paused};
+use crate::node::listeners::ListenerAuth;
+use crate::node::setup::{NodeJob, NodeSetup};
 use crate::node::task_group::TaskGroup;
-use crate::peers::Neighbours;
-use crate::status::monitor::WatchedLink;
+use crate::peers::PeerTracker;
+use crate::status::monitor::MonitoredLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;
 
@@ -46,235 +46,233 @@ const ACK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The node components that all jobs share.
 #[derive(Clone)]
-pub(super) struct Parts {
+pub(super) struct NodeContext {
     pub(super) clock: Clock,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<NodeMetrics>,
     /// Uses the backlog indexes of the current setup.
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
-    pub(super) neighbours: Neighbours,
+    pub(super) peers: PeerTracker,
     pub(super) delivery: DeliveryState,
-    pub(super) guards: Guards,
-    pub(super) orders: Orders,
+    pub(super) auth: ListenerAuth,
+    pub(super) admin_state: AdminState,
 }
 
 /// The running jobs.
-pub(super) struct Jobs {
+pub(super) struct JobRunner {
     running: Vec<RunningJob>,
     /// Keyed by link name. A restarted link keeps its watch, which preserves its counters and outage state.
-    watches: HashMap<String, LinkWatch>,
+    link_watches: HashMap<String, LinkWatch>,
     /// Keyed by backlog name.
-    subscribers: HashMap<String, Subscribers>,
+    subscribers: HashMap<String, QueueSubscribers>,
     /// The links that have series on the Prometheus metrics endpoint.
-    counted: HashSet<String>,
-    polls: Polls,
+    links_with_metrics: HashSet<String>,
+    polls: SharedPollState,
 }
 
 struct RunningJob {
-    job: Job,
+    job: NodeJob,
     tasks: TaskGroup,
 }
 
 /// The state that all polls share.
-struct Polls {
-    positions: Positions,
-    claimed: ClaimedNames,
-    memory: Budget,
+struct SharedPollState {
+    munin_positions: MuninHistoryPositions,
+    claimed_names: ClaimedMetricNames,
+    memory_budget: ResourceBudget,
 }
 
-/// The context of one call to [`Jobs::start`].
-struct Start<'a> {
-    setup: &'a Setup,
-    parts: &'a Parts,
+/// The context of one call to [`JobRunner::start_missing_jobs`].
+struct JobStartContext<'a> {
+    setup: &'a NodeSetup,
+    node: &'a NodeContext,
     /// The spool report at the time of the call.
-    report: Report,
+    report: SpoolReport,
     /// The number of polls started so far.
-    polls: u32,
+    polls_started: u32,
 }
 
-impl Jobs {
-    pub(super) async fn new(setup: &Setup) -> Self {
-        let positions = Positions::read(&setup.spool.dir).await;
+impl JobRunner {
+    pub(super) async fn new(setup: &NodeSetup) -> Self {
+        let positions = MuninHistoryPositions::load(&setup.spool.dir).await;
         Self {
             running: Vec::new(),
-            watches: HashMap::new(),
+            link_watches: HashMap::new(),
             subscribers: HashMap::new(),
-            counted: HashSet::new(),
-            polls: Polls {
-                positions,
-                claimed: ClaimedNames::default(),
-                memory: Budget::new(poll::MEMORY_BYTES),
+            links_with_metrics: HashSet::new(),
+            polls: SharedPollState {
+                munin_positions: positions,
+                claimed_names: ClaimedMetricNames::default(),
+                memory_budget: ResourceBudget::new(poll::MEMORY_BUDGET_BYTES),
             },
         }
     }
 
-    pub(super) fn tasks(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
+    pub(super) fn task_groups(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
         self.running.iter_mut().map(|entry| &mut entry.tasks)
     }
 
     /// Stops the jobs of `old` that are not in `new`. Returns the backlogs of the jobs that keep running.
-    pub(super) async fn stop_others(
+    pub(super) async fn stop_obsolete_jobs(
         &mut self,
-        old: &Setup,
-        new: &Setup,
+        old: &NodeSetup,
+        new: &NodeSetup,
         is_draining: bool,
         spool: &SpoolHandle,
     ) -> Result<Vec<String>> {
         // Each link sends the mesh name to its next hop, so renaming the mesh restarts all jobs.
         let is_same_mesh = old.mesh.name == new.mesh.name;
-        let keeps_running = |job: &Job| is_same_mesh && new.jobs(is_draining).any(|new_job| new_job == job);
+        let keeps_running =
+            |job: &NodeJob| is_same_mesh && new.active_jobs(is_draining).any(|new_job| new_job == job);
         let (ack_receivers, other_jobs): (Vec<_>, Vec<_>) = self
             .running
             .extract_if(.., |entry| !keeps_running(&entry.job))
-            .partition(|entry| matches!(entry.job, Job::ReceiveAcks { .. }));
+            .partition(|entry| matches!(entry.job, NodeJob::ReceiveAcks { .. }));
 
         // The receivers stop last, so that they can still read the acknowledgements for the last batches.
         shut_down_jobs(other_jobs).await?;
-        let moved_backlogs = old.leaving_their_queue(new);
+        let moved_backlogs = old.backlogs_leaving_broker_queue(new);
         if timeout(LAST_ACKS_TIMEOUT, wait_for_acks(spool, &moved_backlogs)).await.is_err() {
             tracing::debug!("timed out waiting for the last acknowledgements from the previous broker queue");
         }
         shut_down_jobs(ack_receivers).await?;
 
-        Ok(self.running.iter().flat_map(|entry| entry.job.backlogs()).map(str::to_owned).collect())
+        Ok(self.running.iter().flat_map(|entry| entry.job.backlog_names()).map(str::to_owned).collect())
     }
 
     /// Stops all jobs. Links wait for the receipts of their batches in flight.
-    pub(super) async fn finish(self) -> Result<()> {
+    pub(super) async fn shut_down(self) -> Result<()> {
         shut_down_jobs(self.running).await
     }
 
     /// Starts the jobs of `setup` that are not running yet. Returns the links of all jobs.
-    pub(super) async fn start(
+    pub(super) async fn start_missing_jobs(
         &mut self,
-        setup: &Setup,
+        setup: &NodeSetup,
         is_draining: bool,
-        node: &Parts,
-    ) -> Result<Vec<WatchedLink>> {
+        node: &NodeContext,
+    ) -> Result<Vec<MonitoredLink>> {
         let report = node.spool.report().await?;
-        let mut context = Start { setup, parts: node, report, polls: 0 };
+        let mut context = JobStartContext { setup, node, report, polls_started: 0 };
 
         let mut links = Vec::new();
-        for job in setup.jobs(is_draining) {
+        for job in setup.active_jobs(is_draining) {
             let is_running = self.running.iter().any(|entry| entry.job == *job);
             if !is_running {
                 let tasks = self.start_job(job, &mut context);
                 self.running.push(RunningJob { job: job.clone(), tasks });
             }
 
-            for (name, next_hops) in links_of(job, setup.host()) {
-                links.push(WatchedLink { watch: self.watch(name, &context), next_hops });
+            for (name, next_hops) in links_with_next_hops(job, setup.host()) {
+                links.push(MonitoredLink { watch: self.get_or_create_watch(name, &context), next_hops });
             }
         }
         Ok(links)
     }
 
     /// Removes the state of links that no longer belong to a job. Their stale series would keep an alert firing.
-    pub(super) fn forget_removed_links(&mut self, metrics: &Metrics) {
+    pub(super) fn forget_removed_links(&mut self, metrics: &NodeMetrics) {
         let mut current_links = HashSet::new();
         for RunningJob { job, .. } in &self.running {
-            current_links.extend(links_of(job, None).into_iter().map(|(name, _)| name.to_owned()));
-            current_links.extend(job.backlogs().into_iter().map(str::to_owned));
+            current_links
+                .extend(links_with_next_hops(job, None).into_iter().map(|(name, _)| name.to_owned()));
+            current_links.extend(job.backlog_names().into_iter().map(str::to_owned));
         }
 
-        for name in self.counted.difference(&current_links) {
-            metrics.forget_link(name);
-            self.watches.remove(name);
+        for name in self.links_with_metrics.difference(&current_links) {
+            metrics.remove_link_series(name);
+            self.link_watches.remove(name);
             self.subscribers.remove(name);
         }
-        self.counted = current_links;
+        self.links_with_metrics = current_links;
     }
 
     /// One entry for each queue. Empty if the node does not serve subscribers.
-    pub(super) fn subscribers(&self, setup: &Setup) -> Arc<[Subscribers]> {
+    pub(super) fn subscribers(&self, setup: &NodeSetup) -> Arc<[QueueSubscribers]> {
         setup.spool.links.iter().filter_map(|backlog| self.subscribers.get(&backlog.name).cloned()).collect()
     }
 
-    fn start_job(&mut self, job: &Job, context: &mut Start<'_>) -> TaskGroup {
-        let Start { setup, parts: node, .. } = *context;
-        let Parts {
-            clock,
-            metrics,
-            spool,
-            intake,
-            neighbours: peers,
-            delivery,
-            guards: auth,
-            orders: admin_state,
-        } = node.clone();
+    fn start_job(&mut self, job: &NodeJob, context: &mut JobStartContext<'_>) -> TaskGroup {
+        let JobStartContext { setup, node, .. } = *context;
+        let NodeContext { clock, metrics, spool, intake, peers, delivery, auth, admin_state } = node.clone();
         let mesh_name = setup.node.mesh.as_str();
         let node_name = setup.node.name.as_str();
         let job_name = job.name();
         let mut tasks = TaskGroup::default();
 
         match job {
-            Job::Forward { link, backlogs, .. } => self.forward(link, backlogs, context, &mut tasks),
-            Job::ReceiveAcks { broker, upstream } => {
-                let receiver = Receiver {
+            NodeJob::Forward { link, backlogs, .. } => {
+                self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
+            }
+            NodeJob::ReceiveAcks { broker, upstream } => {
+                let receiver = AckReceiver {
                     acks: delivery.acks.clone(),
                     replays: delivery.replays.clone(),
                     watermark_tracker: delivery.watermarks.clone(),
                     clock,
                     spool,
                     broker: broker.clone(),
-                    queue: reply_queue(mesh_name, node_name),
+                    queue: reply_queue_name(mesh_name, node_name),
                     send_headers: upstream.send_headers.clone(),
                 };
-                let failover = Failover::new(upstream.clone(), node_name);
-                tasks.start(job_name, |stop| async move { receiver.run(failover, stop).await });
+                let failover = FailoverConnector::new(upstream.clone(), node_name);
+                tasks.spawn(job_name, |stop| async move { receiver.run(failover, stop).await });
             }
-            Job::Serve { backlog, .. } => {
+            NodeJob::ServeSubscribers { backlog, .. } => {
                 let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
-                observer.link_up(false);
+                observer.on_up_changed(false);
 
                 let link_index = context.link_index(backlog);
-                let subscribers = Subscribers::new(spool, link_index, SUBSCRIBER_BACKOFF, observer, clock);
+                let subscribers =
+                    QueueSubscribers::new(spool, link_index, SUBSCRIBER_BACKOFF, observer, clock);
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
-            Job::Collect { from, origins } => {
+            NodeJob::Collect { from, origins } => {
                 let names = (mesh_name, node_name);
-                let collector = Collector::new(names, from, origins.clone(), intake, peers, delivery, clock);
-                let watch = self.watch(&from.name, context);
-                tasks.try_start(job_name, |stop| async move {
+                let collector =
+                    CollectorTask::new(names, from, origins.clone(), intake, peers, delivery, clock);
+                let watch = self.get_or_create_watch(&from.name, context);
+                tasks.spawn_fallible(job_name, |stop| async move {
                     let run_collector = |stop| collector.run(&watch, stop).map(Ok);
-                    unless_paused(run_collector, &watch, admin_state.wanted(), stop).await
+                    run_unless_paused(run_collector, &watch, admin_state.subscribe(), stop).await
                 });
             }
-            Job::Consume(consumer) => {
-                let watch = self.watch(&consumer.name, context);
+            NodeJob::Consume(consumer) => {
+                let watch = self.get_or_create_watch(&consumer.name, context);
                 let mesh = setup.node.mesh.clone();
-                let consumer_task = Consuming {
+                let consumer_task = ConsumerTask {
                     mesh,
                     consumer: consumer.clone(),
                     intake,
-                    neighbours: peers,
+                    peers,
                     delivery,
-                    written: WrittenBatches::default(),
+                    written_batches: WrittenBatchCache::default(),
                     clock,
                 };
-                tasks
-                    .try_start(job_name, |stop| async move { consumer_task.run(spool, &watch, &stop).await });
+                tasks.spawn_fallible(job_name, |stop| async move {
+                    consumer_task.run(spool, &watch, &stop).await
+                });
             }
-            Job::Poll(poll) => self.polls.start(poll, context, &mut tasks),
-            Job::SelfMetrics => {
-                let initial_totals = Totals::of(&context.report, metrics.refused_lines());
-                let self_metrics = SelfMetrics {
+            NodeJob::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
+            NodeJob::SelfMetrics => {
+                let initial_totals = LineTotals::from_report(&context.report, metrics.total_rejected_lines());
+                let self_metrics = SelfMetricsReporter {
                     node: setup.node.name.clone(),
                     spool,
                     intake,
                     metrics,
                     clock,
                     watermark_tracker: delivery.watermarks.clone(),
-                    sent: initial_totals,
+                    last_totals: initial_totals,
                 };
-                tasks.start(job_name, |stop| self_metrics.keep_sending(stop));
+                tasks.spawn(job_name, |stop| self_metrics.run(stop));
             }
-            Job::Certificates(_, identities) => {
-                tasks.start(job_name, |stop| {
-                    tls::watch(auth.certificates, identities.clone(), clock, metrics, stop)
+            NodeJob::WatchCertificates(_, identities) => {
+                tasks.spawn(job_name, |stop| {
+                    tls::watch_certificates(auth.certificates, identities.clone(), clock, metrics, stop)
                 });
             }
-            Job::Users(_) => {
+            NodeJob::WatchUsers(_) => {
                 tasks.spawn_cancellable(job_name, async move { auth.users.poll_hash_files().await });
             }
         }
@@ -282,19 +280,19 @@ impl Jobs {
     }
 
     /// Starts a task for each backlog of `link`. They share its `max_rate`.
-    fn forward(
+    fn spawn_backlog_senders(
         &mut self,
         link: &Link,
         backlogs: &[(String, String)],
-        context: &Start<'_>,
+        context: &JobStartContext<'_>,
         tasks: &mut TaskGroup,
     ) {
-        let Start { setup, parts: node, .. } = context;
-        let pacer = Pace::new(link.pacing.max_rate);
+        let JobStartContext { setup, node, .. } = context;
+        let pacer = LinkPacer::new(link.pacing.max_rate);
 
         for (name, destination) in backlogs {
             let link_index = context.link_index(name);
-            let acks = if setup.mesh.acknowledged.contains_key(name) {
+            let acks = if setup.mesh.end_to_end_backlogs.contains_key(name) {
                 Some(AckedLink {
                     acks: node.delivery.acks.clone(),
                     name: name.clone(),
@@ -314,53 +312,59 @@ impl Jobs {
                 destination: destination.clone(),
                 spool: node.spool.clone(),
                 backlog: link_index,
-                pace: pacer.for_another_queue(),
+                pacer: pacer.for_another_queue(),
                 intake: node.intake.clone(),
-                news: node.neighbours.news(),
-                watermarks: node.delivery.watermarks.watermarks_of(name),
+                sender_status: node.peers.sender_status_feed(),
+                watermarks: node.delivery.watermarks.subscribe(name),
                 acks,
-                watch: self.watch(name, context),
-                network: Arc::new(Tcp),
-                observer: node.delivery.replays.observer(name, link.upstream.database(), &node.clock, || ()),
+                watch: self.get_or_create_watch(name, context),
+                network: Arc::new(TcpSocketConnector),
+                restart_observer: node.delivery.replays.new_restart_observer(
+                    name,
+                    link.upstream.database(),
+                    &node.clock,
+                    || (),
+                ),
             };
 
             // In strict order, a slower replay would delay the fresh metrics.
             if link.pacing.fresh_first {
-                node.delivery.replays.set_pace(name, sender.pace.clone());
+                node.delivery.replays.set_pacer(name, sender.pacer.clone());
             }
 
-            let desired_state = node.orders.wanted();
-            tasks.try_start(format!("link {name}"), |stop| async move {
-                unless_paused(|stop| sender.forward(stop), &sender.watch, desired_state, stop).await
+            let desired_state = node.admin_state.subscribe();
+            tasks.spawn_fallible(format!("link {name}"), |stop| async move {
+                run_unless_paused(|stop| sender.run(stop), &sender.watch, desired_state, stop).await
             });
         }
     }
 
     /// Returns the watch of the link `name`, and creates it on first use.
-    fn watch(&mut self, name: &str, context: &Start<'_>) -> LinkWatch {
-        if let Some(watch) = self.watches.get(name) {
+    fn get_or_create_watch(&mut self, name: &str, context: &JobStartContext<'_>) -> LinkWatch {
+        if let Some(watch) = self.link_watches.get(name) {
             return watch.clone();
         }
 
-        let Start { setup, parts: node, report, .. } = context;
+        let JobStartContext { setup, node, report, .. } = context;
         let observer = node.metrics.link_observer(name, &setup.node.kind.to_string());
         let link_report = report.links.iter().find(|link| link.name == name);
         let last_confirmed_at = link_report.and_then(|link| link.confirmed_ms);
-        let watch = LinkWatch::new(name, node.clock.clone(), observer).confirmed_before(last_confirmed_at);
+        let watch =
+            LinkWatch::new(name, node.clock.clone(), observer).with_last_confirmation(last_confirmed_at);
 
         // The status must show a pause even before the link task has started.
-        if let Some(paused_since) = node.orders.wanted().borrow().paused_since_ms(name) {
+        if let Some(paused_since) = node.admin_state.subscribe().borrow().paused_since(name) {
             watch.pause(paused_since);
         }
 
-        self.watches.insert(name.to_owned(), watch.clone());
+        self.link_watches.insert(name.to_owned(), watch.clone());
         watch
     }
 }
 
 /// Stops `jobs` concurrently, and waits until their tasks have exited.
 async fn shut_down_jobs(jobs: Vec<RunningJob>) -> Result<()> {
-    try_join_all(jobs.into_iter().map(|job| job.tasks.finish())).await?;
+    try_join_all(jobs.into_iter().map(|job| job.tasks.shut_down())).await?;
     Ok(())
 }
 
@@ -383,18 +387,18 @@ async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
 }
 
 /// The links of `job` that the status shows, with their next hops. `host` is this node's host.
-fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
+fn links_with_next_hops<'j>(job: &'j NodeJob, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
     match job {
-        Job::Forward { link, backlogs, .. } => {
-            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::of_link(link, host)])).collect()
+        NodeJob::Forward { link, backlogs, .. } => {
+            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::from_link(link, host)])).collect()
         }
-        Job::Collect { from, .. } => vec![(&from.name, vec![NextHop::of_collect(from)])],
-        Job::Consume(consumer) => vec![(&consumer.name, NextHop::of_consumer(consumer, host))],
+        NodeJob::Collect { from, .. } => vec![(&from.name, vec![NextHop::from_collect(from)])],
+        NodeJob::Consume(consumer) => vec![(&consumer.name, NextHop::for_consumer(consumer, host))],
         _ => Vec::new(),
     }
 }
 
-impl Start<'_> {
+impl JobStartContext<'_> {
     /// The index of a backlog in the spool.
     fn link_index(&self, backlog: &str) -> LinkIndex {
         // The jobs and the spool of a setup have the same backlogs.
@@ -403,41 +407,47 @@ impl Start<'_> {
     }
 }
 
-impl Polls {
-    fn start(&self, poll: &Poll, context: &mut Start<'_>, tasks: &mut TaskGroup) {
+impl SharedPollState {
+    fn start_poll(&self, poll: &PollSettings, context: &mut JobStartContext<'_>, tasks: &mut TaskGroup) {
         // Time out early enough that a slow response cannot delay the next poll.
         let poll_timeout = poll.every / 10 * 9;
 
         match poll.target.clone() {
             PollTarget::Munin { node, name, rate } => {
-                let settings = MuninSettings { name, rate, limit: poll_timeout };
-                let node = MuninNode::new(node, settings, self.positions.clone(), self.claimed.clone());
-                self.ask(node, Input::Munin, poll, context, tasks);
+                let settings =
+                    MuninSettings { name_template: name, converts_to_rates: rate, timeout: poll_timeout };
+                let node =
+                    MuninNode::new(node, settings, self.munin_positions.clone(), self.claimed_names.clone());
+                self.spawn_poller(node, InputKind::Munin, poll, context, tasks);
             }
-            PollTarget::Prometheus(exporter) => {
-                self.ask(Scraper::new(exporter, poll_timeout), Input::Prometheus, poll, context, tasks)
-            }
+            PollTarget::Prometheus(exporter) => self.spawn_poller(
+                ExporterScraper::new(exporter, poll_timeout),
+                InputKind::Prometheus,
+                poll,
+                context,
+                tasks,
+            ),
         }
 
-        context.polls += 1;
+        context.polls_started += 1;
     }
 
-    fn ask(
+    fn spawn_poller(
         &self,
-        client: impl Ask + Sync + 'static,
-        input: Input,
-        poll: &Poll,
-        context: &Start<'_>,
+        client: impl Pollable + Sync + 'static,
+        input: InputKind,
+        poll: &PollSettings,
+        context: &JobStartContext<'_>,
         tasks: &mut TaskGroup,
     ) {
-        let Parts { clock, metrics, intake, .. } = context.parts.clone();
+        let NodeContext { clock, metrics, intake, .. } = context.node.clone();
         let target = poll.target.to_string();
-        let sender = Sender { input, peer: target.as_str().into() };
-        let client_errors = intake.troubled_clients();
-        let feed = Feed { intake, from: sender, clock, memory: self.memory.clone() };
+        let sender = SenderIdentity { input, peer: target.as_str().into() };
+        let client_errors = intake.client_errors();
+        let feed = PollContext { intake, sender, clock, memory: self.memory_budget.clone() };
 
         let poller =
-            Poller { target, every: poll.every, asks: client, feed, troubled: client_errors, metrics };
-        tasks.start(format!("poll {}", poll.target), |stop| poller.run(context.polls, stop));
+            TargetPoller { target, interval: poll.every, client, context: feed, client_errors, metrics };
+        tasks.spawn(format!("poll {}", poll.target), |stop| poller.run(context.polls_started, stop));
     }
 }

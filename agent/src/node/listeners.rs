@@ -1,4 +1,4 @@
-//! The listeners of a node. They stay open across a reload, and their sessions pick up the new [`Backends`]
+//! The listeners of a node. They stay open across a reload, and their sessions pick up the new [`ListenerBackends`]
 //! asynchronously.
 //!
 //! During a drain, every ingesting session finishes processing the data it has received. The STOMP server keeps running
@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
-use forwarder::tls::TlsFiles;
+use forwarder::tls::TlsClientCredentials;
 use futures_util::future::try_join_all;
-use line::Input;
+use line::InputKind;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
-use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol};
+use topology::model::{ListenKey, ListenProtocol, ListenSettings, PROTOCOLS};
 
-use crate::clients::{Clients, bind, files};
+use crate::clients::{ClientLimiter, bind, fd_budget};
 use crate::inputs::{graphite, otlp, post, remote_write};
-use crate::node::setup::Setup;
+use crate::node::setup::NodeSetup;
 use crate::node::task_group::TaskGroup;
-use crate::status::monitor::Monitor;
-use crate::survey::Surveyor;
-use crate::tls::{Acceptor, Certificates, ClientCertificate, Listeners};
+use crate::status::monitor::NodeMonitor;
+use crate::survey::MeshSurveyor;
+use crate::tls::{ClientCertPolicy, ListenerCertificates, TcpListeners, TlsSessionAcceptor};
 use crate::users::Users;
 use crate::{http, stomp};
 
@@ -33,73 +33,78 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The certificate and the users that protect the listeners. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(super) struct Guards {
-    pub(super) certificates: Option<Certificates>,
+pub(super) struct ListenerAuth {
+    pub(super) certificates: Option<ListenerCertificates>,
     pub(super) users: Users,
     /// Whether a user can log in with a passcode.
     has_passcodes: bool,
 }
 
 /// Everything that the sessions need from the node.
-pub(super) struct Backends {
-    pub(super) stomp: Arc<stomp::Backend>,
-    pub(super) posts: post::Backend,
-    pub(super) guards: Guards,
-    pub(super) surveyor: Arc<Surveyor>,
+pub(super) struct ListenerBackends {
+    pub(super) stomp: Arc<stomp::StompBackend>,
+    pub(super) http_inputs: post::HttpInputBackend,
+    pub(super) auth: ListenerAuth,
+    pub(super) surveyor: Arc<MeshSurveyor>,
 }
 
 /// The bound sockets of one protocol.
-pub(super) struct Sockets {
-    protocol: Protocol,
-    tcp: Listeners,
+pub(super) struct BoundSockets {
+    protocol: ListenProtocol,
+    tcp: TcpListeners,
     udp: Option<UdpSocket>,
     unix: Option<graphite::UnixSocket>,
 }
 
 /// The running server of one protocol.
 struct ProtocolServer {
-    protocol: Protocol,
+    protocol: ListenProtocol,
     /// The TCP sockets that stay open during a drain.
-    tcp: Listeners,
+    tcp: TcpListeners,
     tasks: TaskGroup,
 }
 
 /// The servers of a node.
-pub(super) struct Listening {
+pub(super) struct NodeServers {
     servers: Vec<ProtocolServer>,
-    stomp: watch::Sender<Arc<stomp::Backend>>,
+    stomp: watch::Sender<Arc<stomp::StompBackend>>,
     /// The previous STOMP backends. A drain waits until no session uses any of them.
-    replaced: Vec<Weak<stomp::Backend>>,
-    posts: watch::Sender<post::Backend>,
-    otlp_collisions: otlp::SharedCollisions,
-    guards: watch::Sender<Guards>,
-    surveyor: watch::Sender<Arc<Surveyor>>,
-    listen: Listen,
-    clients: Clients,
-    monitor: Monitor,
+    previous_stomp_backends: Vec<Weak<stomp::StompBackend>>,
+    http_inputs: watch::Sender<post::HttpInputBackend>,
+    otlp_collisions: otlp::SharedCollisionDetector,
+    auth: watch::Sender<ListenerAuth>,
+    surveyor: watch::Sender<Arc<MeshSurveyor>>,
+    listen: ListenSettings,
+    clients: ClientLimiter,
+    monitor: NodeMonitor,
     clock: Clock,
 }
 
-impl Guards {
+impl ListenerAuth {
     /// No TLS and no authentication.
-    pub(super) fn none() -> Self {
-        Self { certificates: None, users: Users::everybody(), has_passcodes: false }
+    pub(super) fn disabled() -> Self {
+        Self { certificates: None, users: Users::without_authentication(), has_passcodes: false }
     }
 
     /// Returns the certificate and users for `new`. Each is reused if its settings are the same as in `old`, even if its
     /// files are being replaced right now.
-    pub(super) async fn reload(&self, old: Option<&Setup>, new: &Setup, clock: &Clock) -> Result<Self> {
+    pub(super) async fn reload(
+        &self,
+        old: Option<&NodeSetup>,
+        new: &NodeSetup,
+        clock: &Clock,
+    ) -> Result<Self> {
         // A link reads its TLS files on each connect. Check them now, so a reload cannot break a working link.
         if let Some(old) = old {
-            for tls in new.new_tls(old) {
-                TlsFiles::read(tls).await.context("cannot set up TLS for a link")?;
+            for tls in new.added_tls_settings(old) {
+                TlsClientCredentials::load(tls).await.context("cannot set up TLS for a link")?;
             }
         }
 
         let certificates = if old.is_some_and(|old| old.tls == new.tls) {
             self.certificates.clone()
         } else if let Some(files) = &new.tls {
-            let result = Certificates::open(files, clock.clone()).await;
+            let result = ListenerCertificates::load(files, clock.clone()).await;
             Some(result.context("cannot set up TLS for the listeners")?)
         } else {
             None
@@ -116,78 +121,84 @@ impl Guards {
     }
 
     /// With a `client_ca`, a client needs a certificate unless it can log in with a passcode.
-    fn acceptor(&self, protocol: Protocol) -> Option<Acceptor> {
-        let is_optional = self.has_passcodes && protocol.row().has_logins;
-        let policy = if is_optional { ClientCertificate::Optional } else { ClientCertificate::Required };
+    fn tls_acceptor(&self, protocol: ListenProtocol) -> Option<TlsSessionAcceptor> {
+        let is_optional = self.has_passcodes && protocol.spec().supports_logins;
+        let policy = if is_optional { ClientCertPolicy::Optional } else { ClientCertPolicy::Required };
         Some(self.certificates.as_ref()?.acceptor(policy))
     }
 }
 
 /// Whether a drain closes the sockets of `protocol`. Protocols without logins cannot return errors either.
-fn closes(protocol: Protocol) -> bool {
-    protocol.row().takes_metrics && !protocol.row().has_logins
+fn is_closed_during_drain(protocol: ListenProtocol) -> bool {
+    protocol.spec().accepts_metrics && !protocol.spec().supports_logins
 }
 
-impl Sockets {
+impl BoundSockets {
     /// Binds all configured sockets, except those that an active drain keeps closed.
-    pub(super) async fn bind_all(listen: &Listen, is_draining: bool) -> Result<Vec<Self>> {
-        Self::bind_those(listen, |protocol| !(is_draining && closes(protocol))).await
+    pub(super) async fn bind_all(listen: &ListenSettings, is_draining: bool) -> Result<Vec<Self>> {
+        Self::bind_matching(listen, |protocol| !(is_draining && is_closed_during_drain(protocol))).await
     }
 
     /// Binds the sockets that a drain has closed. This fails if a replacement process has bound them.
-    pub(super) async fn bind_closed(listen: &Listen) -> Result<Vec<Self>> {
-        Self::bind_those(listen, closes).await
+    pub(super) async fn bind_after_drain(listen: &ListenSettings) -> Result<Vec<Self>> {
+        Self::bind_matching(listen, is_closed_during_drain).await
     }
 
-    async fn bind_those(listen: &Listen, is_wanted: impl Fn(Protocol) -> bool) -> Result<Vec<Self>> {
+    async fn bind_matching(
+        listen: &ListenSettings,
+        is_wanted: impl Fn(ListenProtocol) -> bool,
+    ) -> Result<Vec<Self>> {
         let mut sockets = Vec::new();
         for protocol in PROTOCOLS.iter().map(|row| row.protocol) {
-            if listen.has(protocol) && is_wanted(protocol) {
+            if listen.has_protocol(protocol) && is_wanted(protocol) {
                 sockets.push(Self::bind(listen, protocol).await?);
             }
         }
         Ok(sockets)
     }
 
-    async fn bind(listen: &Listen, protocol: Protocol) -> Result<Self> {
+    async fn bind(listen: &ListenSettings, protocol: ListenProtocol) -> Result<Self> {
         let bind_tcp = |key: ListenKey| {
-            listen.at(key).map(|address| bind::tcp(key.name(), address)).collect::<Result<Vec<_>, _>>()
+            listen
+                .addresses_for_key(key)
+                .map(|address| bind::bind_tcp(key.name(), address))
+                .collect::<Result<Vec<_>, _>>()
         };
 
-        let (plain, udp) = match listen.plain(protocol) {
-            Some(address) if listen.has_udp(protocol.plain()) => {
-                let (tcp, udp) = graphite::bind(address)?;
+        let (plain, udp) = match listen.plain_address(protocol) {
+            Some(address) if listen.has_udp(protocol.plain_key()) => {
+                let (tcp, udp) = graphite::bind_tcp_and_udp(address)?;
                 (vec![tcp], Some(udp))
             }
-            _ => (bind_tcp(protocol.plain())?, None),
+            _ => (bind_tcp(protocol.plain_key())?, None),
         };
         let unix = match &listen.unix {
-            Some(path) if protocol == Protocol::Unix => Some(graphite::UnixSocket::bind(path).await?),
+            Some(path) if protocol == ListenProtocol::Unix => Some(graphite::UnixSocket::bind(path).await?),
             _ => None,
         };
-        let tls = bind_tcp(protocol.tls())?;
+        let tls = bind_tcp(protocol.tls_key())?;
 
-        Ok(Self { protocol, tcp: Listeners::new(plain, tls), udp, unix })
+        Ok(Self { protocol, tcp: TcpListeners::new(plain, tls), udp, unix })
     }
 }
 
-impl Listening {
+impl NodeServers {
     pub(super) fn start(
-        sockets: Vec<Sockets>,
-        backends: Backends,
-        setup: &Setup,
-        clients: &Clients,
-        monitor: &Monitor,
+        sockets: Vec<BoundSockets>,
+        backends: ListenerBackends,
+        setup: &NodeSetup,
+        clients: &ClientLimiter,
+        monitor: &NodeMonitor,
         clock: &Clock,
     ) -> Self {
-        let Backends { stomp, posts, guards: auth, surveyor } = backends;
+        let ListenerBackends { stomp, http_inputs: posts, auth, surveyor } = backends;
         let mut servers = Self {
             servers: Vec::new(),
             stomp: watch::Sender::new(stomp),
-            replaced: Vec::new(),
-            posts: watch::Sender::new(posts),
+            previous_stomp_backends: Vec::new(),
+            http_inputs: watch::Sender::new(posts),
             otlp_collisions: Arc::default(),
-            guards: watch::Sender::new(auth),
+            auth: watch::Sender::new(auth),
             surveyor: watch::Sender::new(surveyor),
             listen: setup.listen.clone(),
             clients: clients.clone(),
@@ -196,110 +207,115 @@ impl Listening {
         };
 
         for protocol_sockets in sockets {
-            servers.serve(protocol_sockets);
+            servers.start_server(protocol_sockets);
         }
         servers
     }
 
     /// Starts the server for a protocol. Add a match arm here for each new input.
-    fn serve(&mut self, sockets: Sockets) {
-        let Sockets { protocol, tcp: listeners, udp, unix } = sockets;
-        let auth = self.guards.subscribe();
-        let tcp = listeners.clone().accepting_with(move || auth.borrow().acceptor(protocol));
+    fn start_server(&mut self, sockets: BoundSockets) {
+        let BoundSockets { protocol, tcp: listeners, udp, unix } = sockets;
+        let auth = self.auth.subscribe();
+        let tcp = listeners.clone().with_acceptor_provider(move || auth.borrow().tls_acceptor(protocol));
 
         let clients = self.clients.clone();
         let clock = self.clock.clone();
-        let intake = self.posts.borrow().intake.clone();
-        let graphite_state =
-            |stop| graphite::SharedState::new(intake.clone(), self.clock.clone(), &self.listen, stop);
+        let intake = self.http_inputs.borrow().intake.clone();
+        let graphite_state = |stop| {
+            graphite::GraphiteListenerState::new(intake.clone(), self.clock.clone(), &self.listen, stop)
+        };
 
         // Allow spare connections, so that a request over the configured limit still gets a response.
         let connection_limit = |input| {
             let clients = self.clients.clone();
-            let spare_connections = files::for_pages();
-            move || clients.connections_max(input) + spare_connections
+            let spare_connections = fd_budget::max_endpoint_connections();
+            move || clients.max_connections(input) + spare_connections
         };
 
-        let name = format!("the listener for {}", protocol.row().title);
+        let name = format!("the listener for {}", protocol.spec().display_name);
         let mut tasks = TaskGroup::default();
         if let Some(udp) = udp {
-            tasks.start(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop));
+            tasks.spawn(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop));
         }
 
         match protocol {
-            Protocol::Stomp => {
-                tasks.start(name, |stop| stomp::serve(tcp, self.stomp.subscribe(), clients, clock, stop))
+            ListenProtocol::Stomp => {
+                tasks.spawn(name, |stop| stomp::serve(tcp, self.stomp.subscribe(), clients, clock, stop))
             }
-            Protocol::Graphite => {
-                tasks.start(name, |stop| graphite::serve_tcp(tcp, clients, graphite_state(stop)))
+            ListenProtocol::Graphite => {
+                tasks.spawn(name, |stop| graphite::serve_tcp(tcp, clients, graphite_state(stop)))
             }
-            Protocol::Pickle => {
-                tasks.start(name, |stop| graphite::serve_pickle(tcp, clients, graphite_state(stop)))
+            ListenProtocol::Pickle => {
+                tasks.spawn(name, |stop| graphite::serve_pickle(tcp, clients, graphite_state(stop)))
             }
-            Protocol::Unix => {
+            ListenProtocol::Unix => {
                 if let Some(unix) = unix {
-                    tasks.start(name, |stop| graphite::serve_unix(unix, clients, graphite_state(stop)));
+                    tasks.spawn(name, |stop| graphite::serve_unix(unix, clients, graphite_state(stop)));
                 }
             }
-            Protocol::Post => {
-                let service = post::service(self.posts.subscribe(), clients, clock);
-                tasks.start(name, |stop| http::serve(tcp, service, connection_limit(Input::Post), stop));
+            ListenProtocol::Post => {
+                let service = post::http_service(self.http_inputs.subscribe(), clients, clock);
+                tasks.spawn(name, |stop| http::serve(tcp, service, connection_limit(InputKind::Post), stop));
             }
-            Protocol::RemoteWrite => {
-                let service = remote_write::service(self.posts.subscribe(), clients);
-                tasks.start(name, |stop| {
-                    http::serve(tcp, service, connection_limit(Input::RemoteWrite), stop)
+            ListenProtocol::RemoteWrite => {
+                let service = remote_write::http_service(self.http_inputs.subscribe(), clients);
+                tasks.spawn(name, |stop| {
+                    http::serve(tcp, service, connection_limit(InputKind::RemoteWrite), stop)
                 });
             }
-            Protocol::Otlp => {
-                let service =
-                    otlp::service(self.posts.subscribe(), clients, Arc::clone(&self.otlp_collisions));
-                tasks.start(name, |stop| {
-                    http::serve(tcp.with_http2(), service, connection_limit(Input::Otlp), stop)
+            ListenProtocol::Otlp => {
+                let service = otlp::http_service(
+                    self.http_inputs.subscribe(),
+                    clients,
+                    Arc::clone(&self.otlp_collisions),
+                );
+                tasks.spawn(name, |stop| {
+                    http::serve(tcp.with_http2(), service, connection_limit(InputKind::Otlp), stop)
                 });
             }
-            Protocol::Pages => {
-                let router = http::pages(self.monitor.clone(), self.surveyor.subscribe());
-                tasks.start(name, |stop| http::serve(tcp, router, files::for_pages, stop));
+            ListenProtocol::Status => {
+                let router = http::status_router(self.monitor.clone(), self.surveyor.subscribe());
+                tasks.spawn(name, |stop| http::serve(tcp, router, fd_budget::max_endpoint_connections, stop));
             }
         }
 
         // The sockets that a drain closes must close with their server.
-        let retained_listeners = if closes(protocol) { Listeners::default() } else { listeners };
+        let retained_listeners =
+            if is_closed_during_drain(protocol) { TcpListeners::default() } else { listeners };
         self.servers.push(ProtocolServer { protocol, tcp: retained_listeners, tasks });
     }
 
-    pub(super) fn tasks(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
+    pub(super) fn task_groups(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
         self.servers.iter_mut().map(|server| &mut server.tasks)
     }
 
     /// Switches all sessions to `backends`.
-    pub(super) fn publish(&mut self, backends: Backends) {
-        self.replaced.retain(|backend| backend.strong_count() > 0);
+    pub(super) fn switch_backends(&mut self, backends: ListenerBackends) {
+        self.previous_stomp_backends.retain(|backend| backend.strong_count() > 0);
         let previous_stomp = Arc::downgrade(&self.stomp.send_replace(backends.stomp));
-        self.replaced.push(previous_stomp);
+        self.previous_stomp_backends.push(previous_stomp);
 
-        self.posts.send_replace(backends.posts);
-        self.guards.send_replace(backends.guards);
+        self.http_inputs.send_replace(backends.http_inputs);
+        self.auth.send_replace(backends.auth);
         self.surveyor.send_replace(backends.surveyor);
     }
 
     /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
-    pub(super) async fn drain(&mut self, backends: Backends) -> Result<()> {
-        let inputs = self.stop_inputs(|protocol| protocol != Protocol::Stomp);
-        self.publish(backends);
+    pub(super) async fn drain(&mut self, backends: ListenerBackends) -> Result<()> {
+        let inputs = self.stop_inputs(|protocol| protocol != ListenProtocol::Stomp);
+        self.switch_backends(backends);
 
         let mut shutdowns = Vec::new();
         for ProtocolServer { protocol, tcp, tasks } in inputs {
             // An HTTP input gets a new server on the same sockets, which rejects metrics.
-            if !closes(protocol) {
-                self.serve(Sockets { protocol, tcp, udp: None, unix: None });
+            if !is_closed_during_drain(protocol) {
+                self.start_server(BoundSockets { protocol, tcp, udp: None, unix: None });
             }
-            shutdowns.push(tasks.finish());
+            shutdowns.push(tasks.shut_down());
         }
 
         // A STOMP session accepts metrics until it switches to the new backend.
-        while self.replaced.iter().any(|backend| backend.strong_count() > 0) {
+        while self.previous_stomp_backends.iter().any(|backend| backend.strong_count() > 0) {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
 
@@ -308,19 +324,19 @@ impl Listening {
     }
 
     /// Cancels a drain.
-    pub(super) async fn reopen(&mut self, backends: Backends) -> Result<()> {
-        self.publish(backends);
+    pub(super) async fn cancel_drain(&mut self, backends: ListenerBackends) -> Result<()> {
+        self.switch_backends(backends);
 
-        for sockets in Sockets::bind_closed(&self.listen).await? {
-            self.serve(sockets);
+        for sockets in BoundSockets::bind_after_drain(&self.listen).await? {
+            self.start_server(sockets);
         }
         Ok(())
     }
 
     /// Stops the servers that ingest metrics. Returns the tasks that serve the status endpoints.
-    pub(super) async fn finish_inputs(&mut self) -> Result<TaskGroup> {
+    pub(super) async fn shut_down_inputs(&mut self) -> Result<TaskGroup> {
         let inputs = self.stop_inputs(|_| true);
-        let shutdowns: Vec<_> = inputs.into_iter().map(|server| server.tasks.finish()).collect();
+        let shutdowns: Vec<_> = inputs.into_iter().map(|server| server.tasks.shut_down()).collect();
         try_join_all(shutdowns).await?;
 
         let status_server = self.servers.pop();
@@ -328,14 +344,14 @@ impl Listening {
     }
 
     /// Signals the selected input servers to stop, and returns them.
-    fn stop_inputs(&mut self, is_selected: impl Fn(Protocol) -> bool) -> Vec<ProtocolServer> {
+    fn stop_inputs(&mut self, is_selected: impl Fn(ListenProtocol) -> bool) -> Vec<ProtocolServer> {
         let inputs: Vec<_> = self
             .servers
-            .extract_if(.., |server| server.protocol.row().takes_metrics && is_selected(server.protocol))
+            .extract_if(.., |server| server.protocol.spec().accepts_metrics && is_selected(server.protocol))
             .collect();
 
         for server in &inputs {
-            server.tasks.stop();
+            server.tasks.request_stop();
         }
         inputs
     }

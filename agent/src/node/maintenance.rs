@@ -13,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fingerprint::FileFingerprint;
 use crate::node::systemd;
-use crate::status::monitor::Monitor;
+use crate::status::monitor::NodeMonitor;
 
 /// The interval for spool maintenance and forecast updates.
-const TICK: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the node checks itself for problems.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const SELF_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the node rechecks a next hop's certificate while it is unknown or about to expire.
-const CERTIFICATES_EVERY: Duration = Duration::from_secs(60);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Waits for the thread of the spool in `dir` to exit. Closes the spool after `stop`.
-pub(super) async fn close_spool(
+pub(super) async fn supervise_spool_thread(
     spool: SpoolHandle,
     thread_exit: oneshot::Receiver<Result<(), SpoolError>>,
     dir: String,
@@ -42,8 +42,12 @@ pub(super) async fn close_spool(
 }
 
 /// Runs spool maintenance and updates the forecasts until `stop`.
-pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: CancellationToken) -> Result<()> {
-    let mut ticker = interval(TICK);
+pub(super) async fn run_spool_maintenance(
+    spool: SpoolHandle,
+    monitor: NodeMonitor,
+    stop: CancellationToken,
+) -> Result<()> {
+    let mut ticker = interval(MAINTENANCE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     while stop.run_until_cancelled(ticker.tick()).await.is_some() {
@@ -51,21 +55,21 @@ pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: Cancellatio
         monitor.tick().await?;
     }
 
-    Ok(monitor.last_tick().await?)
+    Ok(monitor.tick_before_shutdown().await?)
 }
 
 /// Reports the fingerprint of the topology file on disk to the monitor until `stop`.
-pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
+pub(super) async fn watch_topology(monitor: NodeMonitor, stop: CancellationToken) {
     let mut last_file_fingerprint = None;
     let mut topology_fingerprint = None;
 
-    while stop.run_until_cancelled(sleep(TELL_EVERY)).await.is_some() {
+    while stop.run_until_cancelled(sleep(SELF_CHECK_INTERVAL)).await.is_some() {
         let Some(file) = monitor.topology_file() else { continue };
 
         let file_fingerprint = match fs::metadata(&file).await {
             // A pipe cannot be read twice.
-            Ok(metadata) if metadata.is_file() && metadata.len() <= topology::FILE_SIZE_BYTES_MAX => {
-                Some(FileFingerprint::of(&metadata))
+            Ok(metadata) if metadata.is_file() && metadata.len() <= topology::MAX_FILE_SIZE_BYTES => {
+                Some(FileFingerprint::from_metadata(&metadata))
             }
             _ => None,
         };
@@ -78,36 +82,36 @@ pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
                 contents.map(|bytes| topology::fingerprint(&String::from_utf8_lossy(&bytes)));
         }
 
-        monitor.found_in_file(topology_fingerprint.as_deref());
+        monitor.record_disk_fingerprint(topology_fingerprint.as_deref());
     }
 }
 
 /// Reports the node's problems to the log, to systemd and to the next hops until `stop`.
-pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
-    let mut status_line = systemd::StatusLine::default();
-    let mut ticker = interval(TELL_EVERY);
+pub(super) async fn report_problems(monitor: NodeMonitor, stop: CancellationToken) {
+    let mut status_line = systemd::SystemdStatusLine::default();
+    let mut ticker = interval(SELF_CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     while stop.run_until_cancelled(ticker.tick()).await.is_some() {
         // The status endpoints report this error on every request.
-        let Ok(status) = monitor.status(ReadConsistency::Recent).await else { continue };
-        monitor.tell_problems(&status);
-        status_line.show(&status);
+        let Ok(status) = monitor.read_status(ReadConsistency::Recent).await else { continue };
+        monitor.report_problems(&status);
+        status_line.update(&status);
     }
 }
 
 /// Keeps the certificate expiry times of the next hops up to date. Never returns.
-pub(super) async fn watch_next_hop_certificates(monitor: Monitor, clock: Clock) {
+pub(super) async fn watch_next_hop_certificates(monitor: NodeMonitor, clock: Clock) {
     loop {
-        sleep(CERTIFICATES_EVERY).await;
+        sleep(CERTIFICATE_CHECK_INTERVAL).await;
 
-        let mut endpoints: Vec<_> = monitor.watched().tls_endpoints().cloned().collect();
+        let mut endpoints: Vec<_> = monitor.components().tls_endpoints().cloned().collect();
         // A link appears once for each of its queues.
         endpoints.sort_by_cached_key(|tls_endpoint| tls_endpoint.endpoint.to_string());
         endpoints.dedup();
 
         for endpoint in endpoints {
-            endpoint.refresh(clock.now()).await;
+            endpoint.refresh_certificate_expiry(clock.now()).await;
         }
     }
 }

@@ -4,45 +4,45 @@ use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use topology::{Mesh, Topology};
 
 use crate::status::StaleTopology;
-use crate::status::monitor::Monitor;
+use crate::status::monitor::NodeMonitor;
 
 /// Waits for reload signals and loads the topology.
 #[derive(Debug)]
-pub(crate) struct Reloads {
-    on_hangup: Option<(PathBuf, Signal)>,
+pub(crate) struct TopologyReloader {
+    file_and_signal: Option<(PathBuf, Signal)>,
     /// The fingerprint of the last topology that loaded without errors.
     fingerprint: String,
 }
 
-impl Reloads {
+impl TopologyReloader {
     /// Disables reloading.
     #[cfg(any(test, feature = "demo"))]
-    pub(crate) fn never() -> Self {
-        Self { on_hangup: None, fingerprint: String::new() }
+    pub(crate) fn disabled() -> Self {
+        Self { file_and_signal: None, fingerprint: String::new() }
     }
 
     /// Reloads `topology` on each SIGHUP. Signals that arrive during a reload are coalesced. `fingerprint` identifies
     /// the initial topology.
-    pub(crate) fn on_hangup(topology: &Path, fingerprint: String) -> io::Result<Self> {
+    pub(crate) fn listen_for_sighup(topology: &Path, fingerprint: String) -> io::Result<Self> {
         let hangup = signal(SignalKind::hangup())?;
-        Ok(Self { on_hangup: Some((topology.to_owned(), hangup)), fingerprint })
+        Ok(Self { file_and_signal: Some((topology.to_owned(), hangup)), fingerprint })
     }
 
     /// Reports to `monitor` that the node is running the most recently loaded topology.
-    pub(super) fn show_in(&self, monitor: &Monitor) {
-        if let Some((file, _)) = &self.on_hangup {
-            monitor.loaded(file.clone(), self.fingerprint.clone());
+    pub(super) fn report_active_topology(&self, monitor: &NodeMonitor) {
+        if let Some((file, _)) = &self.file_and_signal {
+            monitor.on_topology_loaded(file.clone(), self.fingerprint.clone());
         }
     }
 
     /// Waits for the next signal. Returns the file path, and the mesh or the validation errors. Cancel-safe.
-    pub(super) async fn next(&mut self) -> (PathBuf, Result<Mesh, String>) {
-        let Some((file, hangup)) = &mut self.on_hangup else { return pending().await };
+    pub(super) async fn wait_for_reload(&mut self) -> (PathBuf, Result<Mesh, String>) {
+        let Some((file, hangup)) = &mut self.file_and_signal else { return pending().await };
         hangup.recv().await;
 
         let result = match Topology::load_with_fingerprint(file) {
@@ -57,10 +57,14 @@ impl Reloads {
 }
 
 /// The result of a reload: the changed keys that require a restart, or the errors that caused it to be rejected.
-pub(super) type Outcome = Result<Vec<&'static str>, String>;
+pub(super) type ReloadOutcome = Result<Vec<&'static str>, String>;
 
 /// Logs and returns the reason if `file` was not fully applied.
-pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<StaleTopology> {
+pub(super) fn report_outcome(
+    outcome: ReloadOutcome,
+    file: PathBuf,
+    since_ms: WallTime,
+) -> Option<StaleTopology> {
     let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
 
     match outcome {
@@ -70,7 +74,10 @@ pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<
                 keys = keys.join(", "),
                 "some changes need a restart; until then the old settings stay in use"
             );
-            Some(StaleTopology { after_restart: keys.into_iter().map(str::to_owned).collect(), ..stale })
+            Some(StaleTopology {
+                keys_needing_restart: keys.into_iter().map(str::to_owned).collect(),
+                ..stale
+            })
         }
         Err(errors) => {
             for error in errors.lines() {
@@ -79,7 +86,7 @@ pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<
             tracing::error!("the new topology was rejected; the old one stays in use");
 
             let first_error = errors.lines().next().unwrap_or_default();
-            Some(StaleTopology { fault: Some(first_error.to_owned()), ..stale })
+            Some(StaleTopology { error: Some(first_error.to_owned()), ..stale })
         }
     }
 }

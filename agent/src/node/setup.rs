@@ -8,47 +8,48 @@ use std::time::Duration;
 
 use spool::SpoolConfig;
 use topology::model::{
-    Agent, Collect, Consumer, Database, ExpectedSenders, GraphiteWeb, Limits, Link, Listen, Member, MeshView,
-    Otlp, Poll, Rule, StompUpstream, TlsClient, TlsIdentity, TlsServer, Upstream, User, WhenFull,
+    Agent, ClientLimits, CollectLink, Consumer, Database, ExpectedSenders, GraphiteWeb, Link, ListenSettings,
+    MeshView, OtlpSettings, OverflowPolicy, PollSettings, RosterMember, Rule, StompUpstream,
+    TlsClientSettings, TlsIdentity, TlsServerSettings, Upstream, User,
 };
-use topology::{Mesh, NoSuchNode};
+use topology::{Mesh, UnknownNodeError};
 
-use crate::clients::files::InputFiles;
+use crate::clients::fd_budget::InputFdBudget;
 use crate::delivery::replay::plan::ReplayPlan;
-use crate::delivery::watermark::{Outlet, Plan};
-use crate::ingest::route::Router;
-use crate::links::backlogs::{Backlogs, DrainedBy};
+use crate::delivery::watermark::{MetricOutlet, WatermarkPlan};
+use crate::ingest::route::LineRouter;
+use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
 use crate::links::consume;
-use crate::node::watermark_updater::Asking;
+use crate::node::watermark_updater::PeerQueryConfig;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
-use crate::users::Peers;
+use crate::users::DeclaredPeers;
 
 /// The usual time within which a line is committed when no producer is waiting for a receipt.
-const COMMIT_TIME: Duration = Duration::from_secs(1);
+const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]
-pub(crate) struct Setup {
+pub(crate) struct NodeSetup {
     pub(super) mesh: MeshView,
-    pub(super) node: monitor::Node,
-    pub(super) listen: Listen,
-    pub(super) tls: Option<TlsServer>,
-    pub(super) client_tls: TlsClient,
+    pub(super) node: monitor::NodeIdentity,
+    pub(super) listen: ListenSettings,
+    pub(super) tls: Option<TlsServerSettings>,
+    pub(super) client_tls: TlsClientSettings,
     pub(super) users: Vec<User>,
-    pub(super) limits: Limits,
-    pub(super) files: InputFiles,
-    pub(super) stomp: stomp::Settings,
+    pub(super) limits: ClientLimits,
+    pub(super) fd_budget: InputFdBudget,
+    pub(super) stomp: stomp::StompServerSettings,
     pub(super) rules: Vec<Rule>,
     /// The router, without `rules` attached.
-    pub(super) router: Router,
-    pub(super) otlp: Otlp,
+    pub(super) router: LineRouter,
+    pub(super) otlp: OtlpSettings,
     pub(super) expected_senders: ExpectedSenders,
     pub(super) commit_interval: Option<Duration>,
     pub(crate) spool: SpoolConfig,
-    pub(super) jobs: Vec<Job>,
-    pub(crate) watermarks: Arc<Plan>,
-    pub(crate) replays: ReplayPlan,
+    pub(super) jobs: Vec<NodeJob>,
+    pub(crate) watermark_plan: Arc<WatermarkPlan>,
+    pub(crate) replay_plan: ReplayPlan,
     /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
     pub(crate) expects_new_series: bool,
 }
@@ -57,7 +58,7 @@ pub(crate) struct Setup {
 /// equal job.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most jobs of a large node are links")]
-pub(super) enum Job {
+pub(super) enum NodeJob {
     /// Send the backlogs of a link, given as pairs of backlog name and destination at the next hop.
     Forward {
         link: Link,
@@ -71,38 +72,38 @@ pub(super) enum Job {
         upstream: StompUpstream,
     },
     /// Keep the backlog with this name for subscribers.
-    Serve {
+    ServeSubscribers {
         backlog: String,
         fresh_first: bool,
     },
     /// Collect from a node whose batches come from these origins.
     Collect {
-        from: Collect,
+        from: CollectLink,
         origins: Vec<String>,
     },
     /// Drain a queue into a database.
     Consume(Consumer),
-    Poll(Poll),
+    Poll(PollSettings),
     SelfMetrics,
     /// Watch the listener certificate and the client certificates of the links.
-    Certificates(Option<TlsServer>, Vec<TlsIdentity>),
+    WatchCertificates(Option<TlsServerSettings>, Vec<TlsIdentity>),
     /// Watch the passcode hash files of these users.
-    Users(Vec<User>),
+    WatchUsers(Vec<User>),
 }
 
-impl Job {
+impl NodeJob {
     /// Its name in the log.
     pub(super) fn name(&self) -> String {
         match self {
             Self::Forward { link: Link { name, .. }, .. }
-            | Self::Collect { from: Collect { name, .. }, .. }
+            | Self::Collect { from: CollectLink { name, .. }, .. }
             | Self::Consume(Consumer { name, .. }) => format!("link {name}"),
             Self::ReceiveAcks { broker, .. } => format!("acknowledgements from {broker}"),
-            Self::Serve { backlog, .. } => backlog.clone(),
+            Self::ServeSubscribers { backlog, .. } => backlog.clone(),
             Self::Poll(poll) => format!("poll {}", poll.target),
             Self::SelfMetrics => "self_metrics".to_owned(),
-            Self::Certificates(..) => "tls".to_owned(),
-            Self::Users(_) => "users".to_owned(),
+            Self::WatchCertificates(..) => "tls".to_owned(),
+            Self::WatchUsers(_) => "users".to_owned(),
         }
     }
 
@@ -112,7 +113,7 @@ impl Job {
     }
 
     /// The TLS settings for connecting to its next hop.
-    fn tls(&self) -> Option<&TlsClient> {
+    fn tls(&self) -> Option<&TlsClientSettings> {
         match self {
             Self::Forward { link, .. } => link.upstream.tls(),
             Self::Collect { from, .. } => from.upstream.tls.as_ref(),
@@ -122,50 +123,50 @@ impl Job {
     }
 
     /// The names of the backlogs in the spool that it drains.
-    pub(super) fn backlogs(&self) -> Vec<&str> {
+    pub(super) fn backlog_names(&self) -> Vec<&str> {
         match self {
             Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| name.as_str()).collect(),
-            Self::Serve { backlog, .. } => vec![backlog],
-            Self::Consume(consumer) => consume::backlog(consumer).into_iter().collect(),
+            Self::ServeSubscribers { backlog, .. } => vec![backlog],
+            Self::Consume(consumer) => consume::retry_backlog_name(consumer).into_iter().collect(),
             _ => Vec::new(),
         }
     }
 }
 
-impl Setup {
+impl NodeSetup {
     /// The setup of the agent `name`.
-    pub(crate) fn of_agent(mesh: &Mesh, name: &str) -> Result<Self, NoSuchNode> {
+    pub(crate) fn for_agent(mesh: &Mesh, name: &str) -> Result<Self, UnknownNodeError> {
         let agent = mesh.agent(name)?;
-        let mesh = mesh.view(name);
-        let backlogs = Backlogs::of(&mesh, agent);
+        let mesh = mesh.view_for_node(name);
+        let backlogs = AgentBacklogs::from_topology(&mesh, agent);
 
         Ok(Self {
-            node: monitor::Node {
+            node: monitor::NodeIdentity {
                 mesh: mesh.name.clone(),
                 name: name.to_owned(),
                 kind: NodeKind::Agent,
-                unit: agent.unit(),
+                systemd_unit: agent.systemd_unit(),
             },
             listen: agent.listen.clone(),
             tls: agent.tls.clone(),
             client_tls: agent.client_tls.clone(),
             users: agent.users.clone(),
             limits: agent.limits,
-            files: InputFiles::of(agent, mesh.queues.len()),
+            fd_budget: InputFdBudget::from_agent(agent, mesh.queues.len()),
             stomp: stomp_settings(&mesh, agent),
             rules: agent.rules.clone(),
             otlp: agent.otlp.clone(),
             expected_senders: agent.expected_senders.clone(),
             commit_interval: agent.spool.commit_interval,
             expects_new_series: false,
-            spool: backlogs.spool(&mesh, agent),
-            jobs: jobs(&mesh, agent, &backlogs),
-            replays: ReplayPlan::of_agent(&mesh, agent),
-            watermarks: Arc::new(Plan {
+            spool: backlogs.spool_config(&mesh, agent),
+            jobs: agent_jobs(&mesh, agent, &backlogs),
+            replay_plan: ReplayPlan::for_agent(&mesh, agent),
+            watermark_plan: Arc::new(WatermarkPlan {
                 is_origin: !agent.is_consumer,
                 spools_all_metrics: true,
-                commit_time: COMMIT_TIME + agent.spool.commit_interval.unwrap_or_default(),
-                ..plan_of_watermarks(&mesh, name, backlogs.outlets(&mesh, agent))
+                max_commit_delay: TYPICAL_COMMIT_DELAY + agent.spool.commit_interval.unwrap_or_default(),
+                ..build_watermark_plan(&mesh, name, backlogs.watermark_outlets(&mesh, agent))
             }),
             router: backlogs.router,
             mesh,
@@ -173,38 +174,43 @@ impl Setup {
     }
 
     /// The setup of the consumer `name`, which keeps its dead letters in `dir`.
-    pub(crate) fn of_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, NoSuchNode> {
+    pub(crate) fn for_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, UnknownNodeError> {
         let mut consumer = mesh.consumer(name)?.clone();
-        let mesh = mesh.view(name);
+        let mesh = mesh.view_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
-        let certificate_job = Job::Certificates(consumer.tls.clone(), identity.into_iter().collect());
+        let certificate_job =
+            NodeJob::WatchCertificates(consumer.tls.clone(), identity.into_iter().collect());
 
         // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
-            node: monitor::Node {
+            node: monitor::NodeIdentity {
                 mesh: mesh.name.clone(),
                 name: name.to_owned(),
                 kind: NodeKind::Consumer,
-                unit,
+                systemd_unit: unit,
             },
             listen: std::mem::take(&mut consumer.listen),
             tls: consumer.tls.take(),
             client_tls: std::mem::take(&mut consumer.client_tls),
             users: Vec::new(),
-            limits: Limits::default(),
-            files: InputFiles::UNLIMITED,
-            stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
+            limits: ClientLimits::default(),
+            fd_budget: InputFdBudget::UNLIMITED,
+            stomp: stomp::StompServerSettings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
-            router: Router::new(&[Vec::new()]),
-            otlp: Otlp::default(),
+            router: LineRouter::new(&[Vec::new()]),
+            otlp: OtlpSettings::default(),
             expected_senders: ExpectedSenders::default(),
             commit_interval: None,
             expects_new_series: false,
-            watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
-            spool: consume::spool(&consumer, dir),
-            replays: ReplayPlan::of_consumer(&mesh, &consumer),
-            jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificate_job],
+            watermark_plan: Arc::new(build_watermark_plan(
+                &mesh,
+                name,
+                vec![consume::database_outlet(&consumer)],
+            )),
+            spool: consume::spool_config(&consumer, dir),
+            replay_plan: ReplayPlan::for_consumer(&mesh, &consumer),
+            jobs: vec![NodeJob::Consume(Consumer { host: None, ..consumer }), certificate_job],
             mesh,
         })
     }
@@ -214,7 +220,7 @@ impl Setup {
     }
 
     /// The roster entry of this node.
-    fn own_member(&self) -> Option<&Member> {
+    fn own_member(&self) -> Option<&RosterMember> {
         self.mesh.roster.members.iter().find(|member| member.name == self.node.name)
     }
 
@@ -228,8 +234,8 @@ impl Setup {
         let mut webs = Vec::new();
         for job in &self.jobs {
             let database = match job {
-                Job::Forward { link, .. } => link.upstream.database(),
-                Job::Consume(consumer) => Some(&consumer.database),
+                NodeJob::Forward { link, .. } => link.upstream.database(),
+                NodeJob::Consume(consumer) => Some(&consumer.database),
                 _ => None,
             };
             let Some(graphite) = database.and_then(Database::graphite) else { continue };
@@ -244,43 +250,53 @@ impl Setup {
     }
 
     /// The settings for querying competing consumers.
-    pub(super) fn asking(&self) -> Asking {
-        Asking { machine: self.own_member().and_then(Member::machine), tls: self.client_tls.clone() }
+    pub(super) fn peer_query_config(&self) -> PeerQueryConfig {
+        PeerQueryConfig {
+            machine: self.own_member().and_then(RosterMember::machine_name),
+            tls: self.client_tls.clone(),
+        }
     }
 
     /// The setup of the same node in another `mesh`.
-    pub(super) fn find_in(&self, mesh: &Mesh) -> Result<Self, NoSuchNode> {
+    pub(super) fn rebuild_from(&self, mesh: &Mesh) -> Result<Self, UnknownNodeError> {
         let name = &self.node.name;
         if self.is_agent() {
-            Self::of_agent(mesh, name)
+            Self::for_agent(mesh, name)
         } else {
-            Self::of_consumer(mesh, name, self.spool.dir.clone())
+            Self::for_consumer(mesh, name, self.spool.dir.clone())
         }
     }
 
     /// The jobs to run. A drain stops the jobs that ingest metrics.
-    pub(super) fn jobs(&self, is_draining: bool) -> impl Iterator<Item = &Job> {
+    pub(super) fn active_jobs(&self, is_draining: bool) -> impl Iterator<Item = &NodeJob> {
         self.jobs.iter().filter(move |job| !(is_draining && job.is_input()))
     }
 
     /// The names of the links that an operator can pause.
     pub(super) fn link_names(&self) -> Vec<&str> {
         let names = self.jobs.iter().filter_map(|job| match job {
-            Job::Forward { link, .. } => Some(link.name.as_str()),
-            Job::Collect { from, .. } => Some(from.name.as_str()),
+            NodeJob::Forward { link, .. } => Some(link.name.as_str()),
+            NodeJob::Collect { from, .. } => Some(from.name.as_str()),
             _ => None,
         });
         names.collect()
     }
 
     /// The TLS settings of links that no link in `old` used.
-    pub(super) fn new_tls<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a TlsClient> {
-        let is_new = |tls: &&TlsClient| old.jobs.iter().all(|job| job.tls() != Some(tls));
-        self.jobs.iter().filter_map(Job::tls).filter(|tls| **tls != TlsClient::default()).filter(is_new)
+    pub(super) fn added_tls_settings<'a>(
+        &'a self,
+        old: &'a Self,
+    ) -> impl Iterator<Item = &'a TlsClientSettings> {
+        let is_new = |tls: &&TlsClientSettings| old.jobs.iter().all(|job| job.tls() != Some(tls));
+        self.jobs
+            .iter()
+            .filter_map(NodeJob::tls)
+            .filter(|tls| **tls != TlsClientSettings::default())
+            .filter(is_new)
     }
 
     /// Keeps the `old` values of the settings that require a restart. Returns the keys that differ.
-    pub(super) fn keep_until_restart(&mut self, old: &Self) -> Vec<&'static str> {
+    pub(super) fn keep_restart_only_settings(&mut self, old: &Self) -> Vec<&'static str> {
         let mut changed_keys = Vec::new();
 
         if self.listen != old.listen {
@@ -303,14 +319,14 @@ impl Setup {
     /// old addresses unprotected.
     fn keep_listeners(&mut self, old: &Self) {
         self.listen.clone_from(&old.listen);
-        self.files = old.files;
+        self.fd_budget = old.fd_budget;
         self.users.clone_from(&old.users);
         self.tls.clone_from(&old.tls);
 
         for job in &mut self.jobs {
             match job {
-                Job::Certificates(tls, _) => tls.clone_from(&old.tls),
-                Job::Users(users) => users.clone_from(&old.users),
+                NodeJob::WatchCertificates(tls, _) => tls.clone_from(&old.tls),
+                NodeJob::WatchUsers(users) => users.clone_from(&old.users),
                 _ => {}
             }
         }
@@ -322,12 +338,12 @@ impl Setup {
         if let (Some(new_member), Some(old_member)) = (new_member, old_member) {
             new_member.http = old_member.http;
             new_member.https = old_member.https;
-            new_member.wants_certificate = old_member.wants_certificate;
+            new_member.requires_client_certificate = old_member.requires_client_certificate;
         }
     }
 
     /// The backlogs that expect acknowledgements from a broker queue that `next` no longer sends to.
-    pub(super) fn leaving_their_queue(&self, next: &Self) -> Vec<&str> {
+    pub(super) fn backlogs_leaving_broker_queue(&self, next: &Self) -> Vec<&str> {
         let mut backlogs = Vec::new();
         for link in self.spool.links.iter().filter(|link| link.awaits_acks) {
             let is_queue_in_use =
@@ -340,9 +356,9 @@ impl Setup {
     }
 
     /// Summarizes the changes from `old`.
-    pub(super) fn differences(&self, old: &Self) -> Vec<String> {
-        let old_names: Vec<_> = old.jobs.iter().map(Job::name).collect();
-        let new_names: Vec<_> = self.jobs.iter().map(Job::name).collect();
+    pub(super) fn describe_changes(&self, old: &Self) -> Vec<String> {
+        let old_names: Vec<_> = old.jobs.iter().map(NodeJob::name).collect();
+        let new_names: Vec<_> = self.jobs.iter().map(NodeJob::name).collect();
 
         let mut differences = Vec::new();
         for (name, job) in old_names.iter().zip(&old.jobs) {
@@ -379,54 +395,53 @@ impl Setup {
     }
 }
 
-fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
+fn agent_jobs(mesh: &MeshView, agent: &Agent, backlogs: &AgentBacklogs) -> Vec<NodeJob> {
     // A link inherits `when_full`, but only the spool uses it. Normalize it, so a change does not restart the job.
-    let forward_job = |link: &Link| Job::Forward {
-        link: Link { when_full: WhenFull::Refuse, ..link.clone() },
+    let forward_job = |link: &Link| NodeJob::Forward {
+        link: Link { when_full: OverflowPolicy::Refuse, ..link.clone() },
         backlogs: Vec::new(),
         acknowledged: Vec::new(),
     };
-    let mut jobs: Vec<Job> = agent.forward.iter().map(forward_job).collect();
+    let mut jobs: Vec<NodeJob> = agent.forward.iter().map(forward_job).collect();
 
     // At this point, the index of a link is also the index of its job.
     for backlog in &backlogs.all {
-        let name = backlog.link.name.clone();
+        let name = backlog.config.name.clone();
         match &backlog.drained_by {
-            DrainedBy::Link { link, destination } => {
-                if let Job::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
-                    if backlog.link.awaits_acks {
+            BacklogDrainer::Link { link, destination } => {
+                if let NodeJob::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
+                    if backlog.config.awaits_acks {
                         acknowledged.push(name.clone());
                     }
                     backlogs.push((name, destination.clone()));
                 }
             }
-            DrainedBy::Subscribers => {
-                jobs.push(Job::Serve { backlog: name, fresh_first: backlog.link.fresh_first })
-            }
+            BacklogDrainer::Subscribers => jobs
+                .push(NodeJob::ServeSubscribers { backlog: name, fresh_first: backlog.config.fresh_first }),
         }
     }
 
-    jobs.extend(ack_receivers(&jobs));
+    jobs.extend(ack_receiver_jobs(&jobs));
     for from in &agent.collect {
-        let origins = mesh.collected.get(&from.from).cloned().unwrap_or_default();
-        jobs.push(Job::Collect { from: from.clone(), origins });
+        let origins = mesh.collected_origins.get(&from.from).cloned().unwrap_or_default();
+        jobs.push(NodeJob::Collect { from: from.clone(), origins });
     }
-    jobs.extend(agent.poll.iter().cloned().map(Job::Poll));
+    jobs.extend(agent.poll.iter().cloned().map(NodeJob::Poll));
     if mesh.self_metrics {
-        jobs.push(Job::SelfMetrics);
+        jobs.push(NodeJob::SelfMetrics);
     }
 
     let identities = jobs.iter().filter_map(|job| job.tls()?.identity.clone()).collect();
-    jobs.push(Job::Certificates(agent.tls.clone(), identities));
-    jobs.push(Job::Users(agent.users.clone()));
+    jobs.push(NodeJob::WatchCertificates(agent.tls.clone(), identities));
+    jobs.push(NodeJob::WatchUsers(agent.users.clone()));
     jobs
 }
 
 /// One job for each broker through which `jobs` expect acknowledgements. It logs in like the first such link.
-fn ack_receivers(jobs: &[Job]) -> Vec<Job> {
+fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
     let mut brokers = BTreeMap::new();
     for job in jobs {
-        if let Job::Forward { link, acknowledged, .. } = job
+        if let NodeJob::Forward { link, acknowledged, .. } = job
             && let Upstream::Stomp(upstream) = &link.upstream
             && !acknowledged.is_empty()
         {
@@ -434,34 +449,35 @@ fn ack_receivers(jobs: &[Job]) -> Vec<Job> {
         }
     }
 
-    brokers.into_iter().map(|(broker, upstream)| Job::ReceiveAcks { broker, upstream }).collect()
+    brokers.into_iter().map(|(broker, upstream)| NodeJob::ReceiveAcks { broker, upstream }).collect()
 }
 
 /// The watermark plan for a `node` that is not an origin.
-fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
+fn build_watermark_plan(mesh: &MeshView, node: &str, outlets: Vec<MetricOutlet>) -> WatermarkPlan {
     let members = &mesh.roster.members;
-    let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competitors).collect();
+    let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competing_consumers).collect();
 
-    let mut plan = Plan {
+    let mut plan = WatermarkPlan {
         mesh: mesh.name.clone(),
         node: node.to_owned(),
         sites: members.iter().map(|member| member.name.clone()).collect(),
-        has_figures: mesh.self_metrics,
+        has_self_metrics: mesh.self_metrics,
         feeds: mesh.feeds.clone(),
         outlets,
         competitors: members.iter().filter(|member| competitors.contains(&member.name)).cloned().collect(),
-        ..Plan::default()
+        ..WatermarkPlan::default()
     };
 
     // For each origin that this node writes to a database, count all nodes that write it there.
     let Some(own_member) = members.iter().find(|member| member.name == node) else { return plan };
-    for (database, origins) in &own_member.written {
-        let writers: Vec<_> = members.iter().filter(|member| member.written.contains_key(database)).collect();
+    for (database, origins) in &own_member.origins_by_database {
+        let writers: Vec<_> =
+            members.iter().filter(|member| member.origins_by_database.contains_key(database)).collect();
 
         for origin in origins {
             let writer_groups: Vec<_> = writers
                 .iter()
-                .filter(|writer| writer.written[database].contains(origin))
+                .filter(|writer| writer.origins_by_database[database].contains(origin))
                 .map(|writer| &writer.consumer_group)
                 .collect();
             let is_one_group =
@@ -471,20 +487,20 @@ fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan
             if is_one_group {
                 plan.written_by_one_group.insert(key.clone());
             }
-            plan.writers.insert(key, writer_groups.len());
+            plan.writer_counts.insert(key, writer_groups.len());
         }
     }
     plan
 }
 
-fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::Settings {
+fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::StompServerSettings {
     let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
-    stomp::Settings {
-        serves: agent.serve,
-        needs_subscribers: mesh.fetchers.iter().any(Vec::is_empty),
-        peers: Peers::new(&mesh.peers),
+    stomp::StompServerSettings {
+        accepts_subscribers: agent.serve,
+        needs_subscribers: mesh.subscribers_by_queue.iter().any(Vec::is_empty),
+        trusted_peers: DeclaredPeers::new(&mesh.inbound_peers),
         next_hops: agent.forward.iter().flat_map(|link| link.to.clone()).collect(),
-        ..stomp::Settings::new(&mesh.name, &agent.name, destinations)
+        ..stomp::StompServerSettings::new(&mesh.name, &agent.name, destinations)
     }
 }
 
@@ -494,47 +510,47 @@ mod tests {
 
     use super::*;
 
-    fn agent(text: &str) -> Setup {
+    fn agent_setup(text: &str) -> NodeSetup {
         let text =
             format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ a: {{ {text} }} }}");
-        Setup::of_agent(&Topology::parse(&text).unwrap(), "a").unwrap()
+        NodeSetup::for_agent(&Topology::parse(&text).unwrap(), "a").unwrap()
     }
 
     /// Otherwise a reload could remove authentication from a listening port.
     #[test]
-    fn listeners_that_stay_keep_their_guards() {
-        let old = agent("users: { x: { passcode_hash_file: /x } }, listen: { stomp: 0.0.0.0:1 }");
-        let mut new = agent("open: true, listen: { stomp: 0.0.0.0:2 }");
-        assert_eq!(new.keep_until_restart(&old), ["listen", "users and tls"]);
+    fn listeners_that_stay_keep_their_authentication() {
+        let old = agent_setup("users: { x: { passcode_hash_file: /x } }, listen: { stomp: 0.0.0.0:1 }");
+        let mut new = agent_setup("open: true, listen: { stomp: 0.0.0.0:2 }");
+        assert_eq!(new.keep_restart_only_settings(&old), ["listen", "users and tls"]);
         assert_eq!(new.listen, old.listen);
         assert_eq!(new.users, old.users);
         assert_eq!(new.jobs, old.jobs);
 
-        let mut new = agent("listen: { stomp: 0.0.0.0:1 }, open: true");
-        assert!(new.keep_until_restart(&old).is_empty());
+        let mut new = agent_setup("listen: { stomp: 0.0.0.0:1 }, open: true");
+        assert!(new.keep_restart_only_settings(&old).is_empty());
         assert!(new.users.is_empty(), "the same listeners get the new users");
     }
 
     /// Otherwise `/mesh.json` would treat the public port as loopback-only.
     #[test]
     fn the_roster_has_the_listeners_that_stay() {
-        let old = agent("open: true, listen: { stomp: 127.0.0.1:2, http: 0.0.0.0:1 }");
-        let mut new = agent("listen: { stomp: 127.0.0.1:2, http: 127.0.0.1:1 }");
+        let old = agent_setup("open: true, listen: { stomp: 127.0.0.1:2, http: 0.0.0.0:1 }");
+        let mut new = agent_setup("listen: { stomp: 127.0.0.1:2, http: 127.0.0.1:1 }");
 
-        assert_eq!(new.keep_until_restart(&old), ["listen"]);
+        assert_eq!(new.keep_restart_only_settings(&old), ["listen"]);
         assert_eq!(new.mesh.roster, old.mesh.roster);
     }
 
     #[test]
     fn the_log_names_each_difference() {
-        let old = agent("forward: [{ to: eu }, { name: g, to: 'graphite://g', match: 'a.**' }]");
-        let new = agent(
+        let old = agent_setup("forward: [{ to: eu }, { name: g, to: 'graphite://g', match: 'a.**' }]");
+        let new = agent_setup(
             "forward: [{ to: eu, max_rate: 5/s }, { name: h, to: 'graphite://g', match: 'a.**' }], \
              limits: { connections: 5 }, spool: { max_size: 1GiB }",
         );
 
         let expected = ["link eu changed", "link g removed", "link h added", "limits", "spool"];
-        assert_eq!(new.differences(&old), expected);
-        assert!(old.differences(&old).is_empty());
+        assert_eq!(new.describe_changes(&old), expected);
+        assert!(old.describe_changes(&old).is_empty());
     }
 }

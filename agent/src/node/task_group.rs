@@ -16,23 +16,26 @@ pub(crate) struct TaskGroup {
 
 impl TaskGroup {
     /// Starts a task that cannot fail. `work` receives the cancellation token.
-    pub(crate) fn start<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
+    pub(crate) fn spawn<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.try_start(name, |stop| work(stop).map(Ok));
+        self.spawn_fallible(name, |stop| work(stop).map(Ok));
     }
 
     /// Starts a task that needs no cleanup: `work` is dropped when the group stops.
     pub(crate) fn spawn_cancellable(&mut self, name: impl Into<String>, work: impl Future + Send + 'static) {
-        self.start(name, |stop| async move {
+        self.spawn(name, |stop| async move {
             stop.run_until_cancelled(work).await;
         });
     }
 
     /// Starts a fallible task. `work` receives the cancellation token.
-    pub(crate) fn try_start<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
-    where
+    pub(crate) fn spawn_fallible<F>(
+        &mut self,
+        name: impl Into<String>,
+        work: impl FnOnce(CancellationToken) -> F,
+    ) where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let name = name.into();
@@ -41,12 +44,12 @@ impl TaskGroup {
     }
 
     /// Signals the tasks to stop.
-    pub(crate) fn stop(&self) {
+    pub(crate) fn request_stop(&self) {
         self.stop.cancel();
     }
 
     /// Waits until a task exits early, and returns an error that names it. Never completes if there are no tasks.
-    async fn first_end(&mut self) -> anyhow::Error {
+    async fn wait_for_early_exit(&mut self) -> anyhow::Error {
         match self.tasks.join_next().await {
             Some(Ok((name, Ok(())))) => anyhow!("{name} exited unexpectedly"),
             Some(Ok((name, Err(error)))) => error.context(format!("{name} failed")),
@@ -56,8 +59,8 @@ impl TaskGroup {
     }
 
     /// Signals the tasks to stop, and waits until they have exited.
-    pub(crate) async fn finish(mut self) -> Result<()> {
-        self.stop();
+    pub(crate) async fn shut_down(mut self) -> Result<()> {
+        self.request_stop();
 
         while let Some(exit) = self.tasks.join_next().await {
             let (name, result) = exit.context("a task panicked")?;
@@ -68,8 +71,8 @@ impl TaskGroup {
 }
 
 /// Waits until a task in any group exits early, and returns an error that names it. Cancel-safe.
-pub(crate) async fn first_end(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
-    let exits = groups.into_iter().map(|group| Box::pin(group.first_end()));
+pub(crate) async fn wait_for_any_exit(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
+    let exits = groups.into_iter().map(|group| Box::pin(group.wait_for_early_exit()));
     let (error, ..) = select_all(exits).await;
     error
 }

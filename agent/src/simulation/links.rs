@@ -4,39 +4,55 @@ use std::sync::Arc;
 
 use forwarder::sink::graphite::HungEndpoints;
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
-use forwarder::source::subscription::{DriverEnd, Subscription};
-use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
-use forwarder::{Connect, Epoch, LinkWatch, Paced, Retry, keep_fetching};
+use forwarder::source::subscription::{StompSubscription, SubscriptionExit};
+use forwarder::stomp::{
+    BackslashEscaping, StompClientConnection, StompClientSettings, StompHandshakeError, StompLogin,
+};
+use forwarder::{Connect, Epoch, LinkWatch, PacedSource, ReconnectBackoff, consume_with_reconnect};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, Upstream};
 
-use super::network::World;
+use super::network::SimulatedNetwork;
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::consume::Consuming;
-use crate::links::subscriber::Subscriber;
+use crate::links::consume::ConsumerTask;
+use crate::links::subscriber::UpstreamSubscriber;
 use crate::links::uplink::GraphiteUplink;
 
 /// Opens sessions with a simulated agent or broker.
-pub(super) trait Dial:
-    Connect<Session = Connection<DuplexStream>, Error = HandshakeError> + Clone + Sync
+pub(super) trait SimulatedConnect:
+    Connect<Session = StompClientConnection<DuplexStream>, Error = StompHandshakeError> + Clone + Sync
 {
 }
 
-impl<T: Connect<Session = Connection<DuplexStream>, Error = HandshakeError> + Clone + Sync> Dial for T {}
+impl<T: Connect<Session = StompClientConnection<DuplexStream>, Error = StompHandshakeError> + Clone + Sync>
+    SimulatedConnect for T
+{
+}
 
-pub(super) async fn log_in(
+pub(super) async fn open_stomp_session(
     stream: DuplexStream,
     node: &str,
-) -> Result<Connection<DuplexStream>, HandshakeError> {
-    let login = Login { host: "/".to_owned(), login: None, passcode: None, node: Some(node.to_owned()) };
-    Connection::open(stream, "upstream", &login, Spelling::AsIs, &StompSettings::default()).await
+) -> Result<StompClientConnection<DuplexStream>, StompHandshakeError> {
+    let login = StompLogin { host: "/".to_owned(), login: None, passcode: None, node: Some(node.to_owned()) };
+    StompClientConnection::open(
+        stream,
+        "upstream",
+        &login,
+        BackslashEscaping::Unescaped,
+        &StompClientSettings::default(),
+    )
+    .await
 }
 
 /// Runs a link until `stop`.
-pub(super) async fn push(sender: BacklogSender, connector: impl Dial, stop: CancellationToken) {
+pub(super) async fn run_link(
+    sender: BacklogSender,
+    connector: impl SimulatedConnect,
+    stop: CancellationToken,
+) {
     let Upstream::Stomp(upstream) = &sender.link.upstream else {
         unreachable!("databases need no STOMP connector")
     };
@@ -44,10 +60,10 @@ pub(super) async fn push(sender: BacklogSender, connector: impl Dial, stop: Canc
         None
     } else {
         let run = Epoch(fastrand::u128(..).to_be_bytes());
-        Some(sender.start_run(run))
+        Some(sender.start_send_seq_run(run))
     };
 
-    let new_uplink = |lane| Sending {
+    let new_uplink = |lane| SimulatedUplink {
         settings: sender.stomp_settings(upstream, lane, send_seqs.clone()),
         connector: connector.clone(),
     };
@@ -55,19 +71,19 @@ pub(super) async fn push(sender: BacklogSender, connector: impl Dial, stop: Canc
 }
 
 /// Runs a consumer until `stop`. It writes to the Graphite of `world`.
-pub(super) async fn consume(
-    task: Consuming,
-    connector: impl Dial,
-    world: World,
+pub(super) async fn run_consumer(
+    task: ConsumerTask,
+    connector: impl SimulatedConnect,
+    world: SimulatedNetwork,
     watch: LinkWatch,
     stop: CancellationToken,
 ) {
     let Consumer { name, database, pacing, .. } = &task.consumer;
     let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
-    let (subscribers, delivery_observer) = task.subscribers();
+    let (subscribers, delivery_observer) = task.create_subscribers();
 
     let lanes = subscribers.into_iter().map(async |subscriber| {
-        let restart_observer = task.observer();
+        let restart_observer = task.create_restart_observer();
         let graphite = GraphiteUplink::new(
             name,
             upstream,
@@ -78,42 +94,49 @@ pub(super) async fn consume(
             Arc::clone(&restart_observer),
         );
 
-        let watch = subscriber.watch(&watch);
-        let source = Subscribing { subscriber, connector: connector.clone() };
-        let consume_lane = keep_fetching(graphite, Retry::default(), source, Retry::default(), &watch, &stop);
+        let watch = subscriber.lane_watch(&watch);
+        let source = SimulatedSubscriber { subscriber, connector: connector.clone() };
+        let consume_lane = consume_with_reconnect(
+            graphite,
+            ReconnectBackoff::default(),
+            source,
+            ReconnectBackoff::default(),
+            &watch,
+            &stop,
+        );
         restart_observer.probe_during(consume_lane, &world).await;
     });
 
-    delivery_observer.acknowledge(join_all(lanes).map(drop), connector.clone()).await;
+    delivery_observer.run_with_acks(join_all(lanes).map(drop), connector.clone()).await;
 }
 
 /// Subscribes over simulated connections.
-struct Subscribing<D> {
-    subscriber: Subscriber,
+struct SimulatedSubscriber<D> {
+    subscriber: UpstreamSubscriber,
     connector: D,
 }
 
-impl<D: Dial> Connect for Subscribing<D> {
-    type Session = (Paced<Subscription>, BoxFuture<'static, DriverEnd>);
-    type Error = HandshakeError;
+impl<D: SimulatedConnect> Connect for SimulatedSubscriber<D> {
+    type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
+    type Error = StompHandshakeError;
 
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
+    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
         let connection = self.connector.connect().await?;
         Ok(self.subscriber.subscribe(connection))
     }
 }
 
 /// Sends over simulated connections.
-struct Sending<D> {
+struct SimulatedUplink<D> {
     settings: StompSinkSettings,
     connector: D,
 }
 
-impl<D: Dial> Connect for Sending<D> {
+impl<D: SimulatedConnect> Connect for SimulatedUplink<D> {
     type Session = StompSink<DuplexStream>;
-    type Error = HandshakeError;
+    type Error = StompHandshakeError;
 
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
+    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
         let connection = self.connector.connect().await?;
         Ok(StompSink::new(connection, self.settings.clone()))
     }

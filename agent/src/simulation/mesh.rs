@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use forwarder::stomp::{Connection, HandshakeError};
-use forwarder::wire::NewsFeed;
-use forwarder::{Clock, Connect, LinkWatch, Pace, Period, Wall};
-use spool::{LinkIndex, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
+use forwarder::stomp::{StompClientConnection, StompHandshakeError};
+use forwarder::wire::SenderStatusFeed;
+use forwarder::{Clock, Connect, LinkPacer, LinkWatch, TimeRange, WallTime};
+use spool::{LinkIndex, LinkReport, QueueSubscribers, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle};
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -18,26 +18,26 @@ use tokio_util::sync::CancellationToken;
 use topology::Topology;
 use topology::model;
 
-use super::graphite::line;
-use super::links::{consume, log_in, push};
-use super::network::{FIRST_PORT, World};
-use super::scenario::{Episode, Route, Scenario};
+use super::graphite::numbered_line;
+use super::links::{open_stomp_session, run_consumer, run_link};
+use super::network::{FIRST_PORT, SimulatedNetwork};
+use super::scenario::{Scenario, ScenarioRoute, TrafficEpisode};
 use super::{LINE_BYTES, create_spool_dir};
 use crate::delivery::DeliveryState;
 use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::Intake;
-use crate::ingest::route::Router;
+use crate::ingest::route::LineRouter;
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::backlogs::{Backlogs, DrainedBy};
-use crate::links::consume::Consuming;
-use crate::metrics::Metrics;
-use crate::node::setup::Setup;
-use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
-use crate::peers::Neighbours;
-use crate::stomp::{self, Backend};
-use crate::users::{Peers, Users};
+use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
+use crate::links::consume::ConsumerTask;
+use crate::metrics::NodeMetrics;
+use crate::node::setup::NodeSetup;
+use crate::node::watermark_updater::{WATERMARK_UPDATE_INTERVAL, WatermarkUpdater};
+use crate::peers::PeerTracker;
+use crate::stomp::{self, StompBackend};
+use crate::users::{DeclaredPeers, Users};
 
-pub(super) const BEGIN_MS: i64 = 1_700_000_000_000;
+pub(super) const START_TIME_MS: i64 = 1_700_000_000_000;
 /// The index of the queue that carries the traffic.
 const GRAPHITE_QUEUE: usize = 0;
 /// The index of a queue that is never drained.
@@ -45,30 +45,30 @@ const OTHER_QUEUE: usize = 1;
 /// The spool does not mistake up to a minute between ticks for a clock step.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) struct Mesh {
+pub(super) struct SimulatedMesh {
     /// The first agent ingests the traffic.
-    agents: Vec<Agent>,
+    agents: Vec<SimulatedAgent>,
     watches: Vec<LinkWatch>,
     /// The tracker of the node that writes to Graphite.
     watermark_tracker: WatermarkTracker,
     now_ms: Arc<AtomicI64>,
-    began: Instant,
+    started_at: Instant,
     _dir: TempDir,
 }
 
-struct Agent {
+struct SimulatedAgent {
     spool: SpoolHandle,
-    router: Router,
+    router: LineRouter,
     intake: Intake,
     delivery: DeliveryState,
     /// The backlog names for the first queue. The second queue is never drained.
-    backlogs: Vec<String>,
+    backlog_names: Vec<String>,
     senders: Vec<BacklogSender>,
-    server: watch::Receiver<Arc<Backend>>,
+    server: watch::Receiver<Arc<StompBackend>>,
 }
 
-fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
-    let ports = (FIRST_PORT..).take(scenario.ports());
+fn build_topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
+    let ports = (FIRST_PORT..).take(scenario.port_count());
     let addresses: Vec<String> = ports.clone().map(|port| format!("127.0.0.1:{port}")).collect();
     let graphite = if scenario.shards == 1 {
         format!("to: 'graphite://{}'", addresses[0])
@@ -82,8 +82,8 @@ fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
     if let Some(rate) = scenario.max_rate {
         keys.push(format!("max_rate: {rate}/s"));
     }
-    if !scenario.keys.is_empty() {
-        keys.push(scenario.keys.to_owned());
+    if !scenario.link_keys.is_empty() {
+        keys.push(scenario.link_keys.to_owned());
     }
     let keys = keys.join(", ");
     let link = format!("forward: {{ name: graphite, {graphite}, {keys} }}");
@@ -95,9 +95,11 @@ fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
         )
     };
     let nodes = match scenario.route {
-        Route::Direct => agent("edge", &link),
-        Route::Hub => agent("edge", &format!("forward: {{ to: hub, {order} }}")) + &agent("hub", &link),
-        Route::Consumer => {
+        ScenarioRoute::Direct => agent("edge", &link),
+        ScenarioRoute::Hub => {
+            agent("edge", &format!("forward: {{ to: hub, {order} }}")) + &agent("hub", &link)
+        }
+        ScenarioRoute::Consumer => {
             agent("edge", "serve: true")
                 + &format!("consumers: {{ c: {{ from: edge, graphite: {addresses:?}, {keys} }} }}")
         }
@@ -107,23 +109,23 @@ fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
     Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors:?}"))
 }
 
-impl Mesh {
-    pub(super) fn start(scenario: &Scenario, network: &World) -> Self {
+impl SimulatedMesh {
+    pub(super) fn start(scenario: &Scenario, network: &SimulatedNetwork) -> Self {
         let dir = create_spool_dir();
-        let mesh = topology(scenario, &dir);
-        let now_ms = Arc::new(AtomicI64::new(BEGIN_MS));
+        let mesh = build_topology(scenario, &dir);
+        let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
         let clock = Clock::manual(Arc::clone(&now_ms));
 
         let mut agents = Vec::new();
         let mut senders = Vec::new();
         for config in &mesh.agents {
-            let mut agent = Agent::start(&mesh, config, network, &clock);
+            let mut agent = SimulatedAgent::start(&mesh, config, network, &clock);
             senders.append(&mut agent.senders);
             agents.push(agent);
         }
 
-        let connector = |agent: &Agent, node: &str| Dialler {
-            world: network.clone(),
+        let connector = |agent: &SimulatedAgent, node: &str| SimulatedAgentConnector {
+            network: network.clone(),
             server: agent.server.clone(),
             node: node.to_owned(),
             clock: clock.clone(),
@@ -131,33 +133,36 @@ impl Mesh {
         let mut watches = Vec::new();
         for sender in senders {
             watches.push(sender.watch.clone());
-            if scenario.route == Route::Hub && sender.node == "edge" {
+            if scenario.route == ScenarioRoute::Hub && sender.node == "edge" {
                 let hub = &agents[1];
-                spawn_local(push(sender, connector(hub, "edge"), CancellationToken::new()));
+                spawn_local(run_link(sender, connector(hub, "edge"), CancellationToken::new()));
             } else {
-                spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
+                spawn_local(async move { sender.run(CancellationToken::new()).await.unwrap() });
             }
         }
 
         let mut watermark_tracker = agents.last().unwrap().delivery.watermarks.clone();
         for consumer in &mesh.consumers {
-            let setup = Setup::of_consumer(&mesh, "c", dir.path().join("c")).unwrap();
+            let setup = NodeSetup::for_consumer(&mesh, "c", dir.path().join("c")).unwrap();
             let delivery = start_watermark_updates(&setup, &agents[0].spool, &clock);
             watermark_tracker = delivery.watermarks.clone();
 
-            let watch =
-                LinkWatch::new("c", clock.clone(), Metrics::new().unwrap().link_observer("c", "consumer"));
+            let watch = LinkWatch::new(
+                "c",
+                clock.clone(),
+                NodeMetrics::new().unwrap().link_observer("c", "consumer"),
+            );
             let intake = &agents[0].intake;
-            let task = Consuming {
-                neighbours: Neighbours::none(),
-                written: Default::default(),
+            let task = ConsumerTask {
+                peers: PeerTracker::empty(),
+                written_batches: Default::default(),
                 mesh: mesh.name.clone(),
                 consumer: consumer.clone(),
                 intake: intake.clone(),
                 delivery,
                 clock: clock.clone(),
             };
-            spawn_local(consume(
+            spawn_local(run_consumer(
                 task,
                 connector(&agents[0], "c"),
                 network.clone(),
@@ -167,48 +172,48 @@ impl Mesh {
             watches.push(watch);
         }
 
-        Self { agents, watches, watermark_tracker, now_ms, began: Instant::now(), _dir: dir }
+        Self { agents, watches, watermark_tracker, now_ms, started_at: Instant::now(), _dir: dir }
     }
 
-    pub(super) fn watches(&self) -> &[LinkWatch] {
+    pub(super) fn link_watches(&self) -> &[LinkWatch] {
         &self.watches
     }
 
-    pub(super) fn now(&self) -> Wall {
-        Wall(self.now_ms.load(Ordering::Relaxed))
+    pub(super) fn now(&self) -> WallTime {
+        WallTime(self.now_ms.load(Ordering::Relaxed))
     }
 
     /// Returns Graphite's watermark for the first agent's metrics.
-    pub(super) fn complete_until(&self) -> Option<Wall> {
-        let watermarks = self.watermark_tracker.shown(self.now());
+    pub(super) fn watermark(&self) -> Option<WallTime> {
+        let watermarks = self.watermark_tracker.views(self.now());
         let watermark = watermarks.iter().find(|watermark| watermark.origin == "edge")?;
         watermark.until_ms
     }
 
     /// Commits the lines with these numbers at the first agent.
-    pub(super) async fn accept(&self, numbers: Range<usize>, episode: &Episode) {
-        let Agent { spool, router, .. } = &self.agents[0];
+    pub(super) async fn accept_lines(&self, numbers: Range<usize>, episode: &TrafficEpisode) {
+        let SimulatedAgent { spool, router, .. } = &self.agents[0];
         let now_ms = self.now_ms.load(Ordering::Relaxed);
 
         let mut batches = Vec::new();
         let mut add_batches = |queue, text: &str| {
-            for chunk in router.pieces(queue, text.as_bytes()) {
+            for chunk in router.route_canonical_lines(queue, text.as_bytes()) {
                 let batch = RawBatch {
                     lines: u32::try_from(chunk.lines.len() / LINE_BYTES).unwrap(),
                     raw: chunk.lines.into_owned(),
-                    accepted_at: Period::from_ms(now_ms, now_ms),
+                    accepted_at: TimeRange::from_ms(now_ms, now_ms),
                     ..RawBatch::default()
                 };
                 batches.push(batch.seal(chunk.link_set));
             }
         };
 
-        for start in numbers.clone().step_by(episode.lines_a_batch) {
-            let end = numbers.end.min(start + episode.lines_a_batch);
-            let text: String = (start..end).map(line).collect();
+        for start in numbers.clone().step_by(episode.lines_per_batch) {
+            let end = numbers.end.min(start + episode.lines_per_batch);
+            let text: String = (start..end).map(numbered_line).collect();
             add_batches(GRAPHITE_QUEUE, &text);
             if episode.is_interleaved {
-                add_batches(OTHER_QUEUE, &line(0));
+                add_batches(OTHER_QUEUE, &numbered_line(0));
             }
         }
 
@@ -217,8 +222,8 @@ impl Mesh {
 
     /// Runs each node's once-per-second maintenance.
     pub(super) async fn tick(&self) {
-        let elapsed_ms = i64::try_from(self.began.elapsed().as_millis()).unwrap();
-        self.now_ms.store(BEGIN_MS + elapsed_ms, Ordering::Relaxed);
+        let elapsed_ms = i64::try_from(self.started_at.elapsed().as_millis()).unwrap();
+        self.now_ms.store(START_TIME_MS + elapsed_ms, Ordering::Relaxed);
 
         for agent in &self.agents {
             agent.spool.tick().await.unwrap();
@@ -229,7 +234,7 @@ impl Mesh {
     }
 
     /// Advances time without traffic.
-    pub(super) async fn idle(&self, duration: Duration) {
+    pub(super) async fn idle_for(&self, duration: Duration) {
         for _ in 0..duration.as_secs() / IDLE_TICK_INTERVAL.as_secs() {
             sleep(IDLE_TICK_INTERVAL).await;
             self.tick().await;
@@ -237,90 +242,92 @@ impl Mesh {
     }
 
     /// The counters of each agent's links.
-    async fn links(&self) -> Vec<Vec<LinkReport>> {
+    async fn link_reports(&self) -> Vec<Vec<LinkReport>> {
         let mut reports = Vec::new();
-        for Agent { spool, backlogs, .. } in &self.agents {
+        for SimulatedAgent { spool, backlog_names: backlogs, .. } in &self.agents {
             let links = spool.report().await.unwrap().links;
             reports.push(links.into_iter().filter(|link| backlogs.contains(&link.name)).collect());
         }
         reports
     }
 
-    async fn sum(&self, lines: impl Fn(&LinkReport) -> i64) -> usize {
-        let total: i64 = self.links().await.iter().flatten().map(lines).sum();
+    async fn sum_over_links(&self, lines: impl Fn(&LinkReport) -> i64) -> usize {
+        let total: i64 = self.link_reports().await.iter().flatten().map(lines).sum();
         total.try_into().unwrap()
     }
 
-    pub(super) async fn waiting(&self) -> usize {
-        self.sum(|link| link.backlog.lines + link.aside.lines).await
+    pub(super) async fn undelivered_lines(&self) -> usize {
+        self.sum_over_links(|link| link.backlog.lines + link.set_aside.lines).await
     }
 
-    pub(super) async fn dropped(&self) -> usize {
-        self.sum(dropped).await
+    pub(super) async fn dropped_lines(&self) -> usize {
+        self.sum_over_links(dropped_lines).await
     }
 
     /// Whether the first agent's first link delivered fewer stored bytes than the agent accepted.
-    pub(super) async fn has_shrunk(&self) -> bool {
+    pub(super) async fn has_compacted(&self) -> bool {
         let accepted = self.agents[0].spool.report().await.unwrap().accepted;
-        self.links().await[0][0].delivered.bytes < accepted.bytes
+        self.link_reports().await[0][0].delivered.bytes < accepted.bytes
     }
 
     /// Checks that each agent has delivered or dropped exactly the lines it received.
     pub(super) async fn check_counters(&self, accepted_lines: usize) {
-        for links in self.links().await {
-            let settled_lines: i64 = links.iter().map(|link| link.delivered.lines + dropped(link)).sum();
+        for links in self.link_reports().await {
+            let settled_lines: i64 =
+                links.iter().map(|link| link.delivered.lines + dropped_lines(link)).sum();
             assert_eq!(usize::try_from(settled_lines), Ok(accepted_lines), "{links:?}");
         }
     }
 }
 
 /// Starts the periodic watermark updates for the node with this `setup`.
-fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> DeliveryState {
+fn start_watermark_updates(setup: &NodeSetup, spool: &SpoolHandle, clock: &Clock) -> DeliveryState {
     let delivery = DeliveryState::default();
-    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermarks));
+    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermark_plan));
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
-    delivery.watermarks.follow(Arc::new(plan));
+    delivery.watermarks.reconfigure(Arc::new(plan));
 
     let mut updater = WatermarkUpdater::new(&delivery, spool.clone(), clock.clone());
     spawn_local(async move {
         loop {
-            updater.round().await;
-            sleep(ROUND).await;
+            updater.update().await;
+            sleep(WATERMARK_UPDATE_INTERVAL).await;
         }
     });
     delivery
 }
 
-fn dropped(link: &LinkReport) -> i64 {
+fn dropped_lines(link: &LinkReport) -> i64 {
     link.dropped.values().map(|amount| amount.lines).sum()
 }
 
-impl Agent {
-    fn start(mesh: &model::Mesh, agent: &model::Agent, network: &World, clock: &Clock) -> Self {
-        let view = mesh.view(&agent.name);
-        let metrics = Arc::new(Metrics::new().unwrap());
-        let backlogs = Backlogs::of(&view, agent);
+impl SimulatedAgent {
+    fn start(mesh: &model::Mesh, agent: &model::Agent, network: &SimulatedNetwork, clock: &Clock) -> Self {
+        let view = mesh.view_for_node(&agent.name);
+        let metrics = Arc::new(NodeMetrics::new().unwrap());
+        let backlogs = AgentBacklogs::from_topology(&view, agent);
 
         // The length of an encoded frame depends on the epoch, so it comes from the seed.
         let epoch = forwarder::Epoch(std::array::from_fn(|_| fastrand::u8(..)));
-        let spool = Spool::open_with_epoch(backlogs.spool(&view, agent), clock.now(), epoch).unwrap();
+        let spool = Spool::open_with_epoch(backlogs.spool_config(&view, agent), clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        spawn_local(async { thread.run_here().await.unwrap() });
+        spawn_local(async { thread.run_as_task().await.unwrap() });
 
         let router = backlogs.router.clone();
         let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let sealer = intake.clone();
-        spawn_local(async move { sealer.keep_sealing(CancellationToken::new()).await });
-        let delivery = start_watermark_updates(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
+        spawn_local(async move { sealer.run_batch_sealers(CancellationToken::new()).await });
+        let delivery =
+            start_watermark_updates(&NodeSetup::for_agent(mesh, &agent.name).unwrap(), &spool, clock);
 
         let mut senders = Vec::new();
         let mut subscribers = Vec::new();
         for (index, backlog) in backlogs.all.iter().enumerate() {
-            let observer = metrics.link_observer(&backlog.link.name, "agent");
+            let observer = metrics.link_observer(&backlog.config.name, "agent");
             match &backlog.drained_by {
-                DrainedBy::Subscribers => {
-                    subscribers.push(Subscribers::new(
+                BacklogDrainer::Subscribers => {
+                    subscribers.push(QueueSubscribers::new(
                         spool.clone(),
                         LinkIndex(index),
                         SUBSCRIBER_BACKOFF,
@@ -328,8 +335,10 @@ impl Agent {
                         clock.clone(),
                     ));
                 }
-                DrainedBy::Link { link: link_index, destination } if backlog.queue == GRAPHITE_QUEUE => {
-                    let name = &backlog.link.name;
+                BacklogDrainer::Link { link: link_index, destination }
+                    if backlog.queue_index == GRAPHITE_QUEUE =>
+                {
+                    let name = &backlog.config.name;
                     let link = &agent.forward[*link_index];
                     senders.push(BacklogSender {
                         mesh: view.name.clone(),
@@ -338,30 +347,35 @@ impl Agent {
                         destination: destination.clone(),
                         spool: spool.clone(),
                         backlog: LinkIndex(index),
-                        pace: Pace::new(link.pacing.max_rate),
+                        pacer: LinkPacer::new(link.pacing.max_rate),
                         intake: intake.clone(),
-                        news: NewsFeed::none(),
+                        sender_status: SenderStatusFeed::empty(),
                         acks: None,
-                        watermarks: delivery.watermarks.watermarks_of(name),
+                        watermarks: delivery.watermarks.subscribe(name),
                         watch: LinkWatch::new(name, clock.clone(), observer),
                         network: Arc::new(network.clone()),
-                        observer: delivery.replays.observer(name, link.upstream.database(), clock, || ()),
+                        restart_observer: delivery.replays.new_restart_observer(
+                            name,
+                            link.upstream.database(),
+                            clock,
+                            || (),
+                        ),
                     });
                 }
-                DrainedBy::Link { .. } => {}
+                BacklogDrainer::Link { .. } => {}
             }
         }
 
         let queues = view.queues.iter().map(|queue| queue.name.clone()).collect();
-        let settings = stomp::Settings {
-            serves: agent.serve,
-            peers: Peers::new(&view.peers),
+        let settings = stomp::StompServerSettings {
+            accepts_subscribers: agent.serve,
+            trusted_peers: DeclaredPeers::new(&view.inbound_peers),
             delivery: delivery.clone(),
-            ..stomp::Settings::new(&view.name, &agent.name, queues)
+            ..stomp::StompServerSettings::new(&view.name, &agent.name, queues)
         };
-        let backend = Backend {
+        let backend = StompBackend {
             settings: Arc::new(settings),
-            users: Users::everybody(),
+            users: Users::without_authentication(),
             intake: intake.clone(),
             subscribers: subscribers.into(),
         };
@@ -370,29 +384,29 @@ impl Agent {
         let backlog_names = backlogs
             .all
             .into_iter()
-            .filter(|backlog| backlog.queue == GRAPHITE_QUEUE)
-            .map(|backlog| backlog.link.name)
+            .filter(|backlog| backlog.queue_index == GRAPHITE_QUEUE)
+            .map(|backlog| backlog.config.name)
             .collect();
-        Self { spool, router, intake, delivery, backlogs: backlog_names, senders, server }
+        Self { spool, router, intake, delivery, backlog_names, senders, server }
     }
 }
 
 /// Opens STOMP sessions with an agent, as `node`.
 #[derive(Clone)]
-struct Dialler {
-    world: World,
-    server: watch::Receiver<Arc<Backend>>,
+struct SimulatedAgentConnector {
+    network: SimulatedNetwork,
+    server: watch::Receiver<Arc<StompBackend>>,
     node: String,
     clock: Clock,
 }
 
-impl Connect for Dialler {
-    type Session = Connection<DuplexStream>;
-    type Error = HandshakeError;
+impl Connect for SimulatedAgentConnector {
+    type Session = StompClientConnection<DuplexStream>;
+    type Error = StompHandshakeError;
 
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        let [client_stream, server_stream] = self.world.pipe();
-        spawn_local(stomp::serve_one(server_stream, self.server.clone(), self.clock.clone()));
-        log_in(client_stream, &self.node).await
+    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
+        let [client_stream, server_stream] = self.network.open_stream_pair();
+        spawn_local(stomp::serve_one_session(server_stream, self.server.clone(), self.clock.clone()));
+        open_stomp_session(client_stream, &self.node).await
     }
 }

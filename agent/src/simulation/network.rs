@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use forwarder::dial::{CONNECT_TIMEOUT, TcpState, Unreachable};
-use forwarder::sink::graphite::{Dialling, Network, Socket};
+use forwarder::connect::{CONNECT_TIMEOUT, TcpState, UnreachableError};
+use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, SocketConnector};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::sync::{Notify, mpsc};
@@ -21,15 +21,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use topology::model::Endpoint;
 
 use super::LINE_BYTES;
-use super::graphite::{Cache, Ledger};
-use super::scenario::{Fault, FaultKind, Scenario};
+use super::graphite::{GraphiteReadLedger, SimulatedCarbonCache};
+use super::scenario::{InjectedFault, InjectedFaultKind, Scenario};
 
 /// The port of the first shard or endpoint.
 pub(super) const FIRST_PORT: u16 = 3000;
 /// TCP keepalive closes a connection after a network outage of this length.
-const KEEPALIVE: Duration = Duration::from_secs(35);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Process wake-up latency, during which a half-close may arrive.
-const WAKES_UP: Duration = Duration::from_millis(2);
+const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 /// A proxy whose Graphite is down reads this many bytes.
 const PROXY_BUFFER_BYTES: usize = 100 * 1024;
 /// A proxy whose Graphite is down closes a connection at this age.
@@ -43,53 +43,53 @@ const PIPE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The network and Graphite. Clones share them.
 #[derive(Clone)]
-pub(super) struct World {
-    state: Arc<Mutex<State>>,
+pub(super) struct SimulatedNetwork {
+    state: Arc<Mutex<NetworkState>>,
     event_scheduled: Arc<Notify>,
 }
 
-struct State {
+struct NetworkState {
     scenario: Scenario,
     /// The event queue, ordered by time and then by scheduling order.
-    steps: BTreeMap<(Instant, u64), Step>,
-    planned: u64,
-    connections: BTreeMap<u64, Connection>,
-    dials: u64,
+    events: BTreeMap<(Instant, u64), NetworkEvent>,
+    last_event_seq: u64,
+    connections: BTreeMap<u64, SimulatedConnection>,
+    connections_opened: u64,
     /// The active fault on each port.
-    faults: Vec<Option<FaultKind>>,
+    faults: Vec<Option<InjectedFaultKind>>,
     /// The current or most recent network outage.
-    cut: Range<Instant>,
+    outage: Range<Instant>,
     path_free_at: Instant,
-    cache: Cache,
+    cache: SimulatedCarbonCache,
     /// The connection that was read last.
-    read_last: u64,
-    /// Whether a [`Step::Read`] is scheduled.
-    is_reading: bool,
-    ledger: Ledger,
+    last_read_id: u64,
+    /// Whether a [`NetworkEvent::Read`] is scheduled.
+    is_read_scheduled: bool,
+    ledger: GraphiteReadLedger,
 }
 
-enum Step {
-    Begin(Fault),
-    End(Fault),
+enum NetworkEvent {
+    BeginFault(InjectedFault),
+    EndFault(InjectedFault),
     Read,
     /// Transmits a connection's next segment.
-    Send(u64),
+    SendSegment(u64),
     /// An empty segment is the FIN.
-    Arrive(u64, Vec<u8>),
+    ReceiveSegment(u64, Vec<u8>),
     Acknowledge(u64, usize),
     /// The client receives the server's FIN, or an error.
     Close(u64, SocketEnd),
     /// The pickle port has read a plaintext line.
-    Refuse(u64),
+    RejectPlaintext(u64),
     /// The server checks its timeouts.
-    Expire(u64),
+    CheckTimeouts(u64),
 }
 
-impl Step {
+impl NetworkEvent {
     /// Whether the event is the arrival of a packet, which an outage delays.
     fn is_packet(&self) -> bool {
         match self {
-            Self::Arrive(..) | Self::Acknowledge(..) => true,
+            Self::ReceiveSegment(..) | Self::Acknowledge(..) => true,
             Self::Close(_, end) => *end != SocketEnd::TimedOut,
             _ => false,
         }
@@ -104,12 +104,12 @@ enum SocketEnd {
     TimedOut,
 }
 
-struct Connection {
+struct SimulatedConnection {
     port: usize,
     opened_at: Instant,
 
     // Client side.
-    unsent: Vec<u8>,
+    send_buffer: Vec<u8>,
     is_fin_unsent: bool,
     is_sending: bool,
     state: TcpState,
@@ -118,17 +118,17 @@ struct Connection {
     waker: Option<Waker>,
 
     // Server side. The unread bytes include bytes in transit.
-    unread: usize,
-    received: Vec<u8>,
+    unread_bytes: usize,
+    receive_buffer: Vec<u8>,
     half_closed_at: Option<Instant>,
-    read_at: Instant,
+    last_read_at: Instant,
     is_forgotten: bool,
     is_closed: bool,
 }
 
-impl Connection {
+impl SimulatedConnection {
     fn has_pending_output(&self) -> bool {
-        !self.unsent.is_empty() || self.is_fin_unsent
+        !self.send_buffer.is_empty() || self.is_fin_unsent
     }
 
     fn wake_client(&mut self) {
@@ -140,7 +140,7 @@ impl Connection {
     /// Returns since when the client has been waiting for a sign of life from Graphite.
     fn unresponsive_since(&self, scenario: &Scenario) -> Option<Instant> {
         if scenario.has_kernel_confirmation() {
-            return if self.unsent.is_empty() { None } else { Some(self.read_at) };
+            return if self.send_buffer.is_empty() { None } else { Some(self.last_read_at) };
         }
 
         // Graphite has not even responded on an empty connection. Its FIN counts as one byte.
@@ -149,67 +149,67 @@ impl Connection {
     }
 }
 
-impl World {
+impl SimulatedNetwork {
     pub(super) fn start(scenario: &Scenario) -> Self {
         let now = Instant::now();
-        let state = State {
+        let state = NetworkState {
             scenario: scenario.clone(),
-            steps: BTreeMap::new(),
-            planned: 0,
+            events: BTreeMap::new(),
+            last_event_seq: 0,
             connections: BTreeMap::new(),
-            dials: 0,
-            faults: vec![None; scenario.ports() * scenario.backends],
-            cut: now..now,
+            connections_opened: 0,
+            faults: vec![None; scenario.port_count() * scenario.backends],
+            outage: now..now,
             path_free_at: now,
-            cache: Cache::new(scenario),
-            read_last: 0,
-            is_reading: false,
-            ledger: Ledger::default(),
+            cache: SimulatedCarbonCache::new(scenario),
+            last_read_id: 0,
+            is_read_scheduled: false,
+            ledger: GraphiteReadLedger::default(),
         };
 
         let network = Self { state: Arc::new(Mutex::new(state)), event_scheduled: Arc::new(Notify::new()) };
-        spawn_local(network.clone().run());
+        spawn_local(network.clone().run_event_loop());
         network
     }
 
-    async fn run(self) {
+    async fn run_event_loop(self) {
         loop {
-            let next_event_at = self.state.lock().take_steps(Instant::now());
+            let next_event_at = self.state.lock().run_due_events(Instant::now());
             timeout_at(next_event_at, self.event_scheduled.notified()).await.ok();
         }
     }
 
     /// Changes the state from outside the event loop, and wakes the loop if there are new events.
-    fn change<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
+    fn update_state<T>(&self, update: impl FnOnce(&mut NetworkState) -> T) -> T {
         let mut state = self.state.lock();
-        let previous_seq = state.planned;
+        let previous_seq = state.last_event_seq;
         let result = update(&mut state);
 
-        if state.planned > previous_seq {
+        if state.last_event_seq > previous_seq {
             self.event_scheduled.notify_one();
         }
         result
     }
 
-    pub(super) fn plan(&self, starts_at: Instant, fault: Fault) {
-        self.change(|state| state.plan(starts_at, Step::Begin(fault)));
+    pub(super) fn schedule_fault(&self, starts_at: Instant, fault: InjectedFault) {
+        self.update_state(|state| state.schedule(starts_at, NetworkEvent::BeginFault(fault)));
     }
 
     /// Starts a fault on all ports now.
-    pub(super) fn inject_fault(&self, kind: FaultKind, duration: Duration) {
-        let fault = Fault { kind, port: None, at: Duration::ZERO, lasts: duration };
-        self.plan(Instant::now(), fault);
+    pub(super) fn inject_fault(&self, kind: InjectedFaultKind, duration: Duration) {
+        let fault = InjectedFault { kind, port: None, start: Duration::ZERO, duration };
+        self.schedule_fault(Instant::now(), fault);
     }
 
-    pub(super) fn ledger<T>(&self, read: impl FnOnce(&Ledger) -> T) -> T {
+    pub(super) fn with_ledger<T>(&self, read: impl FnOnce(&GraphiteReadLedger) -> T) -> T {
         read(&self.state.lock().ledger)
     }
 
     /// Whether Graphite has been unresponsive for `duration`, which makes it indistinguishable from a hung server.
-    pub(super) fn is_mute_for(&self, duration: Duration) -> bool {
+    pub(super) fn is_graphite_unresponsive_for(&self, duration: Duration) -> bool {
         let state = self.state.lock();
         let is_paused = state.cache.paused_until(Instant::now()).is_some();
-        if is_paused && state.cache.read_at().elapsed() >= duration {
+        if is_paused && state.cache.last_read_at().elapsed() >= duration {
             return true;
         }
 
@@ -220,32 +220,36 @@ impl World {
             .any(|since| since.elapsed() >= duration)
     }
 
-    pub(super) fn dials(&self) -> u64 {
-        self.state.lock().dials
+    pub(super) fn connections_opened(&self) -> u64 {
+        self.state.lock().connections_opened
     }
 
     fn is_in_outage(&self) -> bool {
-        Instant::now() < self.state.lock().cut.end
+        Instant::now() < self.state.lock().outage.end
     }
 
     /// Creates a connection between two nodes. It has the path's latency, and breaks if it is used during an outage.
-    pub(super) fn pipe(&self) -> [DuplexStream; 2] {
+    pub(super) fn open_stream_pair(&self) -> [DuplexStream; 2] {
         let (client, client_relay) = tokio::io::duplex(PIPE_BUFFER_BYTES);
         let (server, server_relay) = tokio::io::duplex(PIPE_BUFFER_BYTES);
         let (from_client, to_client) = tokio::io::split(client_relay);
         let (from_server, to_server) = tokio::io::split(server_relay);
 
         // The end of either direction closes the connection.
-        let outbound = self.clone().relay(from_client, to_server);
-        let inbound = self.clone().relay(from_server, to_client);
+        let outbound = self.clone().copy_with_latency(from_client, to_server);
+        let inbound = self.clone().copy_with_latency(from_server, to_client);
         spawn_local(futures_util::future::select(Box::pin(outbound), Box::pin(inbound)));
 
         [client, server]
     }
 
-    async fn relay(self, mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) {
+    async fn copy_with_latency(
+        self,
+        mut reader: impl AsyncRead + Unpin,
+        mut writer: impl AsyncWrite + Unpin,
+    ) {
         let (chunk_sender, mut chunk_receiver) = mpsc::channel(100_000);
-        let latency = self.state.lock().scenario.delay;
+        let latency = self.state.lock().scenario.latency;
 
         let read_loop = async move {
             let mut chunk = Vec::with_capacity(64 * 1024);
@@ -275,61 +279,61 @@ impl World {
             return Err(ErrorKind::TimedOut);
         }
 
-        let round_trip = self.state.lock().scenario.delay * 2;
+        let round_trip = self.state.lock().scenario.latency * 2;
         sleep(round_trip).await;
-        self.change(|state| state.accept(usize::from(port - FIRST_PORT)))
+        self.update_state(|state| state.accept_connection(usize::from(port - FIRST_PORT)))
     }
 }
 
-impl Network for World {
-    fn dial(&self, endpoint: Endpoint) -> Dialling {
+impl SocketConnector for SimulatedNetwork {
+    fn connect(&self, endpoint: Endpoint) -> ConnectFuture {
         let network = self.clone();
         Box::pin(async move {
             let address = SocketAddr::from(([127, 0, 0, 1], endpoint.port));
             match network.open_connection(endpoint.port).await {
-                Ok(id) => Ok((Box::new(NearEnd { world: network, id }) as Box<dyn Socket>, address)),
-                Err(kind) => Err(Unreachable { endpoint, attempts: vec![(Some(address), kind.into())] }),
+                Ok(id) => Ok((Box::new(SimulatedSocket { network, id }) as Box<dyn GraphiteSocket>, address)),
+                Err(kind) => Err(UnreachableError { endpoint, attempts: vec![(Some(address), kind.into())] }),
             }
         })
     }
 }
 
-impl State {
-    fn plan(&mut self, due_at: Instant, event: Step) {
-        self.planned += 1;
-        self.steps.insert((due_at, self.planned), event);
+impl NetworkState {
+    fn schedule(&mut self, due_at: Instant, event: NetworkEvent) {
+        self.last_event_seq += 1;
+        self.events.insert((due_at, self.last_event_seq), event);
     }
 
     /// Runs the events that are due. Returns the time of the next event.
-    fn take_steps(&mut self, now: Instant) -> Instant {
-        while let Some(entry) = self.steps.first_entry() {
+    fn run_due_events(&mut self, now: Instant) -> Instant {
+        while let Some(entry) = self.events.first_entry() {
             let (due_at, seq) = *entry.key();
             if due_at > now {
                 return due_at;
             }
 
             let event = entry.remove();
-            if event.is_packet() && self.cut.contains(&due_at) {
+            if event.is_packet() && self.outage.contains(&due_at) {
                 // TCP retransmits a lost segment after the outage.
-                self.steps.insert((self.cut.end, seq), event);
+                self.events.insert((self.outage.end, seq), event);
             } else {
-                self.take(event, now);
+                self.handle_event(event, now);
             }
         }
         now + IDLE_INTERVAL
     }
 
-    fn take(&mut self, event: Step, now: Instant) {
+    fn handle_event(&mut self, event: NetworkEvent, now: Instant) {
         match event {
-            Step::Begin(fault) => self.begin(fault, now),
-            Step::End(fault) => self.end_fault(fault, now),
-            Step::Read => self.read(now),
-            Step::Send(id) => self.send(id, now),
-            Step::Arrive(id, bytes) => self.arrive(id, &bytes, now),
-            Step::Acknowledge(id, bytes) => self.on_ack(id, bytes),
-            Step::Close(id, end) => self.close_client_side(id, end, now),
-            Step::Refuse(id) => self.close(id, SocketEnd::Fin, now),
-            Step::Expire(id) => self.expire(id, now),
+            NetworkEvent::BeginFault(fault) => self.begin_fault(fault, now),
+            NetworkEvent::EndFault(fault) => self.end_fault(fault, now),
+            NetworkEvent::Read => self.read_connections(now),
+            NetworkEvent::SendSegment(id) => self.send_segment(id, now),
+            NetworkEvent::ReceiveSegment(id, bytes) => self.receive_segment(id, &bytes, now),
+            NetworkEvent::Acknowledge(id, bytes) => self.on_ack(id, bytes),
+            NetworkEvent::Close(id, end) => self.close_client_side(id, end, now),
+            NetworkEvent::RejectPlaintext(id) => self.close_server_side(id, SocketEnd::Fin, now),
+            NetworkEvent::CheckTimeouts(id) => self.check_timeouts(id, now),
         }
     }
 
@@ -351,67 +355,70 @@ impl State {
             self.wake_reader(now);
         }
 
-        self.forget_if_over(id);
+        self.remove_if_closed(id);
     }
 
-    fn forget_if_over(&mut self, id: u64) {
+    fn remove_if_closed(&mut self, id: u64) {
         let Some(connection) = self.connections.get(&id) else { return };
         if connection.is_dropped && connection.is_closed {
             self.connections.remove(&id);
         }
     }
 
-    fn ports(&self, fault: Fault) -> Range<usize> {
+    fn affected_ports(&self, fault: InjectedFault) -> Range<usize> {
         match fault.port {
             Some(port) => port..port + 1,
             None => 0..self.faults.len(),
         }
     }
 
-    fn begin(&mut self, fault: Fault, now: Instant) {
-        self.plan(now + fault.lasts, Step::End(fault));
-        if fault.kind == FaultKind::Cut {
-            self.begin_outage(fault.lasts, now);
+    fn begin_fault(&mut self, fault: InjectedFault, now: Instant) {
+        self.schedule(now + fault.duration, NetworkEvent::EndFault(fault));
+        if fault.kind == InjectedFaultKind::NetworkOutage {
+            self.begin_outage(fault.duration, now);
             return;
         }
 
-        for port in self.ports(fault) {
+        for port in self.affected_ports(fault) {
             self.faults[port] = Some(fault.kind);
         }
 
-        let process_survives = matches!(fault.kind, FaultKind::Freeze | FaultKind::Block | FaultKind::Forget);
+        let process_survives = matches!(
+            fault.kind,
+            InjectedFaultKind::Freeze | InjectedFaultKind::Block | InjectedFaultKind::IgnoreNewConnections
+        );
         if !process_survives {
-            self.end_process(fault, now);
+            self.stop_graphite_process(fault, now);
         }
     }
 
     fn begin_outage(&mut self, duration: Duration, now: Instant) {
-        self.cut = now..now + duration;
+        self.outage = now..now + duration;
 
-        if duration > KEEPALIVE {
+        if duration > KEEPALIVE_TIMEOUT {
             let ids: Vec<u64> = self.connections.keys().copied().collect();
             for id in ids {
-                self.plan(now + KEEPALIVE, Step::Close(id, SocketEnd::TimedOut));
+                self.schedule(now + KEEPALIVE_TIMEOUT, NetworkEvent::Close(id, SocketEnd::TimedOut));
             }
         }
     }
 
-    fn end_fault(&mut self, fault: Fault, now: Instant) {
+    fn end_fault(&mut self, fault: InjectedFault, now: Instant) {
         // The process on the pickle port exits when its fault ends.
-        if fault.kind == FaultKind::PicklePort {
-            self.end_process(fault, now);
+        if fault.kind == InjectedFaultKind::PicklePort {
+            self.stop_graphite_process(fault, now);
         }
 
-        for port in self.ports(fault) {
+        for port in self.affected_ports(fault) {
             self.faults[port] = None;
         }
         self.wake_reader(now);
     }
 
-    fn end_process(&mut self, fault: Fault, now: Instant) {
+    fn stop_graphite_process(&mut self, fault: InjectedFault, now: Instant) {
         self.ledger.lose_cache();
 
-        let ports = self.ports(fault);
+        let ports = self.affected_ports(fault);
         let ids: Vec<u64> = self
             .connections
             .iter()
@@ -419,87 +426,87 @@ impl State {
             .map(|(&id, _)| id)
             .collect();
         for id in ids {
-            let has_unread_bytes = !self.connections[&id].received.is_empty();
-            let end = if fault.kind == FaultKind::Kill && has_unread_bytes {
+            let has_unread_bytes = !self.connections[&id].receive_buffer.is_empty();
+            let end = if fault.kind == InjectedFaultKind::Kill && has_unread_bytes {
                 SocketEnd::Reset
             } else {
                 SocketEnd::Fin
             };
-            self.close(id, end, now);
+            self.close_server_side(id, end, now);
         }
     }
 
-    fn accept(&mut self, frontend_port: usize) -> Result<u64, ErrorKind> {
+    fn accept_connection(&mut self, frontend_port: usize) -> Result<u64, ErrorKind> {
         // A load balancer picks its backends round-robin.
-        let backend = usize::try_from(self.dials).unwrap() % self.scenario.backends;
+        let backend = usize::try_from(self.connections_opened).unwrap() % self.scenario.backends;
         let port = frontend_port + backend;
-        if matches!(self.faults[port], Some(FaultKind::Kill | FaultKind::Terminate)) {
+        if matches!(self.faults[port], Some(InjectedFaultKind::Kill | InjectedFaultKind::Terminate)) {
             return Err(ErrorKind::ConnectionRefused);
         }
 
         let now = Instant::now();
-        let connection = Connection {
+        let connection = SimulatedConnection {
             port,
             opened_at: now,
-            unsent: Vec::new(),
+            send_buffer: Vec::new(),
             is_fin_unsent: false,
             is_sending: false,
             state: TcpState { is_window_open: true, ..TcpState::default() },
             end: None,
             is_dropped: false,
             waker: None,
-            unread: 0,
-            received: Vec::new(),
+            unread_bytes: 0,
+            receive_buffer: Vec::new(),
             half_closed_at: None,
-            read_at: now,
-            is_forgotten: self.faults[port] == Some(FaultKind::Forget),
+            last_read_at: now,
+            is_forgotten: self.faults[port] == Some(InjectedFaultKind::IgnoreNewConnections),
             is_closed: false,
         };
 
-        self.dials += 1;
-        let id = self.dials;
+        self.connections_opened += 1;
+        let id = self.connections_opened;
         self.connections.insert(id, connection);
-        self.expire(id, now);
+        self.check_timeouts(id, now);
         Ok(id)
     }
 
     /// Closes the server side of a connection.
-    fn close(&mut self, id: u64, end: SocketEnd, now: Instant) {
+    fn close_server_side(&mut self, id: u64, end: SocketEnd, now: Instant) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if !connection.is_closed {
             connection.is_closed = true;
-            self.plan(now + self.scenario.delay, Step::Close(id, end));
+            self.schedule(now + self.scenario.latency, NetworkEvent::Close(id, end));
         }
     }
 
     /// Closes a connection that has timed out, or schedules the next check.
-    fn expire(&mut self, id: u64, now: Instant) {
+    fn check_timeouts(&mut self, id: u64, now: Instant) {
         let Some(connection) = self.connections.get(&id) else { return };
         if connection.is_closed {
             return;
         }
 
-        let is_at_proxy = self.faults[connection.port] == Some(FaultKind::ProxyAlone);
+        let is_at_proxy = self.faults[connection.port] == Some(InjectedFaultKind::ProxyWithoutBackend);
         let mut deadlines = Vec::new();
         if is_at_proxy {
-            deadlines.push(connection.opened_at + self.scenario.delay + PROXY_TIMEOUT);
+            deadlines.push(connection.opened_at + self.scenario.latency + PROXY_TIMEOUT);
         }
         if let Some(timeout) = self.scenario.idle_timeout {
-            deadlines.push(connection.read_at + timeout);
+            deadlines.push(connection.last_read_at + timeout);
         }
         if let Some(timeout) = self.scenario.fin_timeout
             && let Some(half_closed_at) = connection.half_closed_at
         {
-            deadlines.push(half_closed_at.max(connection.read_at) + timeout);
+            deadlines.push(half_closed_at.max(connection.last_read_at) + timeout);
         }
 
         let Some(deadline) = deadlines.into_iter().min() else { return };
         if deadline > now {
-            self.plan(deadline, Step::Expire(id));
-        } else if is_at_proxy && connection.received.len() > PROXY_BUFFER_BYTES {
-            self.close(id, SocketEnd::Reset, now);
+            self.schedule(deadline, NetworkEvent::CheckTimeouts(id));
+        } else if is_at_proxy && connection.receive_buffer.len() > PROXY_BUFFER_BYTES {
+            self.close_server_side(id, SocketEnd::Reset, now);
         } else {
-            self.close(id, SocketEnd::Fin, now);
+            self.close_server_side(id, SocketEnd::Fin, now);
         }
     }
 
@@ -507,24 +514,24 @@ impl State {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if !connection.is_sending {
             connection.is_sending = true;
-            self.plan(now, Step::Send(id));
+            self.schedule(now, NetworkEvent::SendSegment(id));
         }
     }
 
     /// Transmits a single segment, so that connections share the path fairly.
-    fn send(&mut self, id: u64, now: Instant) {
+    fn send_segment(&mut self, id: u64, now: Instant) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
 
         // Larger segments save events. The size of the first one decides when Graphite sees a line.
         let mut max_segment_bytes = self.scenario.bandwidth as usize / 4;
-        let is_first = connection.state.acknowledged_bytes == 0 && connection.unread == 0;
+        let is_first = connection.state.acknowledged_bytes == 0 && connection.unread_bytes == 0;
         if is_first {
             max_segment_bytes = max_segment_bytes.min(MAX_FIRST_SEGMENT_BYTES);
         }
-        let receive_window = self.scenario.buffer - connection.unread;
-        let segment_bytes = connection.unsent.len().min(receive_window).min(max_segment_bytes);
+        let receive_window = self.scenario.buffer_bytes - connection.unread_bytes;
+        let segment_bytes = connection.send_buffer.len().min(receive_window).min(max_segment_bytes);
 
-        let is_fin = connection.unsent.is_empty() && connection.is_fin_unsent;
+        let is_fin = connection.send_buffer.is_empty() && connection.is_fin_unsent;
         if is_fin {
             connection.is_fin_unsent = false;
         }
@@ -533,17 +540,17 @@ impl State {
             return;
         }
 
-        let segment = connection.unsent.drain(..segment_bytes).as_slice().to_vec();
-        connection.unread += segment_bytes;
+        let segment = connection.send_buffer.drain(..segment_bytes).as_slice().to_vec();
+        connection.unread_bytes += segment_bytes;
 
         let transmit_time =
             Duration::from_secs_f64(segment_bytes as f64 / f64::from(self.scenario.bandwidth));
         self.path_free_at = self.path_free_at.max(now) + transmit_time;
-        self.plan(self.path_free_at + self.scenario.delay, Step::Arrive(id, segment));
-        self.plan(self.path_free_at, Step::Send(id));
+        self.schedule(self.path_free_at + self.scenario.latency, NetworkEvent::ReceiveSegment(id, segment));
+        self.schedule(self.path_free_at, NetworkEvent::SendSegment(id));
     }
 
-    fn arrive(&mut self, id: u64, segment: &[u8], now: Instant) {
+    fn receive_segment(&mut self, id: u64, segment: &[u8], now: Instant) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if connection.is_closed || connection.half_closed_at.is_some() {
             return;
@@ -551,62 +558,64 @@ impl State {
 
         // Graphite skips empty lines.
         if segment.iter().any(|&byte| byte != b'\n') {
-            connection.received.extend_from_slice(segment);
+            connection.receive_buffer.extend_from_slice(segment);
         }
 
         let is_fin = segment.is_empty();
         if is_fin {
             connection.half_closed_at = Some(now);
-            self.expire(id, now);
-        } else if self.faults[connection.port] == Some(FaultKind::PicklePort) {
-            self.plan(now + WAKES_UP, Step::Refuse(id));
+            self.check_timeouts(id, now);
+        } else if self.faults[connection.port] == Some(InjectedFaultKind::PicklePort) {
+            self.schedule(now + WAKE_UP_DELAY, NetworkEvent::RejectPlaintext(id));
         }
 
         let acknowledged_bytes = if is_fin { 1 } else { segment.len() };
-        self.plan(now + self.scenario.delay, Step::Acknowledge(id, acknowledged_bytes));
+        self.schedule(now + self.scenario.latency, NetworkEvent::Acknowledge(id, acknowledged_bytes));
         self.wake_reader(now);
     }
 
     fn wake_reader(&mut self, now: Instant) {
-        if !self.is_reading {
-            self.is_reading = true;
-            self.plan(now + WAKES_UP, Step::Read);
+        if !self.is_read_scheduled {
+            self.is_read_scheduled = true;
+            self.schedule(now + WAKE_UP_DELAY, NetworkEvent::Read);
         }
     }
 
     /// Reads from the connections round-robin, until the cache is full or no data is left.
-    fn read(&mut self, now: Instant) {
+    fn read_connections(&mut self, now: Instant) {
         if self.scenario.reads_oldest_first {
-            self.read_last = 0;
+            self.last_read_id = 0;
         }
 
         loop {
             if let Some(resumes_at) = self.cache.paused_until(now) {
-                self.plan(resumes_at, Step::Read);
+                self.schedule(resumes_at, NetworkEvent::Read);
                 return;
             }
             let Some(id) = self.next_readable_connection() else {
-                self.is_reading = false;
+                self.is_read_scheduled = false;
                 return;
             };
 
-            self.read_last = id;
-            self.read_from(id, now);
+            self.last_read_id = id;
+            self.read_connection(id, now);
         }
     }
 
     fn next_readable_connection(&self) -> Option<u64> {
-        let mut round_robin = self.connections.range(self.read_last + 1..).chain(&self.connections);
+        let mut round_robin = self.connections.range(self.last_read_id + 1..).chain(&self.connections);
         let (&id, _) = round_robin.find(|&(&id, connection)| self.is_readable(id, connection))?;
         Some(id)
     }
 
-    fn is_readable(&self, id: u64, connection: &Connection) -> bool {
-        let has_lines = connection.received.len() >= LINE_BYTES;
+    fn is_readable(&self, id: u64, connection: &SimulatedConnection) -> bool {
+        let has_lines = connection.receive_buffer.len() >= LINE_BYTES;
         let has_input = has_lines || connection.half_closed_at.is_some();
         let is_served = match self.faults[connection.port] {
-            None | Some(FaultKind::PicklePort | FaultKind::Forget) => !connection.is_forgotten,
-            Some(FaultKind::Block) => !has_lines,
+            None | Some(InjectedFaultKind::PicklePort | InjectedFaultKind::IgnoreNewConnections) => {
+                !connection.is_forgotten
+            }
+            Some(InjectedFaultKind::Block) => !has_lines,
             Some(_) => false,
         };
         if connection.is_closed || !has_input || !is_served {
@@ -619,37 +628,40 @@ impl State {
             .range(..id)
             .filter(|(_, other)| other.port == connection.port && !other.is_closed)
             .count();
-        older_connections < self.scenario.connections_max
+        older_connections < self.scenario.max_connections
     }
 
-    fn read_from(&mut self, id: u64, now: Instant) {
+    fn read_connection(&mut self, id: u64, now: Instant) {
         let connection = self.connections.get_mut(&id).unwrap();
-        let complete_lines = connection.received.len() / LINE_BYTES;
-        if complete_lines == 0 || self.faults[connection.port] == Some(FaultKind::PicklePort) {
-            self.close(id, SocketEnd::Fin, now);
+        let complete_lines = connection.receive_buffer.len() / LINE_BYTES;
+        if complete_lines == 0 || self.faults[connection.port] == Some(InjectedFaultKind::PicklePort) {
+            self.close_server_side(id, SocketEnd::Fin, now);
             return;
         }
 
-        let bytes = self.cache.take(complete_lines * LINE_BYTES, now).next_multiple_of(LINE_BYTES);
+        let bytes = self.cache.accept_bytes(complete_lines * LINE_BYTES, now).next_multiple_of(LINE_BYTES);
         let shard = connection.port % self.scenario.shards;
-        self.ledger.note(shard, connection.received.drain(..bytes).as_slice());
+        self.ledger.record_lines(shard, connection.receive_buffer.drain(..bytes).as_slice());
 
-        connection.unread -= bytes;
-        connection.read_at = now;
+        connection.unread_bytes -= bytes;
+        connection.last_read_at = now;
         self.wake_sender(id, now);
     }
 }
 
 /// The client socket used by the code under test.
-struct NearEnd {
-    world: World,
+struct SimulatedSocket {
+    network: SimulatedNetwork,
     id: u64,
 }
 
-impl NearEnd {
+impl SimulatedSocket {
     /// Runs `operation` with the connection and its buffer size, unless the socket has an error.
-    fn call<T>(&self, operation: impl FnOnce(&mut Connection, usize) -> T) -> io::Result<T> {
-        self.world.change(|state| {
+    fn with_connection<T>(
+        &self,
+        operation: impl FnOnce(&mut SimulatedConnection, usize) -> T,
+    ) -> io::Result<T> {
+        self.network.update_state(|state| {
             let connection = state.connections.get_mut(&self.id).unwrap();
             match connection.end {
                 Some(SocketEnd::Reset) => return Err(ErrorKind::ConnectionReset.into()),
@@ -658,7 +670,7 @@ impl NearEnd {
             }
 
             let had_pending_output = connection.has_pending_output();
-            let result = operation(connection, state.scenario.buffer);
+            let result = operation(connection, state.scenario.buffer_bytes);
             if !had_pending_output && connection.has_pending_output() {
                 state.wake_sender(self.id, Instant::now());
             }
@@ -667,39 +679,39 @@ impl NearEnd {
     }
 }
 
-impl Socket for NearEnd {
+impl GraphiteSocket for SimulatedSocket {
     fn peek(&self) -> io::Result<usize> {
-        let is_eof = self.call(|connection, _| connection.end.is_some())?;
+        let is_eof = self.with_connection(|connection, _| connection.end.is_some())?;
         if is_eof { Ok(0) } else { Err(ErrorKind::WouldBlock.into()) }
     }
 
     fn half_close(&mut self) -> io::Result<()> {
-        self.call(|connection, _| {
+        self.with_connection(|connection, _| {
             connection.is_fin_unsent = true;
             connection.state.unacknowledged_bytes += 1;
         })
     }
 
-    fn state(&self) -> io::Result<TcpState> {
-        self.call(|connection, _| connection.state)
+    fn tcp_state(&self) -> io::Result<TcpState> {
+        self.with_connection(|connection, _| connection.state)
     }
 }
 
-impl AsyncRead for NearEnd {
+impl AsyncRead for SimulatedSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.call(|connection, _| {
+        self.with_connection(|connection, _| {
             connection.waker = Some(cx.waker().clone());
             if connection.end.is_some() { Poll::Ready(Ok(())) } else { Poll::Pending }
         })?
     }
 }
 
-impl AsyncWrite for NearEnd {
+impl AsyncWrite for SimulatedSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.call(|connection, buffer_bytes| {
+        self.with_connection(|connection, buffer_bytes| {
             let free_bytes = buffer_bytes - usize::try_from(connection.state.unacknowledged_bytes).unwrap();
             let written_bytes = bytes.len().min(free_bytes);
-            connection.unsent.extend_from_slice(&bytes[..written_bytes]);
+            connection.send_buffer.extend_from_slice(&bytes[..written_bytes]);
             connection.state.unacknowledged_bytes += written_bytes as u64;
 
             connection.waker = Some(cx.waker().clone());
@@ -717,12 +729,12 @@ impl AsyncWrite for NearEnd {
 }
 
 /// The kernel still sends the buffered data, followed by a FIN.
-impl Drop for NearEnd {
+impl Drop for SimulatedSocket {
     fn drop(&mut self) {
         self.half_close().ok();
-        self.world.change(|state| {
+        self.network.update_state(|state| {
             state.connections.get_mut(&self.id).unwrap().is_dropped = true;
-            state.forget_if_over(self.id);
+            state.remove_if_closed(self.id);
         });
     }
 }

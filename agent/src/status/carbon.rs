@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use forwarder::dial::passcode;
-use forwarder::http::{Page, Uri};
-use forwarder::tls::TlsOnce;
-use forwarder::{Clock, Wall};
+use forwarder::connect::passcode;
+use forwarder::http::{StreamingResponse, Uri};
+use forwarder::tls::LazyTlsCredentials;
+use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -20,46 +20,46 @@ use topology::model::GraphiteWeb;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// The range of each query. It is within the finest archive of the usual retentions.
-const HISTORY: &str = "3h";
+const QUERY_RANGE: &str = "3h";
 /// Counters are stale if they are missing for this long, and for [`STALE_MISSED_INTERVALS`] of their own intervals.
-pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
+pub(super) const STALE_COUNTER_THRESHOLD: Duration = Duration::from_secs(180);
 const STALE_MISSED_INTERVALS: usize = 3;
 /// How long drops, and instances that have stopped reporting, are shown.
-const SHOWN_FOR: Duration = Duration::from_secs(3600);
+const DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// A dropped metric may have waited this long in carbon's cache.
-pub(super) const CACHED_FOR: Duration = Duration::from_secs(600);
+pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
 
 /// A counter of dropped metrics.
-struct Counter {
+struct CarbonDropCounter {
     name: &'static str,
     /// Whether carbon-cache writes it in every interval. Otherwise a relay writes it only after drops.
-    is_of_cache: bool,
-    fix: &'static str,
+    is_cache_counter: bool,
+    remedy: &'static str,
 }
 
-const COUNTERS: [Counter; 4] = [
-    Counter {
+const DROP_COUNTERS: [CarbonDropCounter; 4] = [
+    CarbonDropCounter {
         name: "droppedCreates",
-        is_of_cache: true,
-        fix: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
+        is_cache_counter: true,
+        remedy: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
     },
-    Counter {
+    CarbonDropCounter {
         name: "errors",
-        is_of_cache: true,
-        fix: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
+        is_cache_counter: true,
+        remedy: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
               whisper file that its log names",
     },
-    Counter {
+    CarbonDropCounter {
         name: "cache.overflow",
-        is_of_cache: true,
-        fix: "set MAX_CACHE_SIZE = inf in carbon.conf and restart carbon",
+        is_cache_counter: true,
+        remedy: "set MAX_CACHE_SIZE = inf in carbon.conf and restart carbon",
     },
-    Counter {
+    CarbonDropCounter {
         name: "fullQueueDrops",
-        is_of_cache: false,
-        fix: "raise the relay's MAX_QUEUE_SIZE, or write to the caches with a ring",
+        is_cache_counter: false,
+        remedy: "raise the relay's MAX_QUEUE_SIZE, or write to the caches with a ring",
     },
 ];
 
@@ -78,8 +78,8 @@ pub(crate) struct CarbonCounters {
 /// A recent period whose counters never arrived. carbon was down, or it dropped them along with other metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CounterGap {
-    pub(crate) first_ms: Wall,
-    pub(crate) last_ms: Wall,
+    pub(crate) first_ms: WallTime,
+    pub(crate) last_ms: WallTime,
 }
 
 /// The recent increase of one counter, across all instances.
@@ -89,13 +89,13 @@ pub(crate) struct CarbonDrops {
     pub(crate) instances: Vec<String>,
     pub(crate) remedy: String,
     /// The start of the deliveries that may be affected.
-    pub(crate) first_ms: Wall,
-    pub(crate) last_ms: Wall,
+    pub(crate) first_ms: WallTime,
+    pub(crate) last_ms: WallTime,
 }
 
 /// A series in a response of the render API.
 #[derive(Debug, Deserialize)]
-struct Series {
+struct RenderApiSeries {
     target: String,
     /// Values and timestamps in seconds, oldest first. The last is the current interval.
     datapoints: Vec<(Option<f64>, i64)>,
@@ -104,18 +104,18 @@ struct Series {
 /// Polls the graphite-web servers of one node. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct CarbonMonitor {
-    servers: Arc<Mutex<Vec<PolledServer>>>,
+    servers: Arc<Mutex<Vec<PolledGraphiteWeb>>>,
     reconfigured: Arc<Notify>,
 }
 
 #[derive(Clone)]
-struct PolledServer {
+struct PolledGraphiteWeb {
     web: GraphiteWeb,
     counters: CarbonCounters,
     /// When it last returned counters, or when polling began.
     responded_at: Instant,
     /// When the counters stopped, while there is an error.
-    missing_since: Option<Wall>,
+    missing_since: Option<WallTime>,
 }
 
 impl CarbonMonitor {
@@ -124,7 +124,7 @@ impl CarbonMonitor {
         servers.retain(|server| configs.contains(&server.web));
         for config in configs {
             if servers.iter().all(|server| server.web != config) {
-                servers.push(PolledServer::new(config));
+                servers.push(PolledGraphiteWeb::new(config));
             }
         }
 
@@ -136,13 +136,13 @@ impl CarbonMonitor {
     }
 
     /// Never returns.
-    pub(crate) async fn keep_polling(self, clock: Clock) {
+    pub(crate) async fn poll_forever(self, clock: Clock) {
         loop {
             timeout(POLL_INTERVAL, self.reconfigured.notified()).await.ok();
 
             let servers = self.servers.lock().clone();
-            for PolledServer { web, .. } in servers {
-                let response = fetch(&web).await;
+            for PolledGraphiteWeb { web, .. } in servers {
+                let response = fetch_counter_series(&web).await;
                 if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
                     server.update(response, clock.now());
                 }
@@ -151,15 +151,15 @@ impl CarbonMonitor {
     }
 }
 
-impl PolledServer {
+impl PolledGraphiteWeb {
     fn new(web: GraphiteWeb) -> Self {
         let counters = CarbonCounters { address: web.url.endpoint.to_string(), ..CarbonCounters::default() };
         Self { web, counters, responded_at: Instant::now(), missing_since: None }
     }
 
-    fn update(&mut self, response: Result<Vec<Series>>, now: Wall) {
-        self.counters.drops.retain(|drops| now.since(drops.last_ms) < SHOWN_FOR);
-        self.counters.gap.take_if(|gap| now.since(gap.last_ms) >= SHOWN_FOR);
+    fn update(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
+        self.counters.drops.retain(|drops| now.since(drops.last_ms) < DISPLAY_DURATION);
+        self.counters.gap.take_if(|gap| now.since(gap.last_ms) >= DISPLAY_DURATION);
 
         let series = match response {
             Ok(series) => series,
@@ -169,8 +169,8 @@ impl PolledServer {
             }
         };
 
-        for counter in &COUNTERS {
-            if let Some(new_drops) = drops(counter, &series, &self.web.prefix, now) {
+        for counter in &DROP_COUNTERS {
+            if let Some(new_drops) = find_recent_drops(counter, &series, &self.web.prefix, now) {
                 self.record_drops(new_drops);
             }
         }
@@ -190,7 +190,7 @@ impl PolledServer {
         self.counters.error = None;
         let missing_since = self.missing_since.take();
         if let Some(since) = missing_since
-            && let Some(gap) = counter_gap(&series, since, now)
+            && let Some(gap) = find_counter_gap(&series, since, now)
         {
             self.counters.gap = Some(gap);
         }
@@ -206,85 +206,99 @@ impl PolledServer {
         }
     }
 
-    fn on_no_counters(&mut self, error: String, now: Wall) {
+    fn on_no_counters(&mut self, error: String, now: WallTime) {
         // carbon may just have been installed, or graphite-web may be restarting.
-        if self.responded_at.elapsed() >= STALE_AFTER {
+        if self.responded_at.elapsed() >= STALE_COUNTER_THRESHOLD {
             self.set_error(error, now);
         }
     }
 
-    fn set_error(&mut self, error: String, now: Wall) {
+    fn set_error(&mut self, error: String, now: WallTime) {
         self.counters.error = Some(error);
-        self.missing_since.get_or_insert(now - STALE_AFTER - POLL_INTERVAL);
+        self.missing_since.get_or_insert(now - STALE_COUNTER_THRESHOLD - POLL_INTERVAL);
     }
 }
 
-async fn fetch(web: &GraphiteWeb) -> Result<Vec<Series>> {
-    let mut url = format!("{}/render?format=json&noCache=true&from=-{HISTORY}", web.url);
-    for Counter { name, is_of_cache, .. } in &COUNTERS {
+async fn fetch_counter_series(web: &GraphiteWeb) -> Result<Vec<RenderApiSeries>> {
+    let mut url = format!("{}/render?format=json&noCache=true&from=-{QUERY_RANGE}", web.url);
+    for CarbonDropCounter { name, is_cache_counter: is_of_cache, .. } in &DROP_COUNTERS {
         // Both carbon-relay and carbon-aggregator have destinations.
         let instances = if *is_of_cache { "agents.*" } else { "*.*.destinations.*" };
         url += &format!("&target={}.{instances}.{name}", web.prefix);
     }
     let url: Uri = url.parse()?;
 
-    let authorization = passcode::authorization(web.login.as_deref(), web.passcode_file.as_deref()).await?;
+    let authorization =
+        passcode::load_authorization_header(web.login.as_deref(), web.passcode_file.as_deref()).await?;
     let mut headers = Vec::new();
     if let Some(value) = authorization {
         headers.push(("authorization", value));
     }
 
-    let response =
-        Box::pin(Page::open(&url, &headers, REQUEST_TIMEOUT, &TlsOnce::new(web.tls.clone()))).await?;
-    let json = response.text(RESPONSE_BYTES_MAX, Duration::ZERO).await?;
+    let response = Box::pin(StreamingResponse::get(
+        &url,
+        &headers,
+        REQUEST_TIMEOUT,
+        &LazyTlsCredentials::new(web.tls.clone()),
+    ))
+    .await?;
+    let json = response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await?;
     serde_json::from_str(&json).map_err(|_| anyhow!("the response is not from its render API"))
 }
 
-impl Series {
+impl RenderApiSeries {
     /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`.
-    fn instance(&self, prefix: &str) -> &str {
+    fn instance_name(&self, prefix: &str) -> &str {
         let path = self.target.strip_prefix(prefix).unwrap_or_default();
         path.split('.').nth(2).unwrap_or(&self.target)
     }
 
     /// The age of the data point at `index`.
-    fn age(&self, index: usize) -> Duration {
+    fn datapoint_age(&self, index: usize) -> Duration {
         let (_, newest) = self.datapoints[self.datapoints.len() - 1];
         let (_, timestamp) = self.datapoints[index];
         Duration::from_secs(newest.abs_diff(timestamp))
     }
 }
 
-fn series_of<'a>(counter: &Counter, response: &'a [Series]) -> impl Iterator<Item = &'a Series> {
+fn series_for_counter<'a>(
+    counter: &CarbonDropCounter,
+    response: &'a [RenderApiSeries],
+) -> impl Iterator<Item = &'a RenderApiSeries> {
     response.iter().filter(|series| series.target.ends_with(counter.name))
 }
 
 /// `None` if `counter` has not risen recently.
-fn drops(counter: &Counter, response: &[Series], prefix: &str, now: Wall) -> Option<CarbonDrops> {
+fn find_recent_drops(
+    counter: &CarbonDropCounter,
+    response: &[RenderApiSeries],
+    prefix: &str,
+    now: WallTime,
+) -> Option<CarbonDrops> {
     let is_drop = |(value, _): &(Option<f64>, i64)| value.is_some_and(|count| count > 0.0);
     let mut drops = CarbonDrops {
         counter: counter.name.to_owned(),
         instances: Vec::new(),
-        remedy: counter.fix.to_owned(),
+        remedy: counter.remedy.to_owned(),
         first_ms: now,
-        last_ms: Wall::EPOCH,
+        last_ms: WallTime::EPOCH,
     };
 
-    for series in series_of(counter, response) {
+    for series in series_for_counter(counter, response) {
         let points = &series.datapoints;
         let Some(mut first) = points.iter().position(is_drop) else { continue };
         let Some(last) = points.iter().rposition(is_drop) else { continue };
-        if series.age(last) >= SHOWN_FOR {
+        if series.datapoint_age(last) >= DISPLAY_DURATION {
             continue;
         }
 
         // A cache that cannot write does not write its counters either.
-        while counter.is_of_cache && first > 0 && points[first - 1].0.is_none() {
+        while counter.is_cache_counter && first > 0 && points[first - 1].0.is_none() {
             first -= 1;
         }
-        drops.first_ms = drops.first_ms.min(now - series.age(first) - CACHED_FOR);
-        drops.last_ms = drops.last_ms.max(now - series.age(last));
-        drops.instances.push(series.instance(prefix).to_owned());
+        drops.first_ms = drops.first_ms.min(now - series.datapoint_age(first) - MAX_TIME_IN_CACHE);
+        drops.last_ms = drops.last_ms.max(now - series.datapoint_age(last));
+        drops.instances.push(series.instance_name(prefix).to_owned());
     }
 
     if drops.instances.is_empty() {
@@ -295,24 +309,24 @@ fn drops(counter: &Counter, response: &[Series], prefix: &str, now: Wall) -> Opt
 }
 
 /// The earliest gap after `since` in the counters of a cache that has resumed writing them.
-fn counter_gap(response: &[Series], since: Wall, now: Wall) -> Option<CounterGap> {
-    let cache_series = COUNTERS
+fn find_counter_gap(response: &[RenderApiSeries], since: WallTime, now: WallTime) -> Option<CounterGap> {
+    let cache_series = DROP_COUNTERS
         .iter()
-        .filter(|counter| counter.is_of_cache)
-        .flat_map(|counter| series_of(counter, response));
+        .filter(|counter| counter.is_cache_counter)
+        .flat_map(|counter| series_for_counter(counter, response));
 
     let mut gaps = Vec::new();
     for series in cache_series {
         let mut missing_from = None;
         for (index, (value, _)) in series.datapoints.iter().enumerate() {
-            let time = now - series.age(index);
+            let time = now - series.datapoint_age(index);
             if value.is_none() {
                 missing_from.get_or_insert(time.max(since));
                 continue;
             }
 
             if let Some(first_ms) = missing_from
-                && time.since(first_ms) >= STALE_AFTER
+                && time.since(first_ms) >= STALE_COUNTER_THRESHOLD
             {
                 gaps.push(CounterGap { first_ms, last_ms: time });
             }
@@ -324,24 +338,26 @@ fn counter_gap(response: &[Series], since: Wall, now: Wall) -> Option<CounterGap
 }
 
 /// The caches whose counters have recently stopped. `None` if no cache has a recent value for one of the counters.
-fn stale_instances<'a>(response: &'a [Series], prefix: &str) -> Option<BTreeSet<&'a str>> {
+fn stale_instances<'a>(response: &'a [RenderApiSeries], prefix: &str) -> Option<BTreeSet<&'a str>> {
     let mut stale_caches = BTreeSet::new();
-    for counter in COUNTERS.iter().filter(|counter| counter.is_of_cache) {
+    for counter in DROP_COUNTERS.iter().filter(|counter| counter.is_cache_counter) {
         let mut has_recent_value = false;
-        for series in series_of(counter, response) {
+        for series in series_for_counter(counter, response) {
             let Some(latest) = series.datapoints.iter().rposition(|(value, _)| value.is_some()) else {
                 continue;
             };
 
             // An instance that stopped long ago has been retired.
-            if series.age(latest) >= SHOWN_FOR {
+            if series.datapoint_age(latest) >= DISPLAY_DURATION {
                 continue;
             }
             has_recent_value = true;
 
             let missed_intervals = series.datapoints.len() - 1 - latest;
-            if missed_intervals >= STALE_MISSED_INTERVALS && series.age(latest) >= STALE_AFTER {
-                stale_caches.insert(series.instance(prefix));
+            if missed_intervals >= STALE_MISSED_INTERVALS
+                && series.datapoint_age(latest) >= STALE_COUNTER_THRESHOLD
+            {
+                stale_caches.insert(series.instance_name(prefix));
             }
         }
 
@@ -356,33 +372,33 @@ fn stale_instances<'a>(response: &'a [Series], prefix: &str) -> Option<BTreeSet<
 mod tests {
     use std::net::SocketAddr;
 
-    use topology::model::{HttpUrl, TlsClient};
+    use topology::model::{HttpUrl, TlsClientSettings};
 
     use super::*;
 
-    const NOW: Wall = Wall(1_800_000_000_000);
+    const NOW: WallTime = WallTime(1_800_000_000_000);
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// The counters of one cache. Each character of `values` is a minute, with `.` for a missing value.
-    fn cache(instance: &str, values: &str) -> Vec<Series> {
+    fn cache_counter_series(instance: &str, values: &str) -> Vec<RenderApiSeries> {
         let timestamps = (0..).step_by(60);
         let datapoints: Vec<_> =
             values.chars().map(|value| value.to_digit(10).map(f64::from)).zip(timestamps).collect();
 
-        let series = |counter: &Counter| Series {
+        let series = |counter: &CarbonDropCounter| RenderApiSeries {
             target: format!("eu.carbon.agents.{instance}.{}", counter.name),
             datapoints: datapoints.clone(),
         };
-        COUNTERS[..3].iter().map(series).collect()
+        DROP_COUNTERS[..3].iter().map(series).collect()
     }
 
-    fn server() -> PolledServer {
+    fn server() -> PolledGraphiteWeb {
         let endpoint = SocketAddr::from(([127, 0, 0, 1], 80)).into();
-        PolledServer::new(GraphiteWeb {
+        PolledGraphiteWeb::new(GraphiteWeb {
             url: HttpUrl { is_tls: false, endpoint, path: String::new() },
             login: None,
             passcode_file: None,
-            tls: TlsClient::default(),
+            tls: TlsClientSettings::default(),
             prefix: "eu.carbon".to_owned(),
         })
     }
@@ -390,11 +406,11 @@ mod tests {
     #[test]
     fn drops_are_shown_for_an_hour_even_if_their_count_is_overwritten() {
         let mut server = server();
-        server.update(Ok(cache("a", "07")), NOW);
-        server.update(Ok(cache("a", "00")), NOW + MINUTE);
+        server.update(Ok(cache_counter_series("a", "07")), NOW);
+        server.update(Ok(cache_counter_series("a", "00")), NOW + MINUTE);
         assert_eq!(server.counters.drops.len(), 3);
 
-        server.update(Ok(cache("a", "00")), NOW + SHOWN_FOR);
+        server.update(Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
         assert_eq!(server.counters.drops, []);
     }
 
@@ -403,33 +419,47 @@ mod tests {
         let gap = CounterGap { first_ms: NOW - MINUTE * 2, last_ms: NOW + MINUTE * 2 };
         for (later, expected) in [("0....0", Some(gap)), ("000000", None)] {
             let mut server = server();
-            server.update(Ok(cache("a", "0...")), NOW);
+            server.update(Ok(cache_counter_series("a", "0...")), NOW);
             assert!(server.counters.error.is_some());
 
-            server.update(Ok(cache("a", later)), NOW + MINUTE * 2);
+            server.update(Ok(cache_counter_series("a", later)), NOW + MINUTE * 2);
             assert_eq!((server.counters.error, server.counters.gap), (None, expected));
         }
     }
 
     #[test]
     fn the_affected_range_includes_the_minutes_without_counters() {
-        let error_drops = drops(&COUNTERS[1], &cache("host-a", "00...700."), "eu.carbon", NOW).unwrap();
+        let error_drops = find_recent_drops(
+            &DROP_COUNTERS[1],
+            &cache_counter_series("host-a", "00...700."),
+            "eu.carbon",
+            NOW,
+        )
+        .unwrap();
         assert_eq!(error_drops.instances, ["host-a"]);
         assert_eq!(
             (error_drops.first_ms, error_drops.last_ms),
-            (NOW - MINUTE * 6 - CACHED_FOR, NOW - MINUTE * 3)
+            (NOW - MINUTE * 6 - MAX_TIME_IN_CACHE, NOW - MINUTE * 3)
         );
 
         for values in ["", "000.", &format!("7{}", "0".repeat(60))] {
-            assert_eq!(drops(&COUNTERS[1], &cache("host-a", values), "eu.carbon", NOW), None);
+            assert_eq!(
+                find_recent_drops(
+                    &DROP_COUNTERS[1],
+                    &cache_counter_series("host-a", values),
+                    "eu.carbon",
+                    NOW
+                ),
+                None
+            );
         }
     }
 
     #[test]
     fn counters_are_stale_after_three_minutes_until_their_instance_counts_as_retired() {
-        let retired = || cache("retired", &format!("0{}", ".".repeat(60)));
-        let mut response = cache("current", "00..");
-        response.extend(cache("stale", "0..."));
+        let retired = || cache_counter_series("retired", &format!("0{}", ".".repeat(60)));
+        let mut response = cache_counter_series("current", "00..");
+        response.extend(cache_counter_series("stale", "0..."));
         response.extend(retired());
 
         assert_eq!(stale_instances(&response, "eu.carbon"), Some(["stale"].into()));

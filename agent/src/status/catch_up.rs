@@ -3,13 +3,13 @@
 //! The watermark alone does not show that progress if the backlog was accepted all at once, as in a replay or an
 //! import.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
-use super::health::Health;
-use crate::delivery::watermark::{CompleteShown, LATE_AFTER, SiteState};
+use super::health::HealthReport;
+use crate::delivery::watermark::{LATE_THRESHOLD, SiteState, WatermarkView};
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
-pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) {
+pub(super) fn fill_missing_etas(sites: &mut [WatermarkView], reports: &[HealthReport], now: WallTime) {
     for site in sites {
         let is_late = matches!(site.state, SiteState::Stalled | SiteState::Behind);
         if !is_late || site.eta_seconds.is_some() {
@@ -19,7 +19,7 @@ pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) 
         let Some(blocking_node) = &site.blocked_at else { continue };
         let Some(report) = reports.iter().find(|report| report.name == *blocking_node) else { continue };
 
-        let is_fresh = now.since(report.now_ms) < LATE_AFTER;
+        let is_fresh = now.since(report.now_ms) < LATE_THRESHOLD;
         if is_fresh && let Some(seconds) = report.drain_seconds {
             site.eta_seconds = Some(seconds);
             site.state = SiteState::Behind;
@@ -34,13 +34,13 @@ mod tests {
     #[test]
     fn only_a_fresh_report_of_a_shrinking_backlog_ends_a_stall() {
         let rate_site = |age_seconds: i64, drain_seconds| {
-            let mut sites = [CompleteShown {
+            let mut sites = [WatermarkView {
                 state: SiteState::Stalled,
                 blocked_at: Some("sa".into()),
-                ..CompleteShown::default()
+                ..WatermarkView::default()
             }];
-            let report = Health { name: "sa".into(), drain_seconds, ..Health::default() };
-            apply(&mut sites, &[report], Wall(age_seconds * 1000));
+            let report = HealthReport { name: "sa".into(), drain_seconds, ..HealthReport::default() };
+            fill_missing_etas(&mut sites, &[report], WallTime(age_seconds * 1000));
             (sites[0].state, sites[0].eta_seconds)
         };
 

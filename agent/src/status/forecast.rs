@@ -6,108 +6,110 @@ mod growth;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{Reading, Steady, Wall};
-use spool::{DropReason, LinkReport, Report};
+use forwarder::{ClockReading, SteadyTime, WallTime};
+use spool::{DropReason, LinkReport, SpoolReport};
 
-use growth::{Growth, Size};
+use growth::{GrowthEstimator, SpoolSizeSample};
 
 /// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
-const KEPT_AFTER_A_MINUTE: f64 = 0.37;
+const DECAY_PER_MINUTE: f64 = 0.37;
 /// Decay per day of the exponential moving average of the ingest rate.
-const KEPT_AFTER_A_DAY: f64 = 0.37;
+const DECAY_PER_DAY: f64 = 0.37;
 
 const SECONDS_PER_MINUTE: f64 = 60.0;
 const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// How long a spool counts as full after its limit has dropped metrics.
-const DROPPING: Duration = Duration::from_secs(60);
+const RECENT_DROP_WINDOW: Duration = Duration::from_secs(60);
 
 /// Smoothed rates of one spool.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Forecast {
-    taken_at: Option<Steady>,
-    previous: Report,
+pub(crate) struct SpoolForecast {
+    updated_at: Option<SteadyTime>,
+    previous_report: SpoolReport,
     used_bytes: f64,
-    growth: Growth,
+    growth: GrowthEstimator,
     /// The remaining capacity, bounded by both the spool limit and the free disk space.
-    room_bytes: f64,
+    free_bytes: f64,
     /// When the spool started rejecting or dropping metrics. It rejects them slightly below its limit, and when the
     /// disk is full.
-    full_since: Option<Steady>,
+    full_since: Option<SteadyTime>,
     /// Lines that the spool has dropped to stay within its limit, summed over all links.
     dropped_lines: Option<i64>,
     /// When `dropped_lines` last grew.
-    dropped_at: Option<Steady>,
-    accepted_bytes: DayAverage,
+    dropped_at: Option<SteadyTime>,
+    accepted_bytes: DailyAverageRate,
     /// The backlogs in lines, by link.
-    backlogs: HashMap<String, Rate>,
+    backlogs: HashMap<String, SmoothedRate>,
     /// The lines that next hops have confirmed, by link.
-    confirmed: HashMap<String, Rate>,
+    confirmed_lines: HashMap<String, SmoothedRate>,
 }
 
 /// A value and its smoothed change per second.
 #[derive(Debug, Clone, Copy, Default)]
-struct Rate {
+struct SmoothedRate {
     amount: f64,
     per_second: f64,
 }
 
 /// The average rate over the last day, or since startup if that is more recent.
 #[derive(Debug, Clone, Copy, Default)]
-struct DayAverage {
+struct DailyAverageRate {
     total: Option<f64>,
-    came: f64,
-    seconds: f64,
+    weighted_increase: f64,
+    weighted_seconds: f64,
 }
 
-impl Forecast {
+impl SpoolForecast {
     /// Updates the rates with a report taken at `now`. `confirmed_by_link` contains the lines confirmed on each link since
     /// startup.
-    pub(crate) fn take<'a>(
+    pub(crate) fn update<'a>(
         &mut self,
-        report: &Report,
+        report: &SpoolReport,
         confirmed_by_link: impl IntoIterator<Item = (&'a str, u64)>,
-        now: Reading,
+        now: ClockReading,
     ) {
         let backlog_age = oldest_metric_age(report, now.wall);
         let now = now.steady();
 
-        let elapsed_seconds = self.taken_at.map(|updated_at| now.since(updated_at).as_secs_f64());
-        self.taken_at = Some(now);
+        let elapsed_seconds = self.updated_at.map(|updated_at| now.since(updated_at).as_secs_f64());
+        self.updated_at = Some(now);
         if elapsed_seconds == Some(0.0) {
             return;
         }
 
         self.update_full_since(report, now);
         self.update_growth(report, backlog_age, now);
-        self.room_bytes = report.free_bytes() as f64;
-        self.accepted_bytes.take(report.accepted.file_bytes() as f64, elapsed_seconds);
+        self.free_bytes = report.free_bytes() as f64;
+        self.accepted_bytes.update(report.accepted.estimated_file_bytes() as f64, elapsed_seconds);
 
         for link in &report.links {
             // A renamed link starts with a backlog.
             let amount = link.backlog.lines as f64;
-            let rate = self.backlogs.entry(link.name.clone()).or_insert(Rate { amount, per_second: 0.0 });
-            rate.take(amount, elapsed_seconds);
+            let rate =
+                self.backlogs.entry(link.name.clone()).or_insert(SmoothedRate { amount, per_second: 0.0 });
+            rate.update(amount, elapsed_seconds);
         }
 
         for (link, lines) in confirmed_by_link {
             let amount = lines as f64;
-            let rate = self.confirmed.entry(link.to_owned()).or_default();
+            let rate = self.confirmed_lines.entry(link.to_owned()).or_default();
             // A reload resets the counter.
             if amount < rate.amount {
                 rate.amount = 0.0;
             }
-            rate.take(amount, elapsed_seconds);
+            rate.update(amount, elapsed_seconds);
         }
     }
 
-    fn update_full_since(&mut self, report: &Report, now: Steady) {
+    fn update_full_since(&mut self, report: &SpoolReport, now: SteadyTime) {
         if !report.is_full {
             self.record_drops(report, now);
         }
 
         // With `drop_oldest` each drop frees space, so the size alone does not show that the spool is full.
-        let is_dropping = self.dropped_at.is_some_and(|dropped_at| now.since(dropped_at) < DROPPING);
+        let is_dropping =
+            self.dropped_at.is_some_and(|dropped_at| now.since(dropped_at) < RECENT_DROP_WINDOW);
         if report.is_full || is_dropping {
             self.full_since.get_or_insert(now);
         } else {
@@ -116,7 +118,7 @@ impl Forecast {
     }
 
     /// Records whether the spool limit has caused further drops.
-    fn record_drops(&mut self, report: &Report, now: Steady) {
+    fn record_drops(&mut self, report: &SpoolReport, now: SteadyTime) {
         let dropped_lines = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
         if self.dropped_lines.is_some_and(|previous| dropped_lines > previous) {
             self.dropped_at = Some(now);
@@ -124,40 +126,40 @@ impl Forecast {
         self.dropped_lines = Some(dropped_lines);
     }
 
-    fn update_growth(&mut self, report: &Report, backlog_age: Duration, now: Steady) {
-        let used_bytes = report.needed_bytes();
+    fn update_growth(&mut self, report: &SpoolReport, backlog_age: Duration, now: SteadyTime) {
+        let used_bytes = report.unevictable_bytes();
         self.used_bytes = used_bytes as f64;
 
         let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
-        let size = Size { at: now, bytes: used_bytes, undelivered_lines };
-        if has_replayed(&self.previous, report) {
+        let size = SpoolSizeSample { sampled_at: now, bytes: used_bytes, undelivered_lines };
+        if has_replayed(&self.previous_report, report) {
             self.growth.ignore_step_to(size);
         }
         self.growth.record(size, backlog_age);
 
-        self.previous.clone_from(report);
+        self.previous_report.clone_from(report);
     }
 
     /// When the spool became full.
-    pub(crate) fn full_since(&self) -> Option<Steady> {
+    pub(crate) fn full_since(&self) -> Option<SteadyTime> {
         self.full_since
     }
 
     /// Seconds until the spool is full; infinite if it is not filling.
-    pub(crate) fn full_seconds(&self) -> f64 {
-        let has_no_free_space = self.taken_at.is_some() && self.room_bytes == 0.0;
+    pub(crate) fn seconds_until_full(&self) -> f64 {
+        let has_no_free_space = self.updated_at.is_some() && self.free_bytes == 0.0;
         if self.full_since.is_some() || has_no_free_space {
             return 0.0;
         }
 
         let rate = self.growth.bytes_per_second();
-        if rate > 0.0 { self.room_bytes / rate } else { f64::INFINITY }
+        if rate > 0.0 { self.free_bytes / rate } else { f64::INFINITY }
     }
 
     /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
     /// Infinite if no metrics arrive.
-    pub(crate) fn lasts_seconds(&self) -> f64 {
-        let capacity_bytes = self.used_bytes + self.room_bytes;
+    pub(crate) fn capacity_seconds(&self) -> f64 {
+        let capacity_bytes = self.used_bytes + self.free_bytes;
         let rate = self.accepted_bytes.per_second();
         if rate == 0.0 { f64::INFINITY } else { capacity_bytes / rate }
     }
@@ -175,14 +177,14 @@ impl Forecast {
 
     /// Lines confirmed per second on `link`.
     pub(crate) fn confirmed_per_second(&self, link: &str) -> f64 {
-        self.confirmed.get(link).map_or(0.0, |rate| rate.per_second)
+        self.confirmed_lines.get(link).map_or(0.0, |rate| rate.per_second)
     }
 }
 
 /// The age of the oldest undelivered metric. Zero if there is none.
-fn oldest_metric_age(report: &Report, now: Wall) -> Duration {
+fn oldest_metric_age(report: &SpoolReport, now: WallTime) -> Duration {
     // Set-aside batches have no age in the report.
-    if report.links.iter().any(|link| link.aside.lines > 0) {
+    if report.links.iter().any(|link| link.set_aside.lines > 0) {
         return Duration::MAX;
     }
 
@@ -190,7 +192,7 @@ fn oldest_metric_age(report: &Report, now: Wall) -> Duration {
 }
 
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
-fn has_replayed(before: &Report, after: &Report) -> bool {
+fn has_replayed(before: &SpoolReport, after: &SpoolReport) -> bool {
     let accepted_lines = after.accepted.lines - before.accepted.lines;
     let undelivered_lines = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
 
@@ -201,11 +203,11 @@ fn has_replayed(before: &Report, after: &Report) -> bool {
     })
 }
 
-impl Rate {
+impl SmoothedRate {
     /// Sets the amount and updates the rate. `elapsed_seconds` is the time since the previous update, if any.
-    fn take(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
+    fn update(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
         if let Some(seconds) = elapsed_seconds {
-            let decay = KEPT_AFTER_A_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
+            let decay = DECAY_PER_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
             let current_rate = (amount - self.amount) / seconds;
             self.per_second = self.per_second * decay + current_rate * (1.0 - decay);
         }
@@ -213,188 +215,203 @@ impl Rate {
     }
 }
 
-impl DayAverage {
+impl DailyAverageRate {
     /// Sets the total. `elapsed_seconds` is the time since the previous update, if any.
-    fn take(&mut self, total: f64, elapsed_seconds: Option<f64>) {
+    fn update(&mut self, total: f64, elapsed_seconds: Option<f64>) {
         if let Some(previous_total) = self.total
             && let Some(seconds) = elapsed_seconds
         {
             // The total resets when a corrupt spool file is replaced.
             let increase = (total - previous_total).max(0.0);
 
-            let decay = KEPT_AFTER_A_DAY.powf(seconds / SECONDS_PER_DAY);
-            self.came = self.came * decay + increase;
-            self.seconds = self.seconds * decay + seconds;
+            let decay = DECAY_PER_DAY.powf(seconds / SECONDS_PER_DAY);
+            self.weighted_increase = self.weighted_increase * decay + increase;
+            self.weighted_seconds = self.weighted_seconds * decay + seconds;
         }
         self.total = Some(total);
     }
 
     fn per_second(&self) -> f64 {
-        if self.seconds == 0.0 { 0.0 } else { self.came / self.seconds }
+        if self.weighted_seconds == 0.0 { 0.0 } else { self.weighted_increase / self.weighted_seconds }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use spool::Amount;
+    use spool::BatchTotals;
 
     use super::*;
 
     /// The spool is full at 1,000,000 bytes of pages.
     const LIMIT_BYTES: u64 = 1_292_653;
 
-    fn at(ms: i64) -> Reading {
-        Reading { wall: Wall(ms), stepped: forwarder::Offset(0) }
+    fn clock_at_ms(ms: i64) -> ClockReading {
+        ClockReading { wall: WallTime(ms), wall_offset: forwarder::ClockOffset(0) }
     }
 
-    fn report(used_bytes: u64, backlog_lines: i64) -> Report {
-        let backlog = Amount { lines: backlog_lines, ..Amount::default() };
+    fn spool_report(used_bytes: u64, backlog_lines: i64) -> SpoolReport {
+        let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
         let link = LinkReport { name: "eu".to_owned(), backlog, ..LinkReport::default() };
-        Report { used_bytes, limit_bytes: LIMIT_BYTES, links: vec![link], ..Report::default() }
+        SpoolReport { used_bytes, limit_bytes: LIMIT_BYTES, links: vec![link], ..SpoolReport::default() }
     }
 
     /// Feeds one report per second for ten minutes.
-    fn after_ten_minutes(used_bytes: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
-        let mut forecast = Forecast::default();
+    fn forecast_after_ten_minutes(
+        used_bytes: impl Fn(u64) -> u64,
+        backlog: impl Fn(i64) -> i64,
+    ) -> SpoolForecast {
+        let mut forecast = SpoolForecast::default();
         for second in 0..=600_i64 {
-            forecast.take(&report(used_bytes(second.unsigned_abs()), backlog(second)), [], at(second * 1000));
+            forecast.update(
+                &spool_report(used_bytes(second.unsigned_abs()), backlog(second)),
+                [],
+                clock_at_ms(second * 1000),
+            );
         }
         forecast
     }
 
-    fn is_about(actual: f64, expected: f64) -> bool {
+    fn is_approximately(actual: f64, expected: f64) -> bool {
         (actual - expected).abs() <= expected * 0.05
     }
 
     #[test]
     fn a_growing_spool_shows_when_it_will_be_full() {
-        let forecast = after_ten_minutes(|second| 100_000 + 1000 * second, |_| 0);
-        assert!(is_about(forecast.full_seconds(), 300.0), "{}", forecast.full_seconds());
+        let forecast = forecast_after_ten_minutes(|second| 100_000 + 1000 * second, |_| 0);
+        assert!(is_approximately(forecast.seconds_until_full(), 300.0), "{}", forecast.seconds_until_full());
     }
 
     #[test]
     fn held_batches_fill_the_spool_only_if_another_link_waits_for_them() {
         let [alone, shared] = [false, true].map(|other_waits| {
-            let mut forecast = Forecast::default();
+            let mut forecast = SpoolForecast::default();
             for second in 0..=600 {
-                let held = Amount { batches: second, lines: second, bytes: 800 * second };
-                let backlog = if other_waits { held } else { Amount::default() };
-                let mut report = report(1000 * second.unsigned_abs(), 0);
+                let held = BatchTotals { batches: second, lines: second, bytes: 800 * second };
+                let backlog = if other_waits { held } else { BatchTotals::default() };
+                let mut report = spool_report(1000 * second.unsigned_abs(), 0);
                 report.links[0].backlog = backlog;
                 report.links.push(LinkReport { held, ..LinkReport::default() });
-                forecast.take(&report, [], at(second * 1000));
+                forecast.update(&report, [], clock_at_ms(second * 1000));
             }
-            forecast.full_seconds()
+            forecast.seconds_until_full()
         });
 
         assert_eq!(alone, f64::INFINITY);
-        assert!(is_about(shared, 400.0), "{shared}");
+        assert!(is_approximately(shared, 400.0), "{shared}");
     }
 
     #[test]
     fn a_replay_is_not_growth() {
-        let batches = Amount { batches: 100, lines: 10_000, bytes: 300_000 };
-        let mut forecast = Forecast::default();
+        let batches = BatchTotals { batches: 100, lines: 10_000, bytes: 300_000 };
+        let mut forecast = SpoolForecast::default();
         for second in 0..=70 {
-            let mut report = report(500_000, 0);
+            let mut report = spool_report(500_000, 0);
             if second < 60 {
                 report.links[0].held = batches;
             } else {
                 report.links[0].backlog = batches;
             }
 
-            forecast.take(&report, [], at(second * 1000));
-            assert_eq!(forecast.full_seconds(), f64::INFINITY);
+            forecast.update(&report, [], clock_at_ms(second * 1000));
+            assert_eq!(forecast.seconds_until_full(), f64::INFINITY);
         }
     }
 
     #[test]
     fn a_disk_with_less_free_space_than_the_limit_is_full_earlier() {
-        let mut forecast = Forecast::default();
+        let mut forecast = SpoolForecast::default();
         for second in 0..=600 {
-            let report = Report { disk_room_bytes: Some(50_000), ..report(1000 * second, 0) };
-            forecast.take(&report, [], at(second.cast_signed() * 1000));
+            let report = SpoolReport { disk_available_bytes: Some(50_000), ..spool_report(1000 * second, 0) };
+            forecast.update(&report, [], clock_at_ms(second.cast_signed() * 1000));
         }
 
-        assert!(is_about(forecast.full_seconds(), 50.0), "{}", forecast.full_seconds());
+        assert!(is_approximately(forecast.seconds_until_full(), 50.0), "{}", forecast.seconds_until_full());
     }
 
     #[test]
     fn the_spool_lasts_as_long_as_the_average_rate_of_the_day_allows() {
-        let mut forecast = Forecast::default();
-        assert_eq!(forecast.lasts_seconds(), f64::INFINITY);
+        let mut forecast = SpoolForecast::default();
+        assert_eq!(forecast.capacity_seconds(), f64::INFINITY);
 
         for second in 0..=600 {
             // Everything arrives in the first minute.
-            let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
-            forecast.take(&Report { accepted, ..report(0, 0) }, [], at(second * 1000));
+            let accepted = BatchTotals { bytes: 1000 * second.min(60), ..BatchTotals::default() };
+            forecast.update(&SpoolReport { accepted, ..spool_report(0, 0) }, [], clock_at_ms(second * 1000));
         }
 
         // A stored byte takes 1.3 bytes in the file.
-        assert!(is_about(forecast.lasts_seconds(), 10_000.0 / 1.3), "{}", forecast.lasts_seconds());
+        assert!(
+            is_approximately(forecast.capacity_seconds(), 10_000.0 / 1.3),
+            "{}",
+            forecast.capacity_seconds()
+        );
     }
 
     #[test]
     fn a_link_shows_how_fast_it_is() {
-        let mut forecast = Forecast::default();
+        let mut forecast = SpoolForecast::default();
         for second in 0..=600 {
-            forecast.take(&report(0, 0), [("eu", 70 * second)], at(second.cast_signed() * 1000));
+            forecast.update(
+                &spool_report(0, 0),
+                [("eu", 70 * second)],
+                clock_at_ms(second.cast_signed() * 1000),
+            );
         }
 
-        assert!(is_about(forecast.confirmed_per_second("eu"), 70.0));
+        assert!(is_approximately(forecast.confirmed_per_second("eu"), 70.0));
         assert_eq!(forecast.confirmed_per_second("us"), 0.0);
     }
 
     #[test]
     fn a_spool_that_does_not_grow_never_fills() {
-        assert_eq!(after_ten_minutes(|_| 5000, |_| 0).full_seconds(), f64::INFINITY);
-        assert_eq!(after_ten_minutes(|_| 1_000_000, |_| 0).full_seconds(), 0.0);
+        assert_eq!(forecast_after_ten_minutes(|_| 5000, |_| 0).seconds_until_full(), f64::INFINITY);
+        assert_eq!(forecast_after_ten_minutes(|_| 1_000_000, |_| 0).seconds_until_full(), 0.0);
     }
 
     #[test]
     fn a_spool_that_rejects_metrics_is_full_even_below_its_limit() {
-        let mut forecast = Forecast::default();
-        forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], at(0));
-        assert_eq!(forecast.full_seconds(), 0.0);
+        let mut forecast = SpoolForecast::default();
+        forecast.update(&SpoolReport { is_full: true, ..spool_report(900_000, 0) }, [], clock_at_ms(0));
+        assert_eq!(forecast.seconds_until_full(), 0.0);
 
-        forecast.take(&report(800_000, 0), [], at(1000));
-        assert_eq!(forecast.full_seconds(), f64::INFINITY);
+        forecast.update(&spool_report(800_000, 0), [], clock_at_ms(1000));
+        assert_eq!(forecast.seconds_until_full(), f64::INFINITY);
     }
 
     #[test]
     fn a_spool_that_drops_is_full_even_though_each_drop_frees_space() {
-        let mut forecast = Forecast::default();
+        let mut forecast = SpoolForecast::default();
         let mut full_seconds_after = |dropped_lines, now_ms| {
-            let mut report = report(900_000, 0);
-            let dropped = Amount { lines: dropped_lines, ..Amount::default() };
+            let mut report = spool_report(900_000, 0);
+            let dropped = BatchTotals { lines: dropped_lines, ..BatchTotals::default() };
             report.links[0].dropped.insert(DropReason::SpoolLimit, dropped);
-            forecast.take(&report, [], now_ms);
-            forecast.full_seconds()
+            forecast.update(&report, [], now_ms);
+            forecast.seconds_until_full()
         };
 
-        assert_eq!(full_seconds_after(500, at(0)), f64::INFINITY, "dropped before this start");
-        assert_eq!(full_seconds_after(501, at(1000)), 0.0);
-        assert_eq!(full_seconds_after(501, at(60_000)), 0.0);
-        assert_eq!(full_seconds_after(501, at(61_000)), f64::INFINITY);
+        assert_eq!(full_seconds_after(500, clock_at_ms(0)), f64::INFINITY, "dropped before this start");
+        assert_eq!(full_seconds_after(501, clock_at_ms(1000)), 0.0);
+        assert_eq!(full_seconds_after(501, clock_at_ms(60_000)), 0.0);
+        assert_eq!(full_seconds_after(501, clock_at_ms(61_000)), f64::INFINITY);
     }
 
     #[test]
     fn a_shrinking_backlog_shows_when_it_will_be_drained() {
-        let forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
-        assert!(is_about(forecast.drain_seconds("eu"), 400.0), "{}", forecast.drain_seconds("eu"));
-        assert_eq!(after_ten_minutes(|_| 0, |second| second).drain_seconds("eu"), f64::INFINITY);
-        assert_eq!(after_ten_minutes(|_| 0, |_| 0).drain_seconds("eu"), 0.0);
+        let forecast = forecast_after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
+        assert!(is_approximately(forecast.drain_seconds("eu"), 400.0), "{}", forecast.drain_seconds("eu"));
+        assert_eq!(forecast_after_ten_minutes(|_| 0, |second| second).drain_seconds("eu"), f64::INFINITY);
+        assert_eq!(forecast_after_ten_minutes(|_| 0, |_| 0).drain_seconds("eu"), 0.0);
     }
 
     #[test]
     fn metrics_that_wait_for_their_receipt_show_no_time_to_drain() {
-        let forecast = after_ten_minutes(|_| 0, |second| 900 - second);
+        let forecast = forecast_after_ten_minutes(|_| 0, |second| 900 - second);
         let now = forwarder::Clock::system().read();
 
         let is_shown = [5, 15].map(|age| {
-            let mut report = report(0, 300);
+            let mut report = spool_report(0, 300);
             report.links[0].oldest_ms = Some(now.wall - Duration::from_secs(age));
-            crate::status::ForecastShown::of(&forecast, &report, now).drain_seconds.contains_key("eu")
+            crate::status::ForecastView::new(&forecast, &report, now).drain_seconds.contains_key("eu")
         });
 
         assert_eq!(is_shown, [false, true]);
@@ -402,10 +419,10 @@ mod tests {
 
     #[test]
     fn a_clock_set_back_does_not_spoil_the_forecast() {
-        let mut forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
-        forecast.take(&report(0, 40_000), [], at(0));
-        forecast.take(&report(0, 39_900), [], at(1000));
+        let mut forecast = forecast_after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
+        forecast.update(&spool_report(0, 40_000), [], clock_at_ms(0));
+        forecast.update(&spool_report(0, 39_900), [], clock_at_ms(1000));
 
-        assert!(is_about(forecast.drain_seconds("eu"), 399.0));
+        assert!(is_approximately(forecast.drain_seconds("eu"), 399.0));
     }
 }

@@ -4,68 +4,70 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::wire::HEALTH_BYTES_MAX;
-use forwarder::{Steady, Wall};
+use forwarder::wire::MAX_HEALTH_REPORT_BYTES;
+use forwarder::{SteadyTime, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::Report;
+use spool::SpoolReport;
 
-use crate::delivery::watermark::LATE_AFTER;
-use crate::status::problem::{Problem, Severity, Subject, Tense};
-use crate::status::{ForecastShown, LinkShown, Status, cut};
+use crate::delivery::watermark::LATE_THRESHOLD;
+use crate::status::problem::{ImpactPhase, Problem, ProblemSubject, Severity};
+use crate::status::{ForecastView, LinkView, NodeStatus, truncate_text};
 
-const PROBLEMS_MAX: usize = 5;
-const NAME_CHARS_MAX: usize = 200;
-const TEXT_CHARS_MAX: usize = 500;
+const MAX_REPORTED_PROBLEMS: usize = 5;
+const MAX_NAME_CHARS: usize = 200;
+const MAX_TEXT_CHARS: usize = 500;
 /// The reporting interval while the set of problems is unchanged.
-const TOLD_EVERY: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A backlog that takes longer to drain does not count as catching up.
-const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
+const MAX_DRAIN_SECONDS: u64 = 24 * 3600;
 
 /// A node's health report, as sent on the wire and shown in the receiver's `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Health {
+pub(crate) struct HealthReport {
     pub(crate) name: String,
     pub(crate) version: String,
     /// The time on the reporting node's clock.
-    pub(crate) now_ms: Wall,
+    pub(crate) now_ms: WallTime,
     pub(crate) topology: Option<String>,
     /// When the node loaded that topology.
-    pub(crate) loaded_ms: Wall,
+    pub(crate) loaded_ms: WallTime,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
     /// The time until its longest backlog has drained.
     pub(crate) drain_seconds: Option<u64>,
-    pub(crate) disk_room_bytes: Option<u64>,
+    #[serde(rename = "disk_room_bytes")]
+    pub(crate) disk_available_bytes: Option<u64>,
     /// The time until the earliest certificate expiry.
     pub(crate) certificate_expiry_seconds: Option<i64>,
     /// The worst problems that require action.
-    pub(crate) problems: Vec<ToldProblem>,
+    pub(crate) problems: Vec<ReportedProblem>,
 }
 
 /// A problem in a health report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ToldProblem {
+pub(crate) struct ReportedProblem {
     #[serde(flatten)]
     pub(crate) problem: Problem,
     /// The next hops of the failing link. If the report reaches one of them, the problem is already resolved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    ends_at: Vec<String>,
+    #[serde(rename = "ends_at")]
+    next_hop_names: Vec<String>,
 }
 
 /// Decides when to send a health report.
 #[derive(Debug, Default)]
-pub(super) struct HealthTeller {
-    told_at: Option<Steady>,
+pub(super) struct HealthReporter {
+    last_sent_at: Option<SteadyTime>,
     /// The problems in the last report.
-    told: Vec<(Severity, Subject)>,
+    reported_problems: Vec<(Severity, ProblemSubject)>,
 }
 
-impl ToldProblem {
-    fn new(problem: &Problem, links: &[LinkShown]) -> Self {
+impl ReportedProblem {
+    fn new(problem: &Problem, links: &[LinkView]) -> Self {
         let mut next_hop_names = Vec::new();
-        if let Subject::Link(name) = &problem.subject
-            && problem.tense == Tense::Present
+        if let ProblemSubject::Link(name) = &problem.subject
+            && problem.phase == ImpactPhase::Present
             && let Some(link) = links.iter().find(|link| link.name == *name && link.state.is_failing())
         {
             for next_hop in &link.next_hops {
@@ -74,24 +76,26 @@ impl ToldProblem {
             }
         }
 
-        Self { problem: problem.clone(), ends_at: next_hop_names }
+        Self { problem: problem.clone(), next_hop_names }
     }
 }
 
 fn belongs_in_health_report(problem: &Problem) -> bool {
     // The receivers know better whether they are consuming, and which topology they run.
-    let is_known_to_receiver =
-        matches!((&problem.subject, problem.tense), (Subject::Queue(_), Tense::Present) | (Subject::Mesh, _));
+    let is_known_to_receiver = matches!(
+        (&problem.subject, problem.phase),
+        (ProblemSubject::Queue(_), ImpactPhase::Present) | (ProblemSubject::Mesh, _)
+    );
     problem.severity != Severity::Info && !is_known_to_receiver
 }
 
-impl Health {
-    fn of(status: &Status) -> Self {
+impl HealthReport {
+    fn from_status(status: &NodeStatus) -> Self {
         let problems = status
             .problems
             .iter()
             .filter(|problem| belongs_in_health_report(problem))
-            .map(|problem| ToldProblem::new(problem, &status.links))
+            .map(|problem| ReportedProblem::new(problem, &status.links))
             .collect();
         let certificate_expiry_seconds =
             status.certificates.iter().filter_map(|certificate| certificate.expiry_seconds).min();
@@ -104,41 +108,46 @@ impl Health {
             topology: topology.map(|topology| topology.fingerprint.clone()),
             loaded_ms: topology.map(|topology| topology.loaded_ms).unwrap_or_default(),
             full_seconds: status.forecast.full_seconds,
-            drain_seconds: drain_seconds(&status.spool, &status.forecast, &status.links, status.now_ms),
-            disk_room_bytes: status.spool.disk_room_bytes,
+            drain_seconds: longest_drain_seconds(
+                &status.spool,
+                &status.forecast,
+                &status.links,
+                status.now_ms,
+            ),
+            disk_available_bytes: status.spool.disk_available_bytes,
             certificate_expiry_seconds,
             problems,
         };
-        health.bounded()
+        health.into_truncated()
     }
 
     /// Parses the report that the peer `sender` sent to the node `receiver`.
-    pub(super) fn read(sender: String, json: &[u8], receiver: &str) -> Option<Self> {
+    pub(super) fn parse(sender: String, json: &[u8], receiver: &str) -> Option<Self> {
         let mut health: Self = serde_json::from_slice(json).ok()?;
         health.name = sender;
 
         // The report has arrived, so the link to the receiver is no longer failing.
-        health.problems.retain(|entry| !entry.ends_at.iter().any(|next_hop| next_hop == receiver));
-        Some(health.validated())
+        health.problems.retain(|entry| !entry.next_hop_names.iter().any(|next_hop| next_hop == receiver));
+        Some(health.into_sanitized())
     }
 
     /// Makes a report from another node safe to show.
-    pub(crate) fn validated(self) -> Self {
-        let mut health = self.bounded();
+    pub(crate) fn into_sanitized(self) -> Self {
+        let mut health = self.into_truncated();
         for entry in &mut health.problems {
-            entry.problem = entry.problem.of_health_report(TEXT_CHARS_MAX);
+            entry.problem = entry.problem.sanitize_from_health_report(MAX_TEXT_CHARS);
         }
         health
     }
 
     /// Limits the number of problems and the length of each text.
-    fn bounded(mut self) -> Self {
-        self.version = cut(&self.version, NAME_CHARS_MAX);
-        self.topology = self.topology.map(|fingerprint| cut(&fingerprint, NAME_CHARS_MAX));
+    fn into_truncated(mut self) -> Self {
+        self.version = truncate_text(&self.version, MAX_NAME_CHARS);
+        self.topology = self.topology.map(|fingerprint| truncate_text(&fingerprint, MAX_NAME_CHARS));
 
-        self.problems.truncate(PROBLEMS_MAX);
+        self.problems.truncate(MAX_REPORTED_PROBLEMS);
         for entry in &mut self.problems {
-            entry.problem = entry.problem.cut(TEXT_CHARS_MAX);
+            entry.problem = entry.problem.with_truncated_texts(MAX_TEXT_CHARS);
         }
         self
     }
@@ -147,7 +156,7 @@ impl Health {
     fn into_json(mut self) -> Option<Bytes> {
         loop {
             let json = serde_json::to_vec(&self).ok()?;
-            if json.len() <= HEALTH_BYTES_MAX {
+            if json.len() <= MAX_HEALTH_REPORT_BYTES {
                 return Some(json.into());
             }
             self.problems.pop()?;
@@ -155,34 +164,34 @@ impl Health {
     }
 }
 
-impl HealthTeller {
+impl HealthReporter {
     /// The health report for `status`, if the problems have changed or the periodic report is due.
-    pub(super) fn news(&mut self, status: &Status, now: Steady) -> Option<Bytes> {
-        let health = Health::of(status);
+    pub(super) fn report_if_due(&mut self, status: &NodeStatus, now: SteadyTime) -> Option<Bytes> {
+        let health = HealthReport::from_status(status);
         let problems: Vec<_> = health
             .problems
             .iter()
             .map(|entry| (entry.problem.severity, entry.problem.subject.clone()))
             .collect();
 
-        let has_changed = problems != self.told;
-        let is_due = self.told_at.is_none_or(|sent_at| now.since(sent_at) >= TOLD_EVERY);
+        let has_changed = problems != self.reported_problems;
+        let is_due = self.last_sent_at.is_none_or(|sent_at| now.since(sent_at) >= REPORT_INTERVAL);
         if !has_changed && !is_due {
             return None;
         }
 
-        self.told_at = Some(now);
-        self.told = problems;
+        self.last_sent_at = Some(now);
+        self.reported_problems = problems;
         health.into_json()
     }
 }
 
 /// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
-pub(super) fn drain_seconds(
-    spool: &Report,
-    forecast: &ForecastShown,
-    links: &[LinkShown],
-    now: Wall,
+pub(super) fn longest_drain_seconds(
+    spool: &SpoolReport,
+    forecast: &ForecastView,
+    links: &[LinkView],
+    now: WallTime,
 ) -> Option<u64> {
     if links.iter().any(|link| link.state.is_failing()) {
         return None;
@@ -190,55 +199,61 @@ pub(super) fn drain_seconds(
 
     let mut max_seconds = 0;
     for link in &spool.links {
-        let is_old = link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER);
+        let is_old = link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_THRESHOLD);
         if is_old {
             let seconds = *forecast.drain_seconds.get(&link.name)?;
             max_seconds = max_seconds.max(seconds);
         }
     }
 
-    let is_catching_up = (1..DRAIN_SECONDS_MAX).contains(&max_seconds);
+    let is_catching_up = (1..MAX_DRAIN_SECONDS).contains(&max_seconds);
     if is_catching_up { Some(max_seconds) } else { None }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::LinkShown;
+    use crate::status::LinkView;
     use crate::status::next_hop::NextHop;
 
-    fn having(subjects: &[&str], text: &str) -> Status {
+    fn status_with_problems(subjects: &[&str], text: &str) -> NodeStatus {
         let problem = |subject: &&str| {
             Problem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
         };
         let next_hops = vec![NextHop { name: "eu1,eu2".to_owned(), ..NextHop::default() }];
-        let links = vec![LinkShown { name: "eu".to_owned(), next_hops, ..LinkShown::default() }];
-        Status { problems: subjects.iter().map(problem).collect(), links, ..Status::default() }
+        let links = vec![LinkView { name: "eu".to_owned(), next_hops, ..LinkView::default() }];
+        NodeStatus { problems: subjects.iter().map(problem).collect(), links, ..NodeStatus::default() }
     }
 
-    fn subjects_at(node: &str, status: &Status) -> Vec<String> {
-        let json = HealthTeller::default().news(status, Steady(0)).unwrap();
-        let health = Health::read("dmz".to_owned(), &json, node).unwrap();
+    fn subjects_seen_by(node: &str, status: &NodeStatus) -> Vec<String> {
+        let json = HealthReporter::default().report_if_due(status, SteadyTime(0)).unwrap();
+        let health = HealthReport::parse("dmz".to_owned(), &json, node).unwrap();
         health.problems.iter().map(|entry| entry.problem.subject.to_string()).collect()
     }
 
     #[test]
     fn a_node_ignores_reports_that_the_link_to_it_is_down() {
-        let status = having(&["link eu", "queue /queue/graphite", "spool"], "bad");
-        assert_eq!(subjects_at("eu2", &status), ["spool"]);
-        assert_eq!(subjects_at("archive", &status), ["link eu", "spool"]);
+        let status = status_with_problems(&["link eu", "queue /queue/graphite", "spool"], "bad");
+        assert_eq!(subjects_seen_by("eu2", &status), ["spool"]);
+        assert_eq!(subjects_seen_by("archive", &status), ["link eu", "spool"]);
     }
 
     #[test]
     fn the_worst_problem_arrives_however_long_the_texts_are() {
-        assert_eq!(subjects_at("eu1", &having(&["spool", "a", "b", "c"], &"€".repeat(9000))), ["spool"]);
+        assert_eq!(
+            subjects_seen_by("eu1", &status_with_problems(&["spool", "a", "b", "c"], &"€".repeat(9000))),
+            ["spool"]
+        );
     }
 
     #[test]
     fn a_new_problem_is_reported_immediately_and_health_twice_per_minute() {
-        let mut reporter = HealthTeller::default();
-        let mut is_reported =
-            |subjects, second: i64| reporter.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
+        let mut reporter = HealthReporter::default();
+        let mut is_reported = |subjects, second: i64| {
+            reporter
+                .report_if_due(&status_with_problems(subjects, "bad"), SteadyTime(second * 1000))
+                .is_some()
+        };
 
         assert!(is_reported(&[], 0));
         assert!(!is_reported(&[], 29));

@@ -4,44 +4,50 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use forwarder::humanize::{ShellWord, grouped};
-use forwarder::{Steady, Wall};
-use spool::{DropReason, Loss};
+use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::{SteadyTime, WallTime};
+use spool::{DropReason, LossEntry};
 
-use crate::delivery::watermark::Unverified;
+use crate::delivery::watermark::UnverifiedRange;
 
 /// The minimum interval between warnings about the same loss.
-const WARNING_APART: Duration = Duration::from_secs(60);
-/// [`LossWarnings::due`] must be given all losses that ended within this time, or it may miss some.
-pub(crate) const WARNED_WITHIN: Duration = WARNING_APART.saturating_mul(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// [`LossWarningLimiter::take_due_losses`] must be given all losses that ended within this time, or it may miss some.
+pub(crate) const WARNING_LOOKBACK: Duration = WARNING_INTERVAL.saturating_mul(2);
 /// The last millisecond of the year 9999. Later times cannot be formatted.
-const LATEST: Wall = Wall(253_402_300_799_999);
+const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_999);
 /// Placeholder for a count or timestamp that could not be recovered from a corrupt file.
 const UNKNOWN: &str = "unknown";
 const DATE_BYTES: usize = "2026-12-17".len();
 
 /// Rate-limits loss warnings to one per minute for each link and reason.
 #[derive(Debug, Default)]
-pub(crate) struct LossWarnings(HashMap<(String, String), Warned>);
+pub(crate) struct LossWarningLimiter(HashMap<(String, String), LastLossWarning>);
 
 /// The last warning about a loss.
 #[derive(Debug, Clone, Copy)]
-struct Warned {
-    at: Steady,
+struct LastLossWarning {
+    logged_at: SteadyTime,
     lines: i64,
 }
 
-impl LossWarnings {
+impl LossWarningLimiter {
     /// Returns the losses to log at `now`: new losses, and losses that have grown since a warning at least a minute
-    /// ago. `is_last` bypasses the rate limit. `losses` contains all losses that ended within [`WARNED_WITHIN`].
-    pub(crate) fn due<'a>(&mut self, losses: &'a [Loss], now: Steady, is_last: bool) -> Vec<&'a Loss> {
+    /// ago. `is_last` bypasses the rate limit. `losses` contains all losses that ended within [`WARNING_LOOKBACK`].
+    pub(crate) fn take_due_losses<'a>(
+        &mut self,
+        losses: &'a [LossEntry],
+        now: SteadyTime,
+        is_last: bool,
+    ) -> Vec<&'a LossEntry> {
         let mut previous_warnings = std::mem::take(&mut self.0);
         let mut due_losses = Vec::new();
 
         for loss in losses {
             let key = (loss.link.clone(), loss.reason.clone());
             if let Some(warning) = previous_warnings.remove(&key) {
-                let is_rate_limited = !is_last && (warning.at..warning.at + WARNING_APART).contains(&now);
+                let is_rate_limited =
+                    !is_last && (warning.logged_at..warning.logged_at + WARNING_INTERVAL).contains(&now);
                 let has_grown = loss.lines > warning.lines;
                 if is_rate_limited || !has_grown {
                     self.0.insert(key, warning);
@@ -49,7 +55,7 @@ impl LossWarnings {
                 }
             }
 
-            self.0.insert(key, Warned { at: now, lines: loss.lines });
+            self.0.insert(key, LastLossWarning { logged_at: now, lines: loss.lines });
             due_losses.push(loss);
         }
         due_losses
@@ -57,40 +63,40 @@ impl LossWarnings {
 }
 
 /// Logs a warning about a loss, with the number of metrics lost so far.
-pub(crate) fn warn(loss: &Loss, spool_dir: &Path) {
-    let cause = cause(loss);
-    let remedy = remedy(loss, spool_dir);
+pub(crate) fn log_loss(loss: &LossEntry, spool_dir: &Path) {
+    let cause = loss_cause(loss);
+    let remedy = loss_remedy(loss, spool_dir);
     tracing::warn!(
         link = loss.link,
         reason = loss.reason,
-        lost_so_far = count(loss),
-        accepted = format!("{} UTC", accepted(loss, "")),
+        lost_so_far = format_lost_count(loss),
+        accepted = format!("{} UTC", format_accepted_range(loss, "")),
         "metrics were lost ({cause}): {remedy}"
     );
 }
 
 /// The number of lost metrics, with thousands separators.
-pub(crate) fn count(loss: &Loss) -> String {
-    if loss.lines == 0 { UNKNOWN.to_owned() } else { grouped(loss.lines.unsigned_abs()) }
+pub(crate) fn format_lost_count(loss: &LossEntry) -> String {
+    if loss.lines == 0 { UNKNOWN.to_owned() } else { format_thousands(loss.lines.unsigned_abs()) }
 }
 
 /// When the lost metrics were accepted, in UTC, without the date if that is `today`.
-pub(crate) fn accepted(loss: &Loss, today: &str) -> String {
-    if loss.accepted_last_ms == Wall::EPOCH {
+pub(crate) fn format_accepted_range(loss: &LossEntry, today: &str) -> String {
+    if loss.accepted_last_ms == WallTime::EPOCH {
         return UNKNOWN.to_owned();
     }
-    range(loss.accepted_first_ms, loss.accepted_last_ms, today)
+    format_time_range(loss.accepted_first_ms, loss.accepted_last_ms, today)
 }
 
 /// When the first of the lost metrics were dropped, in UTC.
-pub(crate) fn began(loss: &Loss) -> String {
-    if loss.began_ms == Wall::EPOCH { UNKNOWN.to_owned() } else { minute(loss.began_ms) }
+pub(crate) fn format_loss_start(loss: &LossEntry) -> String {
+    if loss.began_ms == WallTime::EPOCH { UNKNOWN.to_owned() } else { format_date_time(loss.began_ms) }
 }
 
 /// Formats a time range in UTC, omitting the date if it is `today`.
-pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
-    let first = minute(first);
-    let last = minute(last);
+pub(crate) fn format_time_range(first: WallTime, last: WallTime, today: &str) -> String {
+    let first = format_date_time(first);
+    let last = format_date_time(last);
     let (first_date, first_time) = first.split_at(DATE_BYTES);
     let (last_date, last_time) = last.split_at(DATE_BYTES);
 
@@ -104,27 +110,27 @@ pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
 }
 
 /// Formats an unverified range, whose beginning may be unknown.
-pub(crate) fn unverified_range(gap: &Unverified, today: &str) -> String {
+pub(crate) fn format_unverified_range(gap: &UnverifiedRange, today: &str) -> String {
     match gap.first_ms {
-        Wall::EPOCH => format!("before {}", range(gap.last_ms, gap.last_ms, today)),
-        first => range(first, gap.last_ms, today),
+        WallTime::EPOCH => format!("before {}", format_time_range(gap.last_ms, gap.last_ms, today)),
+        first => format_time_range(first, gap.last_ms, today),
     }
 }
 
 /// Formats the UTC date of a timestamp.
-pub(crate) fn day(time: Wall) -> String {
-    minute(time)[..DATE_BYTES].to_owned()
+pub(crate) fn format_date(time: WallTime) -> String {
+    format_date_time(time)[..DATE_BYTES].to_owned()
 }
 
 /// Formats a timestamp in UTC, to the minute: `2026-12-17 07:02`.
-pub(crate) fn minute(time: Wall) -> String {
-    let system_time = UNIX_EPOCH + time.min(LATEST).since(Wall::EPOCH);
+pub(crate) fn format_date_time(time: WallTime) -> String {
+    let system_time = UNIX_EPOCH + time.min(MAX_FORMATTABLE_TIME).since(WallTime::EPOCH);
     let text = humantime::format_rfc3339_seconds(system_time).to_string();
     text[..DATE_BYTES + "T07:02".len()].replace('T', " ")
 }
 
 /// Returns why metrics were dropped.
-pub(crate) fn cause(loss: &Loss) -> String {
+pub(crate) fn loss_cause(loss: &LossEntry) -> String {
     let (cause, _) = cause_and_remedy(loss);
     match &loss.site {
         Some(site) => format!("sent by {site}, {cause}"),
@@ -133,19 +139,22 @@ pub(crate) fn cause(loss: &Loss) -> String {
 }
 
 /// Returns the remedy for a loss in the spool at `dir`.
-pub(crate) fn remedy(loss: &Loss, dir: &Path) -> String {
+pub(crate) fn loss_remedy(loss: &LossEntry, dir: &Path) -> String {
     let (_, template) = cause_and_remedy(loss);
-    template.replace("DIR", &ShellWord::path(dir).to_string())
+    template.replace("DIR", &ShellWord::from_path(dir).to_string())
 }
 
 /// The reason for a loss. `None` if this release does not recognize it.
-pub(crate) fn reason(loss: &Loss) -> Option<DropReason> {
-    DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE).find(|reason| reason.as_str() == loss.reason)
+pub(crate) fn drop_reason(loss: &LossEntry) -> Option<DropReason> {
+    DropReason::LINK_REASONS
+        .into_iter()
+        .chain(DropReason::NODE_REASONS)
+        .find(|reason| reason.as_str() == loss.reason)
 }
 
-/// The texts for a [`Loss::reason`]. `DIR` is a placeholder for the spool directory.
-fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
-    match reason(loss) {
+/// The texts for a [`LossEntry::reason`]. `DIR` is a placeholder for the spool directory.
+fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
+    match drop_reason(loss) {
         Some(DropReason::SpoolLimit) => {
             ("spool full, drop_oldest", "raise the spool's `max_size`, and fix the link that is behind")
         }
@@ -195,27 +204,27 @@ mod tests {
 
     const SECOND_MS: i64 = 1000;
 
-    fn loss(link: &str, lines: i64) -> Loss {
-        Loss {
+    fn loss(link: &str, lines: i64) -> LossEntry {
+        LossEntry {
             site: None,
             link: link.to_owned(),
             reason: "spool_limit".to_owned(),
-            began_ms: Wall(0),
-            ended_ms: Wall(0),
+            began_ms: WallTime(0),
+            ended_ms: WallTime(0),
             batches: 1,
             lines,
-            accepted_first_ms: Wall(0),
-            accepted_last_ms: Wall(0),
+            accepted_first_ms: WallTime(0),
+            accepted_last_ms: WallTime(0),
         }
     }
 
     #[test]
     fn a_continuing_loss_is_logged_once_a_minute() {
-        let mut warnings = LossWarnings::default();
+        let mut warnings = LossWarningLimiter::default();
         let mut log = Vec::new();
         for second in 0..150 {
             let losses = [loss("eu", 10 + second), loss("archive", 5)];
-            for loss in warnings.due(&losses, Steady(second * SECOND_MS), false) {
+            for loss in warnings.take_due_losses(&losses, SteadyTime(second * SECOND_MS), false) {
                 log.push((second, loss.link.clone(), loss.lines));
             }
         }
@@ -226,26 +235,29 @@ mod tests {
 
     #[test]
     fn the_last_check_reports_every_loss() {
-        let mut warnings = LossWarnings::default();
-        assert_eq!(warnings.due(&[loss("eu", 1)], Steady(0), false).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), false).len(), 0);
-        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), true).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), true).len(), 0);
+        let mut warnings = LossWarningLimiter::default();
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 1)], SteadyTime(0), false).len(), 1);
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), false).len(), 0);
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true).len(), 1);
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true).len(), 0);
     }
 
     #[test]
     fn a_clock_set_back_silences_no_warning() {
-        let mut warnings = LossWarnings::default();
-        assert_eq!(warnings.due(&[loss("eu", 1)], Steady(3_600_000), false).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(0), false).len(), 1);
+        let mut warnings = LossWarningLimiter::default();
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 1)], SteadyTime(3_600_000), false).len(), 1);
+        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(0), false).len(), 1);
     }
 
     #[test]
     fn a_time_range_is_shown_as_short_as_possible() {
         let range = |first_ms, last_ms| {
-            let loss =
-                Loss { accepted_first_ms: Wall(first_ms), accepted_last_ms: Wall(last_ms), ..loss("eu", 1) };
-            accepted(&loss, "2026-12-17")
+            let loss = LossEntry {
+                accepted_first_ms: WallTime(first_ms),
+                accepted_last_ms: WallTime(last_ms),
+                ..loss("eu", 1)
+            };
+            format_accepted_range(&loss, "2026-12-17")
         };
         let seven = 1_797_490_920_000;
         let day = 24 * 3600 * SECOND_MS;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use forwarder::Wall;
-use forwarder::dial::TlsEndpoint;
+use forwarder::WallTime;
+use forwarder::connect::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
-    Collect, Consumer, Database, Encoding, Endpoint, Link, ListedDatabase, Proxy, StompUpstream, TlsClient,
-    Upstream,
+    CollectLink, Consumer, Database, Endpoint, Link, LinkEncoding, Proxy, RosterDatabase, StompUpstream,
+    TlsClientSettings, Upstream,
 };
 
 /// The remote node of a link.
@@ -29,10 +29,10 @@ pub(crate) struct NextHop {
     pub(crate) is_behind_proxy: bool,
     /// Whether the link is configured to send uncompressed lines to a broker or an agent.
     #[serde(skip)]
-    pub(crate) is_plain: bool,
+    pub(crate) is_uncompressed: bool,
     /// The link's client certificate file.
     #[serde(skip)]
-    pub(crate) certificate: Option<PathBuf>,
+    pub(crate) client_certificate_file: Option<PathBuf>,
     /// Whether the link uses TLS.
     #[serde(skip)]
     pub(crate) has_tls: bool,
@@ -54,10 +54,13 @@ pub(crate) struct NextHopCertificate {
 
 impl NextHopCertificate {
     /// The known certificates of `endpoints`, deduplicated by address.
-    pub(crate) fn all<'a>(endpoints: impl Iterator<Item = &'a TlsEndpoint>, now: Wall) -> Vec<Self> {
+    pub(crate) fn for_endpoints<'a>(
+        endpoints: impl Iterator<Item = &'a TlsEndpoint>,
+        now: WallTime,
+    ) -> Vec<Self> {
         let mut expiries = BTreeMap::new();
         for tls_endpoint in endpoints {
-            if let Some(expiry) = tls_endpoint.expiry() {
+            if let Some(expiry) = tls_endpoint.certificate_expiry() {
                 expiries.insert(tls_endpoint.endpoint.to_string(), expiry);
             }
         }
@@ -82,28 +85,31 @@ pub(crate) enum NextHopKind {
 
 impl NextHop {
     /// The next hop of a forwarding link on `host`.
-    pub(crate) fn of_link(link: &Link, host: Option<&str>) -> Self {
+    pub(crate) fn from_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
-            Upstream::Stomp(upstream) => Self::over_stomp(&link.to.join(","), upstream),
-            Upstream::Database(database) => Self::database(database, host),
+            Upstream::Stomp(upstream) => Self::from_stomp_upstream(&link.to.join(","), upstream),
+            Upstream::Database(database) => Self::from_database(database, host),
         };
 
-        let database = ListedDatabase::of_link(link, host).map(|database| database.name);
-        let is_plain = database.is_none() && link.encoding == Encoding::Plain;
-        Self { max_rate: link.pacing.max_rate, database, is_plain, ..next_hop }
+        let database = RosterDatabase::from_link(link, host).map(|database| database.name);
+        let is_plain = database.is_none() && link.encoding == LinkEncoding::Plain;
+        Self { max_rate: link.pacing.max_rate, database, is_uncompressed: is_plain, ..next_hop }
     }
 
     /// The node that an agent collects from.
-    pub(crate) fn of_collect(collect: &Collect) -> Self {
-        Self::over_stomp(&collect.from, &collect.upstream)
+    pub(crate) fn from_collect(collect: &CollectLink) -> Self {
+        Self::from_stomp_upstream(&collect.from, &collect.upstream)
     }
 
     /// A consumer's database, and the node that it consumes from.
-    pub(crate) fn of_consumer(consumer: &Consumer, host: Option<&str>) -> Vec<Self> {
-        vec![Self::database(&consumer.database, host), Self::over_stomp(&consumer.from, &consumer.broker)]
+    pub(crate) fn for_consumer(consumer: &Consumer, host: Option<&str>) -> Vec<Self> {
+        vec![
+            Self::from_database(&consumer.database, host),
+            Self::from_stomp_upstream(&consumer.from, &consumer.broker),
+        ]
     }
 
-    fn over_stomp(name: &str, upstream: &StompUpstream) -> Self {
+    fn from_stomp_upstream(name: &str, upstream: &StompUpstream) -> Self {
         let identity = upstream.tls.as_ref().and_then(|tls| tls.identity.as_ref());
         Self {
             kind: if upstream.is_agent { NextHopKind::Agent } else { NextHopKind::Broker },
@@ -113,12 +119,12 @@ impl NextHop {
             is_behind_proxy: upstream.proxy.is_some(),
             has_tls: upstream.tls.is_some(),
             tls_endpoints: tls_endpoints(&upstream.endpoints, upstream.proxy.as_ref(), upstream.tls.as_ref()),
-            certificate: identity.map(|identity| identity.cert.clone()),
+            client_certificate_file: identity.map(|identity| identity.cert.clone()),
             ..Self::default()
         }
     }
 
-    fn database(database: &Database, host: Option<&str>) -> Self {
+    fn from_database(database: &Database, host: Option<&str>) -> Self {
         let (kind, passcode_file, tls) = match database {
             Database::Graphite(_) => (NextHopKind::Graphite, None, None),
             Database::Prometheus(upstream) => {
@@ -129,7 +135,7 @@ impl NextHop {
 
         Self {
             kind,
-            database: Some(ListedDatabase::of(database, host).name),
+            database: Some(RosterDatabase::from_database(database, host).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
             has_tls: tls.is_some(),
@@ -140,7 +146,11 @@ impl NextHop {
     }
 }
 
-fn tls_endpoints(endpoints: &[Endpoint], proxy: Option<&Proxy>, tls: Option<&TlsClient>) -> Vec<TlsEndpoint> {
+fn tls_endpoints(
+    endpoints: &[Endpoint],
+    proxy: Option<&Proxy>,
+    tls: Option<&TlsClientSettings>,
+) -> Vec<TlsEndpoint> {
     let Some(tls) = tls else { return Vec::new() };
 
     endpoints

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::status::as_word;
@@ -13,15 +13,16 @@ pub(crate) struct Problem {
     pub(crate) severity: Severity,
     /// The affected component, such as `link eu`.
     #[serde(with = "as_word")]
-    pub(crate) subject: Subject,
+    pub(crate) subject: ProblemSubject,
     /// A short summary, such as `down for 2h; 3,100,000 metrics waiting`.
     pub(crate) text: String,
     /// When the problem began, if known.
-    pub(crate) since_ms: Option<Wall>,
+    pub(crate) since_ms: Option<WallTime>,
     /// The cause, and the suggested action or command.
     pub(crate) remedy: String,
     #[serde(default)]
-    pub(crate) tense: Tense,
+    #[serde(rename = "tense")]
+    pub(crate) phase: ImpactPhase,
     /// Whether another node's expired certificate could explain this problem. Releases before 0.3.0 do not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tls_failure: bool,
@@ -29,7 +30,7 @@ pub(crate) struct Problem {
 
 /// The component that a problem affects. Variants carry the component's name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Subject {
+pub(crate) enum ProblemSubject {
     Link(String),
     Queue(String),
     /// Another node.
@@ -47,7 +48,7 @@ pub(crate) enum Subject {
     Other(String),
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for ProblemSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Link(name) => write!(f, "link {name}"),
@@ -63,7 +64,7 @@ impl fmt::Display for Subject {
     }
 }
 
-impl From<&str> for Subject {
+impl From<&str> for ProblemSubject {
     fn from(text: &str) -> Self {
         match text.split_once(' ') {
             Some(("link", name)) => Self::Link(name.to_owned()),
@@ -95,7 +96,7 @@ pub(crate) enum Severity {
 /// The timing of a problem's impact, most urgent first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Tense {
+pub(crate) enum ImpactPhase {
     /// Metrics are being lost or rejected.
     Losing,
     /// Something is failing now.

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::Steady;
+use forwarder::SteadyTime;
 
-use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::problems::{ImpactPhase, Problem, ProblemSubject, Severity};
 
 /// A problem that recurs within this time is not logged again.
-const REMEMBERED: Duration = Duration::from_secs(10 * 60);
+const DEDUP_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// The problems already logged, by deduplication key.
 #[derive(Debug, Default)]
@@ -17,29 +17,29 @@ pub(super) struct ProblemLog(HashMap<String, LoggedProblem>);
 #[derive(Debug)]
 struct LoggedProblem {
     worst_severity: Severity,
-    last_seen_at: Steady,
+    last_seen_at: SteadyTime,
 }
 
 impl ProblemLog {
     /// Logs the `problems` that are new or have become more severe.
-    pub(super) fn log(&mut self, problems: &[Problem], now: Steady) {
-        for Problem { subject, text, remedy, .. } in self.due(problems, now) {
+    pub(super) fn log_new_or_worse(&mut self, problems: &[Problem], now: SteadyTime) {
+        for Problem { subject, text, remedy, .. } in self.take_due_problems(problems, now) {
             tracing::warn!(remedy, "{subject}: {text}");
         }
     }
 
-    fn due<'a>(&mut self, problems: &'a [Problem], now: Steady) -> Vec<&'a Problem> {
-        self.0.retain(|_, entry| now.since(entry.last_seen_at) < REMEMBERED);
+    fn take_due_problems<'a>(&mut self, problems: &'a [Problem], now: SteadyTime) -> Vec<&'a Problem> {
+        self.0.retain(|_, entry| now.since(entry.last_seen_at) < DEDUP_WINDOW);
 
         let mut due_problems = Vec::new();
         for problem in problems {
-            if problem.severity == Severity::Info || problem.tense == Tense::Past {
+            if problem.severity == Severity::Info || problem.phase == ImpactPhase::Past {
                 continue;
             }
 
             let entry = self
                 .0
-                .entry(identity(problem))
+                .entry(dedup_key(problem))
                 .or_insert(LoggedProblem { worst_severity: Severity::Info, last_seen_at: now });
             entry.last_seen_at = now;
 
@@ -54,13 +54,13 @@ impl ProblemLog {
 }
 
 /// The deduplication key of a problem: its subject, and the first words of its text without any numbers.
-fn identity(problem: &Problem) -> String {
+fn dedup_key(problem: &Problem) -> String {
     let mut parts = problem.text.split(|char: char| char.is_ascii_digit());
     let words = parts.find(|part| part.contains(' ')).unwrap_or(&problem.text);
 
     match &problem.subject {
         // The list of affected clients changes often.
-        Subject::Client(_) => format!("client: {words}"),
+        ProblemSubject::Client(_) => format!("client: {words}"),
         subject => format!("{subject}: {words}"),
     }
 }
@@ -74,7 +74,7 @@ mod tests {
         let mut log = ProblemLog::default();
         let mut is_due = |severity, text: &str, minute: i64| {
             let problem = Problem::new(severity, "link eu".into(), text.to_owned(), String::new());
-            !log.due(&[problem], Steady(minute * 60_000)).is_empty()
+            !log.take_due_problems(&[problem], SteadyTime(minute * 60_000)).is_empty()
         };
 
         assert!(is_due(Severity::Warning, "down for 10s", 0));

@@ -1,5 +1,5 @@
 //! Diagnoses a node's problems and suggests remedies. `packetboat status`, the web page at `/` and the systemd status
-//! line all show this list. It is a pure function of a [`Status`].
+//! line all show this list. It is a pure function of a [`NodeStatus`].
 //!
 //! A remedy is a sentence, often with a copyable command in backticks.
 
@@ -8,8 +8,8 @@ mod admin;
 mod certificates;
 mod clients;
 mod databases;
-mod far_end;
 mod graphite;
+mod link_advisor;
 mod links;
 mod node;
 mod producers;
@@ -20,89 +20,102 @@ mod untrusted;
 
 use std::cmp::Reverse;
 
-use forwarder::humanize::grouped;
-use forwarder::{Rounded, Wall};
+use forwarder::humanize::format_thousands;
+use forwarder::{RoundedDuration, WallTime};
 
-use crate::status::{Status, cut};
+use crate::status::{NodeStatus, truncate_text};
 
-pub(crate) use super::problem::{Problem, Severity, Subject, Tense};
-pub(crate) use node::wrong_clock;
+pub(crate) use super::problem::{ImpactPhase, Problem, ProblemSubject, Severity};
+pub(crate) use node::local_clock_problem;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
-const NAMED_MAX: usize = 3;
+const MAX_LISTED_NAMES: usize = 3;
 
 impl Problem {
     /// Creates an ongoing problem with an unknown start time.
-    pub(crate) fn new(severity: Severity, subject: Subject, text: String, remedy: String) -> Self {
-        Self { severity, subject, text, since_ms: None, remedy, tense: Tense::Present, is_tls_failure: false }
+    pub(crate) fn new(severity: Severity, subject: ProblemSubject, text: String, remedy: String) -> Self {
+        Self {
+            severity,
+            subject,
+            text,
+            since_ms: None,
+            remedy,
+            phase: ImpactPhase::Present,
+            is_tls_failure: false,
+        }
     }
 
     /// Sets the start time.
-    pub(crate) fn since(self, start: impl Into<Option<Wall>>) -> Self {
+    pub(crate) fn with_start_time(self, start: impl Into<Option<WallTime>>) -> Self {
         Self { since_ms: start.into(), ..self }
     }
 
     /// Sets the timing of the impact.
-    fn with_phase(self, phase: Tense) -> Self {
-        Self { tense: phase, ..self }
+    fn with_phase(self, phase: ImpactPhase) -> Self {
+        Self { phase, ..self }
     }
 
     /// Returns a copy with each text truncated to `max_chars` characters.
-    pub(crate) fn cut(&self, max_chars: usize) -> Self {
-        let subject = cut(&self.subject.to_string(), max_chars).as_str().into();
-        Self { subject, text: cut(&self.text, max_chars), remedy: cut(&self.remedy, max_chars), ..*self }
+    pub(crate) fn with_truncated_texts(&self, max_chars: usize) -> Self {
+        let subject = truncate_text(&self.subject.to_string(), max_chars).as_str().into();
+        Self {
+            subject,
+            text: truncate_text(&self.text, max_chars),
+            remedy: truncate_text(&self.remedy, max_chars),
+            ..*self
+        }
     }
 
     /// The sort key: worst first, then newest first.
-    pub(crate) fn rank(&self) -> impl Ord + use<> {
-        (self.severity, self.tense, Reverse(self.since_ms))
+    pub(crate) fn sort_key(&self) -> impl Ord + use<> {
+        (self.severity, self.phase, Reverse(self.since_ms))
     }
 }
 
 /// Returns all problems of a node, worst first.
-pub(crate) fn find(status: &Status) -> Vec<Problem> {
-    let mut problems = spool::losses(status);
-    problems.extend(spool::full(status));
-    problems.extend(links::links(status));
-    problems.extend(acks::all(status));
-    problems.extend(node::silent_neighbours(status));
-    problems.extend(topologies::all(status));
-    problems.extend(node::wrong_clocks(status));
-    problems.extend(clients::locked_out_users(status));
-    problems.extend(admin::all(status));
-    problems.extend(spool::filling(status));
-    problems.extend(links::backlogs(status));
-    problems.extend(databases::databases(status));
-    problems.extend(graphite::all(status));
-    problems.extend(clients::troubled_clients(status));
-    problems.extend(clients::quiet_inputs(status));
-    problems.extend(producers::all(status));
-    problems.extend(sites::unverified(status));
-    problems.extend(sites::duplicate_agents(status));
+pub(crate) fn diagnose_node(status: &NodeStatus) -> Vec<Problem> {
+    let mut problems = spool::diagnose_losses(status);
+    problems.extend(spool::diagnose_full_spool(status));
+    problems.extend(links::diagnose_links(status));
+    problems.extend(acks::diagnose_acks(status));
+    problems.extend(node::diagnose_silent_peers(status));
+    problems.extend(topologies::diagnose_topology_drift(status));
+    problems.extend(node::diagnose_clock_skew(status));
+    problems.extend(clients::diagnose_locked_out_users(status));
+    problems.extend(admin::diagnose_drain_and_pauses(status));
+    problems.extend(spool::diagnose_filling_spool(status));
+    problems.extend(links::diagnose_backlogs(status));
+    problems.extend(databases::diagnose_databases(status));
+    problems.extend(graphite::diagnose_graphite(status));
+    problems.extend(clients::diagnose_client_errors(status));
+    problems.extend(clients::diagnose_quiet_inputs(status));
+    problems.extend(producers::diagnose_producers(status));
+    problems.extend(sites::diagnose_unverified_ranges(status));
+    problems.extend(sites::diagnose_duplicate_agents(status));
 
     // These two come last, because they depend on the problems above.
-    let late_sites = sites::late(status, &problems);
+    let late_sites = sites::diagnose_late_sites(status, &problems);
     problems.extend(late_sites);
-    certificates::add(status, &mut problems);
+    certificates::add_certificate_problems(status, &mut problems);
 
     // Problems of the same rank keep the order above.
-    problems.sort_by_key(Problem::rank);
+    problems.sort_by_key(Problem::sort_key);
     problems
 }
 
 /// Removes backticks from untrusted text, so that only our own commands are shown as copyable.
-pub(crate) fn foreign(text: &str) -> String {
+pub(crate) fn replace_backticks(text: &str) -> String {
     text.replace('`', "'")
 }
 
 /// The time since `since`.
-fn age(status: &Status, since: Wall) -> Rounded {
-    Rounded(status.now_ms.since(since))
+fn format_age(status: &NodeStatus, since: WallTime) -> RoundedDuration {
+    RoundedDuration(status.now_ms.since(since))
 }
 
 /// Names the first few of `names`, and counts the others.
-fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
-    let first_names = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+fn format_name_list<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
+    let first_names = names.by_ref().take(MAX_LISTED_NAMES).collect::<Vec<_>>().join(", ");
     match names.count() {
         0 => first_names,
         more => format!("{first_names} and {more} more"),
@@ -110,10 +123,10 @@ fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// Formats a metric count with its unit.
-fn metrics(lines: i64) -> String {
+fn format_metric_count(lines: i64) -> String {
     match lines {
         1 => "1 metric".to_owned(),
-        lines => format!("{} metrics", grouped(lines.max(0).unsigned_abs())),
+        lines => format!("{} metrics", format_thousands(lines.max(0).unsigned_abs())),
     }
 }
 

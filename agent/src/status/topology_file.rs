@@ -3,63 +3,64 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forwarder::{Reading, Steady, Wall};
+use forwarder::{ClockReading, SteadyTime, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Topologies may differ for this long, because a rollout takes a while.
-pub(crate) const ROLLOUT: Duration = Duration::from_secs(120);
+pub(crate) const ROLLOUT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// The grace period between a change to the file and the reload.
-const RELOAD_DUE: Duration = Duration::from_secs(60);
+const RELOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(crate) struct TopologyFile {
+pub(crate) struct TopologyFileTracker {
     pub(super) file: PathBuf,
     /// See [`topology::fingerprint`].
     pub(super) fingerprint: String,
-    loaded: Steady,
+    loaded_at: SteadyTime,
     /// When the file started to differ from the loaded topology.
-    changed: Option<Steady>,
+    changed_at: Option<SteadyTime>,
 }
 
 /// The topology in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct TopologyShown {
+pub(crate) struct TopologyView {
     pub(crate) file: PathBuf,
     pub(crate) fingerprint: String,
-    pub(crate) loaded_ms: Wall,
+    pub(crate) loaded_ms: WallTime,
     /// When the file started to differ from the loaded topology. Only set once the reload is overdue.
-    pub(crate) changed_ms: Option<Wall>,
+    pub(crate) changed_ms: Option<WallTime>,
 }
 
-impl TopologyFile {
-    pub(crate) fn new(file: PathBuf, fingerprint: String, loaded_at: Steady) -> Self {
-        Self { file, fingerprint, loaded: loaded_at, changed: None }
+impl TopologyFileTracker {
+    pub(crate) fn new(file: PathBuf, fingerprint: String, loaded_at: SteadyTime) -> Self {
+        Self { file, fingerprint, loaded_at, changed_at: None }
     }
 
     /// Records the file's current `fingerprint`, if known. Returns whether a change to the file was reverted.
-    pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) -> bool {
+    pub(super) fn record_disk_fingerprint(&mut self, fingerprint: Option<&str>, now: SteadyTime) -> bool {
         let Some(fingerprint) = fingerprint else {
-            self.changed = None;
+            self.changed_at = None;
             return false;
         };
 
         if fingerprint != self.fingerprint {
-            self.changed.get_or_insert(now);
+            self.changed_at.get_or_insert(now);
             return false;
         }
 
-        let is_reverted = self.changed.is_some();
-        self.changed = None;
+        let is_reverted = self.changed_at.is_some();
+        self.changed_at = None;
         is_reverted
     }
 
-    pub(super) fn shown(&self, now: Reading) -> TopologyShown {
-        let overdue_change = self.changed.filter(|&since| now.steady().since(since) >= RELOAD_DUE);
-        TopologyShown {
+    pub(super) fn view(&self, now: ClockReading) -> TopologyView {
+        let overdue_change =
+            self.changed_at.filter(|&since| now.steady().since(since) >= RELOAD_GRACE_PERIOD);
+        TopologyView {
             file: self.file.clone(),
             fingerprint: self.fingerprint.clone(),
-            loaded_ms: now.to_wall(self.loaded),
+            loaded_ms: now.to_wall(self.loaded_at),
             changed_ms: overdue_change.map(|since| now.to_wall(since)),
         }
     }

@@ -10,64 +10,64 @@ use std::future::pending;
 use std::sync::Arc;
 
 use forwarder::Batch;
-use forwarder::wire::{WatermarkFeed, Watermarks};
+use forwarder::wire::{WatermarkFeed, WatermarkMessages};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use spool::{Delivery, Prefetch, PrefetchWindow, SubscriberGuard, Subscribers};
+use spool::{PrefetchLimit, PrefetchWindow, QueueSubscribers, SubscriberDelivery, SubscriberGuard};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::subscriptions::Subscription;
+use super::subscriptions::ClientSubscription;
 
 /// Channel slots for batches queued for the reader, in addition to one per queue. A subscription reserves a slot while
 /// it waits for a batch, and idle queues must not use up all slots.
-const DISPATCHED_MAX: usize = 4;
+const EXTRA_DISPATCH_SLOTS: usize = 4;
 /// Maximum number of new subscriptions queued for the task.
-const NEW_MAX: usize = 8;
+const MAX_QUEUED_FEEDS: usize = 8;
 
 /// An item that is ready to be delivered to a subscription.
-pub(super) struct Dispatched {
+pub(super) struct DispatchedItem {
     /// The subscription's number in its session.
     pub(super) subscription: u32,
-    pub(super) content: Content,
+    pub(super) content: DispatchedContent,
 }
 
 /// What a subscription can receive.
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
-pub(super) enum Content {
-    Batch(Delivery, Batch),
-    Watermarks(Watermarks),
+pub(super) enum DispatchedContent {
+    Batch(SubscriberDelivery, Batch),
+    Watermarks(WatermarkMessages),
 }
 
 /// A session's handle to its dispatcher. The dispatcher starts lazily with the first subscription, because most clients
 /// never subscribe and thousands of sessions must stay cheap.
-pub(super) struct Dispatcher {
+pub(super) struct SubscriptionDispatcher {
     /// Where to send the task.
-    start: Option<oneshot::Sender<DispatcherTask>>,
-    feeds: Option<Box<Feeds>>,
+    task_sender: Option<oneshot::Sender<DispatcherTask>>,
+    feeds: Option<Box<SubscriptionFeeds>>,
 }
 
 /// The subscriptions of a session. Each has a feed, which is a loop that leases batches for it.
-struct Feeds {
-    to_task: mpsc::Sender<BoxFuture<'static, ()>>,
-    places: mpsc::Sender<Dispatched>,
-    dispatched: mpsc::Receiver<Dispatched>,
+struct SubscriptionFeeds {
+    feed_sender: mpsc::Sender<BoxFuture<'static, ()>>,
+    item_sender: mpsc::Sender<DispatchedItem>,
+    item_receiver: mpsc::Receiver<DispatchedItem>,
     /// Keyed by subscription. Dropping a guard stops the feed.
-    open: HashMap<u32, DropGuard>,
+    close_guards: HashMap<u32, DropGuard>,
     /// By queue. The subscription that holds the permit waits for the queue's next batch.
-    turns: Arc<[Semaphore]>,
+    queue_locks: Arc<[Semaphore]>,
     /// Keyed by queue. A node's subscriptions in this session count as one ordered subscriber, so that they do not
     /// block each other.
-    in_order: HashMap<usize, Subscribers>,
+    ordered_subscribers: HashMap<usize, QueueSubscribers>,
 }
 
 /// Drives the feeds. Must be polled concurrently with the session.
 pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
-impl Dispatcher {
+impl SubscriptionDispatcher {
     /// On the first subscription, `task_sender` receives the task to run alongside the session.
     pub(super) fn new(task_sender: oneshot::Sender<DispatcherTask>) -> Self {
-        Self { start: Some(task_sender), feeds: None }
+        Self { task_sender: Some(task_sender), feeds: None }
     }
 
     /// Whether the session has ever subscribed.
@@ -77,19 +77,20 @@ impl Dispatcher {
 
     /// Starts dispatching batches and `watermarks` to `subscription`, whose queue is one of `queues`. `node` is the
     /// client's node name.
-    pub(super) async fn open(
+    pub(super) async fn add_subscription(
         &mut self,
-        subscription: &Subscription,
+        subscription: &ClientSubscription,
         watermarks: Option<WatermarkFeed>,
         node: Option<&[u8]>,
-        queues: &[Subscribers],
+        queues: &[QueueSubscribers],
     ) {
-        let Subscription { number, queue, prefetch, lane, takes_frames, .. } = *subscription;
+        let ClientSubscription { number, queue, prefetch, lane, uses_wire_format: takes_frames, .. } =
+            *subscription;
         let Some(subscribers) = queues.get(queue).cloned() else { return };
 
         let feeds = self.feeds.get_or_insert_with(|| {
-            let (feeds, task) = Feeds::new(queues.len());
-            if let Some(task_sender) = self.start.take() {
+            let (feeds, task) = SubscriptionFeeds::new(queues.len());
+            if let Some(task_sender) = self.task_sender.take() {
                 // If nobody receives the task, the session is about to end.
                 drop(task_sender.send(task));
             }
@@ -98,29 +99,31 @@ impl Dispatcher {
 
         // A node that requests no lane gets all batches in order.
         let subscribers = match node {
-            Some(node) if takes_frames && lane.is_none() => {
-                feeds.in_order.entry(queue).or_insert_with(|| subscribers.in_order_for(node)).clone()
-            }
-            _ => subscribers.in_lane(lane),
+            Some(node) if takes_frames && lane.is_none() => feeds
+                .ordered_subscribers
+                .entry(queue)
+                .or_insert_with(|| subscribers.with_ordered_session(node))
+                .clone(),
+            _ => subscribers.with_lane(lane),
         };
 
-        feeds.open(number, queue, subscribers, prefetch).await;
+        feeds.add_batch_feed(number, queue, subscribers, prefetch).await;
         if let Some(watermarks) = watermarks {
-            feeds.add_watermarks(number, watermarks).await;
+            feeds.add_watermark_feed(number, watermarks).await;
         }
     }
 
     /// Stops dispatching to `subscription`. Batches already in the channel still arrive.
-    pub(super) fn close(&mut self, subscription: u32) {
+    pub(super) fn remove_subscription(&mut self, subscription: u32) {
         if let Some(feeds) = &mut self.feeds {
-            feeds.open.remove(&subscription);
+            feeds.close_guards.remove(&subscription);
         }
     }
 
     /// Waits for the next item, forever if there is no subscription. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Dispatched {
+    pub(super) async fn wait_for_item(&mut self) -> DispatchedItem {
         if let Some(feeds) = &mut self.feeds
-            && let Some(item) = feeds.dispatched.recv().await
+            && let Some(item) = feeds.item_receiver.recv().await
         {
             return item;
         }
@@ -128,42 +131,51 @@ impl Dispatcher {
     }
 }
 
-impl Feeds {
+impl SubscriptionFeeds {
     fn new(queue_count: usize) -> (Self, DispatcherTask) {
-        let (feed_sender, feed_receiver) = mpsc::channel(NEW_MAX);
-        let (item_sender, item_receiver) = mpsc::channel(queue_count + DISPATCHED_MAX);
+        let (feed_sender, feed_receiver) = mpsc::channel(MAX_QUEUED_FEEDS);
+        let (item_sender, item_receiver) = mpsc::channel(queue_count + EXTRA_DISPATCH_SLOTS);
         let queue_locks = std::iter::repeat_with(|| Semaphore::new(1)).take(queue_count).collect();
 
         let feeds = Self {
-            to_task: feed_sender,
-            places: item_sender,
-            dispatched: item_receiver,
-            open: HashMap::new(),
-            turns: queue_locks,
-            in_order: HashMap::new(),
+            feed_sender,
+            item_sender,
+            item_receiver,
+            close_guards: HashMap::new(),
+            queue_locks,
+            ordered_subscribers: HashMap::new(),
         };
         (feeds, DispatcherTask(feed_receiver))
     }
 
     /// Dispatches batches from `queue` to a subscription until it is closed.
-    async fn open(&mut self, subscription: u32, queue: usize, subscribers: Subscribers, prefetch: Prefetch) {
+    async fn add_batch_feed(
+        &mut self,
+        subscription: u32,
+        queue: usize,
+        subscribers: QueueSubscribers,
+        prefetch: PrefetchLimit,
+    ) {
         let close_token = CancellationToken::new();
-        self.open.insert(subscription, close_token.clone().drop_guard());
+        self.close_guards.insert(subscription, close_token.clone().drop_guard());
 
-        let item_sender = self.places.clone();
-        let queue_locks = Arc::clone(&self.turns);
+        let item_sender = self.item_sender.clone();
+        let queue_locks = Arc::clone(&self.queue_locks);
         let feed = async move {
-            let _membership: SubscriberGuard = subscribers.join();
+            let _membership: SubscriberGuard = subscribers.add_subscriber();
             let window = PrefetchWindow::new(prefetch);
             let dispatch_batch = || async {
-                window.room().await;
+                window.wait_for_capacity().await;
                 let _queue_lock = queue_locks.get(queue)?.acquire().await.ok()?;
                 // Reserve the slot first, so that a client that is not reading leases no further batches.
                 let slot = item_sender.reserve().await.ok()?;
 
                 let (delivery, batch) = subscribers.lease().await.ok()?;
-                let delivery = delivery.prefetched(window.take(&batch));
-                slot.send(Dispatched { subscription, content: Content::Batch(delivery, batch) });
+                let delivery = delivery.with_prefetch_permit(window.acquire_permit(&batch));
+                slot.send(DispatchedItem {
+                    subscription,
+                    content: DispatchedContent::Batch(delivery, batch),
+                });
                 Some(())
             };
 
@@ -175,15 +187,15 @@ impl Feeds {
     }
 
     /// Dispatches `watermarks` to a subscription until it is closed.
-    async fn add_watermarks(&self, subscription: u32, mut watermarks: WatermarkFeed) {
-        let Some(close_guard) = self.open.get(&subscription) else { return };
+    async fn add_watermark_feed(&self, subscription: u32, mut watermarks: WatermarkFeed) {
+        let Some(close_guard) = self.close_guards.get(&subscription) else { return };
         let close_token = close_guard.token().clone();
 
-        let item_sender = self.places.clone();
+        let item_sender = self.item_sender.clone();
         let dispatch_watermarks = async move {
             loop {
-                let content = Content::Watermarks(watermarks.next().await);
-                if item_sender.send(Dispatched { subscription, content }).await.is_err() {
+                let content = DispatchedContent::Watermarks(watermarks.next().await);
+                if item_sender.send(DispatchedItem { subscription, content }).await.is_err() {
                     break;
                 }
             }
@@ -198,7 +210,7 @@ impl Feeds {
     /// Hands `feed` to the task, which runs it.
     async fn start_feed(&self, feed: BoxFuture<'static, ()>) {
         // Sending fails only if the session has ended.
-        drop(self.to_task.send(feed).await);
+        drop(self.feed_sender.send(feed).await);
     }
 }
 
@@ -221,34 +233,34 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::metrics::Metrics;
+    use crate::metrics::NodeMetrics;
 
-    const TIME_LIMIT: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// A spool with two backlogs.
-    struct Rig {
+    struct TwoBacklogSpool {
         spool: SpoolHandle,
-        metrics: Arc<Metrics>,
+        metrics: Arc<NodeMetrics>,
         _dir: tempfile::TempDir,
     }
 
-    impl Rig {
+    impl TwoBacklogSpool {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
             config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
 
-            let metrics = Arc::new(Metrics::new().unwrap());
-            let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
+            let metrics = Arc::new(NodeMetrics::new().unwrap());
+            let spool = Spool::open(config, forwarder::WallTime(0)).unwrap();
             let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
             std::thread::spawn(|| worker.run());
             Self { spool, metrics, _dir: dir }
         }
 
-        fn subscribers(&self, link: usize) -> Subscribers {
+        fn subscribers(&self, link: usize) -> QueueSubscribers {
             let observer = self.metrics.link_observer("test", "agent");
-            Subscribers::new(
+            QueueSubscribers::new(
                 self.spool.clone(),
                 LinkIndex(link),
                 SUBSCRIBER_BACKOFF,
@@ -258,7 +270,7 @@ mod tests {
         }
 
         /// Commits `count` batches to the second backlog. They are too large to be merged.
-        async fn commit(&self, count: usize) {
+        async fn commit_batches(&self, count: usize) {
             for _ in 0..count {
                 let lines = RawBatch { raw: b"a 1 1\n".repeat(7000), lines: 7000, ..RawBatch::default() };
                 self.spool.write(lines.seal(1)).await.unwrap();
@@ -269,18 +281,18 @@ mod tests {
     /// The subscriptions to the idle queue wait indefinitely, and one of them holds a reserved slot.
     #[tokio::test]
     async fn subscriptions_of_a_quiet_queue_leave_slots_for_the_others() {
-        let rig = Rig::new();
+        let rig = TwoBacklogSpool::new();
         let quiet = rig.subscribers(0);
         let busy = rig.subscribers(1);
-        let (mut feeds, task) = Feeds::new(2);
+        let (mut feeds, task) = SubscriptionFeeds::new(2);
 
         let receive_first = async {
             for subscription in 0..40 {
-                feeds.open(subscription, 0, quiet.clone(), Prefetch::Count(1)).await;
+                feeds.add_batch_feed(subscription, 0, quiet.clone(), PrefetchLimit::Count(1)).await;
             }
-            feeds.open(40, 1, busy, Prefetch::Count(1)).await;
-            rig.commit(1).await;
-            feeds.dispatched.recv().await.unwrap().subscription
+            feeds.add_batch_feed(40, 1, busy, PrefetchLimit::Count(1)).await;
+            rig.commit_batches(1).await;
+            feeds.item_receiver.recv().await.unwrap().subscription
         };
         let first_subscription = async {
             tokio::select! {
@@ -289,27 +301,27 @@ mod tests {
             }
         };
 
-        assert_eq!(timeout(TIME_LIMIT, first_subscription).await.unwrap(), 40);
+        assert_eq!(timeout(TEST_TIMEOUT, first_subscription).await.unwrap(), 40);
     }
 
     /// Without this bound, 760 of these clients use 950 MB of agent memory.
     #[tokio::test]
     async fn many_subscriptions_of_a_client_that_does_not_read_hold_few_batches() {
         const BATCHES: usize = 60;
-        let rig = Rig::new();
+        let rig = TwoBacklogSpool::new();
         let busy = rig.subscribers(1);
-        rig.commit(BATCHES).await;
-        let (mut silent, silent_task) = Feeds::new(1);
-        let (mut reader, reader_task) = Feeds::new(1);
+        rig.commit_batches(BATCHES).await;
+        let (mut silent, silent_task) = SubscriptionFeeds::new(1);
+        let (mut reader, reader_task) = SubscriptionFeeds::new(1);
 
         let test = async {
             for subscription in 0..64 {
-                silent.open(subscription, 0, busy.clone(), Prefetch::Count(16)).await;
+                silent.add_batch_feed(subscription, 0, busy.clone(), PrefetchLimit::Count(16)).await;
             }
-            reader.open(0, 0, busy.clone(), Prefetch::Count(BATCHES)).await;
+            reader.add_batch_feed(0, 0, busy.clone(), PrefetchLimit::Count(BATCHES)).await;
             let mut items = Vec::new();
-            while items.len() < BATCHES - 1 - DISPATCHED_MAX {
-                items.push(reader.dispatched.recv().await.unwrap());
+            while items.len() < BATCHES - 1 - EXTRA_DISPATCH_SLOTS {
+                items.push(reader.item_receiver.recv().await.unwrap());
             }
         };
         let tasks = async { tokio::join!(silent_task.run(), reader_task.run()) };
@@ -320,6 +332,6 @@ mod tests {
             }
         };
 
-        timeout(TIME_LIMIT, test_with_tasks).await.expect("the silent client holds too many batches");
+        timeout(TEST_TIMEOUT, test_with_tasks).await.expect("the silent client holds too many batches");
     }
 }

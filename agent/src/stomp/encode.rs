@@ -1,28 +1,28 @@
 //! Serializes server frames into a buffer, without I/O. Each frame ends with NUL and LF, because the PHP client loses
 //! frames without the LF.
 
-use forwarder::stomp::{Version, put_head};
+use forwarder::stomp::{StompVersion, write_frame_head};
 
 /// The header that reports to a producer how many lines in its frame were rejected.
-const REFUSED_LINES: &str = "packetboat-refused-lines";
+const REJECTED_LINES_HEADER: &str = "packetboat-refused-lines";
 
 /// Appends a frame.
-pub(crate) fn frame(
-    version: Version,
+pub(crate) fn append_frame(
+    version: StompVersion,
     command: &str,
     headers: &[(&str, &[u8])],
     body: &[u8],
     out: &mut Vec<u8>,
 ) {
-    put_head(version, command, headers, out);
+    write_frame_head(version, command, headers, out);
     out.extend_from_slice(body);
     out.extend_from_slice(b"\0\n");
 }
 
 /// Appends the RECEIPT for the frame whose `receipt` header is `id` (STOMP 1.2, "RECEIPT"). `rejected_lines` is the
 /// number of rejected lines in that frame.
-pub(super) fn receipt(
-    version: Version,
+pub(super) fn append_receipt(
+    version: StompVersion,
     id: &[u8],
     extra_header: Option<(&str, &[u8])>,
     rejected_lines: u64,
@@ -30,7 +30,7 @@ pub(super) fn receipt(
 ) {
     // A producer may request a receipt for every line, so the common case does not allocate.
     if extra_header.is_none() && rejected_lines == 0 {
-        return frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
+        return append_frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
     }
 
     let rejected_count = rejected_lines.to_string();
@@ -40,26 +40,26 @@ pub(super) fn receipt(
         headers.push(header);
     }
     if rejected_lines > 0 {
-        headers.push((REFUSED_LINES, rejected_count.as_bytes()));
+        headers.push((REJECTED_LINES_HEADER, rejected_count.as_bytes()));
     }
 
-    frame(version, "RECEIPT", &headers, b"", out);
+    append_frame(version, "RECEIPT", &headers, b"", out);
 }
 
 /// Replaces control characters with spaces, because `text` may quote client input.
-pub(super) fn one_line(text: &str) -> String {
+pub(super) fn replace_control_chars(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// Appends an ERROR. Both the `message` header and the body contain `text`, because clients show one or the other.
-pub(crate) fn error(
-    version: Version,
+pub(crate) fn append_error(
+    version: StompVersion,
     text: &str,
     receipt_id: Option<&[u8]>,
     extra_headers: &[(&str, &[u8])],
     out: &mut Vec<u8>,
 ) {
-    let text = one_line(text);
+    let text = replace_control_chars(text);
     let body = format!("{text}\n");
     let length = body.len().to_string();
 
@@ -71,14 +71,14 @@ pub(crate) fn error(
     headers.push(("content-type", "text/plain".as_bytes()));
     headers.push(("content-length", length.as_bytes()));
 
-    frame(version, "ERROR", &headers, body.as_bytes(), out);
+    append_frame(version, "ERROR", &headers, body.as_bytes(), out);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(write_frame: impl FnOnce(&mut Vec<u8>), expected: &str) {
+    fn assert_writes(write_frame: impl FnOnce(&mut Vec<u8>), expected: &str) {
         let mut out = Vec::new();
         write_frame(&mut out);
         assert_eq!(String::from_utf8_lossy(&out), expected);
@@ -86,21 +86,27 @@ mod tests {
 
     #[test]
     fn a_receipt_ends_with_nul_and_lf() {
-        check(|out| receipt(Version::V1_2, b"m-1", None, 0, out), "RECEIPT\nreceipt-id:m-1\n\n\0\n");
+        assert_writes(
+            |out| append_receipt(StompVersion::V1_2, b"m-1", None, 0, out),
+            "RECEIPT\nreceipt-id:m-1\n\n\0\n",
+        );
     }
 
     /// STOMP 1.2, "Value Encoding": "All frames except the CONNECT and CONNECTED frames".
     #[test]
     fn connected_is_not_escaped() {
         let headers: [(&str, &[u8]); 1] = [("session", b"a:b")];
-        check(|out| frame(Version::V1_2, "CONNECTED", &headers, b"", out), "CONNECTED\nsession:a:b\n\n\0\n");
+        assert_writes(
+            |out| append_frame(StompVersion::V1_2, "CONNECTED", &headers, b"", out),
+            "CONNECTED\nsession:a:b\n\n\0\n",
+        );
     }
 
     /// STOMP 1.2, "ERROR": a `message` header, details in the body, and the `receipt-id` of the offending frame.
     #[test]
     fn an_error_has_the_same_text_in_header_and_body() {
-        check(
-            |out| error(Version::V1_2, "no: \"\u{7}\"", Some(b"7"), &[], out),
+        assert_writes(
+            |out| append_error(StompVersion::V1_2, "no: \"\u{7}\"", Some(b"7"), &[], out),
             "ERROR\nmessage:no\\c \" \"\nreceipt-id:7\ncontent-type:text/plain\ncontent-length:8\n\nno: \" \"\n\0\n",
         );
     }

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use forwarder::stomp::Version;
+use forwarder::stomp::StompVersion;
 
 /// The command of a frame from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "UPPERCASE")]
-pub(crate) enum Command {
+pub(crate) enum ClientCommand {
     Send,
     Connect,
     Stomp,
@@ -22,9 +22,9 @@ pub(crate) enum Command {
     Disconnect,
 }
 
-impl Command {
+impl ClientCommand {
     /// Length of the longest command, UNSUBSCRIBE.
-    pub(super) const BYTES_MAX: usize = 11;
+    pub(super) const MAX_BYTES: usize = 11;
 
     pub(crate) fn as_str(self) -> &'static str {
         self.into()
@@ -36,7 +36,7 @@ impl Command {
 
     /// Whether the command opens a session. The headers of such a frame are not escaped
     /// (STOMP 1.2, "Value Encoding").
-    pub(super) fn opens(self) -> bool {
+    pub(super) fn is_connect(self) -> bool {
         matches!(self, Self::Connect | Self::Stomp)
     }
 }
@@ -50,17 +50,17 @@ pub(super) struct HeaderSpan {
 
 /// A complete frame whose escape sequences have been validated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Frame<'a> {
-    pub(crate) command: Command,
+pub(crate) struct ClientFrame<'a> {
+    pub(crate) command: ClientCommand,
     /// The bytes of the frame, from the first byte of its command.
     pub(super) bytes: &'a [u8],
     pub(super) headers: &'a [HeaderSpan],
     pub(crate) body: &'a [u8],
     /// The version whose escaping rules apply to the headers. For CONNECT and STOMP this is 1.0, which has no escaping.
-    pub(super) version: Version,
+    pub(super) version: StompVersion,
 }
 
-impl<'a> Frame<'a> {
+impl<'a> ClientFrame<'a> {
     /// Returns the value of a header. If the header is repeated, the first wins (STOMP 1.2, "Repeated Header Entries").
     #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<Cow<'a, [u8]>> {
@@ -85,10 +85,10 @@ impl<'a> Frame<'a> {
 }
 
 /// Truncates client data and redacts secrets, for use in an error message.
-pub(super) fn quoted(bytes: &[u8]) -> String {
-    const QUOTED_BYTES_MAX: usize = 60;
+pub(super) fn redacted_excerpt(bytes: &[u8]) -> String {
+    const MAX_EXCERPT_BYTES: usize = 60;
 
-    let mut excerpt = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
-    line::hide_secret(&mut excerpt);
+    let mut excerpt = bytes[..bytes.len().min(MAX_EXCERPT_BYTES)].to_vec();
+    line::redact_secret(&mut excerpt);
     String::from_utf8_lossy(&excerpt).into_owned()
 }

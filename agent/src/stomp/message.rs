@@ -1,13 +1,13 @@
 //! Builds the MESSAGE frame that delivers a batch to a subscriber (STOMP 1.2, "MESSAGE"). No I/O.
 
 use forwarder::Batch;
-use forwarder::batch::DecodeError;
-use forwarder::stomp::Version;
-use forwarder::wire::{self, Encoded, Knows};
-use topology::model::Encoding;
+use forwarder::batch::BatchDecodeError;
+use forwarder::stomp::StompVersion;
+use forwarder::wire::{self, Capabilities, EncodedBatch};
+use topology::model::LinkEncoding;
 
-use super::subscriptions::{AckMode, Subscription, message_id};
-use super::{Settings, encode};
+use super::subscriptions::{AckMode, ClientSubscription, format_message_id};
+use super::{StompServerSettings, encode};
 
 /// The number of headers to preallocate for a MESSAGE.
 const EXPECTED_HEADER_COUNT: usize = 16;
@@ -15,33 +15,33 @@ const EXPECTED_HEADER_COUNT: usize = 16;
 const EXPECTED_HEAD_BYTES: usize = 256;
 
 /// Encodes a batch for `subscription`, either in the inter-node wire format or as plain lines.
-pub(super) fn encode(
+pub(super) fn encode_batch(
     mut batch: Batch,
-    subscription: &Subscription,
-    capabilities: Knows,
-    settings: &Settings,
-) -> Result<Encoded, DecodeError> {
-    if !subscription.takes_frames {
-        batch.label = None;
-        return wire::encode(&batch, &settings.mesh, &settings.node, Encoding::Plain);
+    subscription: &ClientSubscription,
+    capabilities: Capabilities,
+    settings: &StompServerSettings,
+) -> Result<EncodedBatch, BatchDecodeError> {
+    if !subscription.uses_wire_format {
+        batch.origin = None;
+        return wire::encode(&batch, &settings.mesh, &settings.node, LinkEncoding::Plain);
     }
     if capabilities.series {
-        return wire::encode_for_code(&batch, &settings.mesh, &settings.node);
+        return wire::encode_for_series_codec(&batch, &settings.mesh, &settings.node);
     }
 
-    let encoding = if capabilities.remote_write { Encoding::RemoteWrite } else { Encoding::Zstd };
+    let encoding = if capabilities.remote_write { LinkEncoding::RemoteWrite } else { LinkEncoding::Zstd };
     wire::encode(&batch, &settings.mesh, &settings.node, encoding)
 }
 
 /// Builds the whole frame. `message_number` is the number of the message in its session.
-pub(super) fn frame(
-    version: Version,
-    subscription: &Subscription,
+pub(super) fn build_frame(
+    version: StompVersion,
+    subscription: &ClientSubscription,
     message_number: u64,
     is_redelivered: bool,
-    encoded: &Encoded,
+    encoded: &EncodedBatch,
 ) -> Vec<u8> {
-    let id = message_id(subscription.number, message_number);
+    let id = format_message_id(subscription.number, message_number);
     let length = encoded.body.len().to_string();
 
     let mut headers: Vec<(&str, &[u8])> = Vec::with_capacity(EXPECTED_HEADER_COUNT);
@@ -50,7 +50,7 @@ pub(super) fn frame(
     }
     headers.push(("message-id", id.as_bytes()));
     headers.push(("destination", &subscription.destination));
-    if version == Version::V1_2 && subscription.ack != AckMode::Auto {
+    if version == StompVersion::V1_2 && subscription.ack_mode != AckMode::Auto {
         headers.push(("ack", id.as_bytes()));
     }
     headers.push(("content-type", b"text/plain"));
@@ -61,6 +61,6 @@ pub(super) fn frame(
     headers.extend(encoded.headers.iter().map(|(name, value)| (*name, value.as_bytes())));
 
     let mut frame = Vec::with_capacity(encoded.body.len() + EXPECTED_HEAD_BYTES);
-    encode::frame(version, "MESSAGE", &headers, &encoded.body, &mut frame);
+    encode::append_frame(version, "MESSAGE", &headers, &encoded.body, &mut frame);
     frame
 }

@@ -2,56 +2,60 @@
 
 use std::time::Duration;
 
-use forwarder::stomp::{Version, agreed_interval, read_intervals};
+use forwarder::stomp::{StompVersion, negotiate_heartbeat_interval, parse_heartbeat_header};
 
-use super::Settings;
-use super::frame::{Frame, quoted};
-use super::refusal::Refusal;
+use super::StompServerSettings;
+use super::error::StompServerError;
+use super::frame::{ClientFrame, redacted_excerpt};
 
 /// The maximum heartbeat interval of each side, or `None` if that side sends no heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Beats {
-    pub(crate) ours: Option<Duration>,
-    pub(super) clients: Option<Duration>,
+pub(crate) struct NegotiatedHeartbeats {
+    pub(crate) server_interval: Option<Duration>,
+    pub(super) client_interval: Option<Duration>,
 }
 
-impl Beats {
+impl NegotiatedHeartbeats {
     /// Neither side sends heartbeats.
-    const DISABLED: Self = Self { ours: None, clients: None };
+    const DISABLED: Self = Self { server_interval: None, client_interval: None };
 }
 
 /// Returns the highest version that both sides support (STOMP 1.2, "Protocol Negotiation"). Defaults to 1.0 if the
 /// client lists none.
-pub(crate) fn version(connect: &Frame<'_>) -> Result<Version, Refusal> {
+pub(crate) fn select_version(connect: &ClientFrame<'_>) -> Result<StompVersion, StompServerError> {
     let Some(header) = connect.header("accept-version") else {
-        return Ok(Version::V1_0);
+        return Ok(StompVersion::V1_0);
     };
 
-    for version in Version::ALL.into_iter().rev() {
+    for version in StompVersion::ALL.into_iter().rev() {
         let mut client_versions = header.split(|&byte| byte == b',');
         if client_versions.any(|name| name.trim_ascii() == version.as_str().as_bytes()) {
             return Ok(version);
         }
     }
-    Err(Refusal::Version(quoted(&header)))
+    Err(StompServerError::NoCommonVersion(redacted_excerpt(&header)))
 }
 
 /// Returns the heartbeat intervals of both sides (STOMP 1.2, "Heart-beating"). STOMP 1.0 has no heartbeats.
-pub(crate) fn beats(connect: &Frame<'_>, version: Version, settings: &Settings) -> Result<Beats, Refusal> {
-    if version == Version::V1_0 {
-        return Ok(Beats::DISABLED);
+pub(crate) fn select_heartbeats(
+    connect: &ClientFrame<'_>,
+    version: StompVersion,
+    settings: &StompServerSettings,
+) -> Result<NegotiatedHeartbeats, StompServerError> {
+    if version == StompVersion::V1_0 {
+        return Ok(NegotiatedHeartbeats::DISABLED);
     }
     let Some(header) = connect.header("heart-beat") else {
-        return Ok(Beats::DISABLED);
+        return Ok(NegotiatedHeartbeats::DISABLED);
     };
 
-    let intervals = std::str::from_utf8(&header).ok().and_then(read_intervals);
+    let intervals = std::str::from_utf8(&header).ok().and_then(parse_heartbeat_header);
     let Some((client_offer, client_request)) = intervals else {
-        return Err(Refusal::HeartBeat(quoted(&header)));
+        return Err(StompServerError::InvalidHeartbeat(redacted_excerpt(&header)));
     };
 
-    Ok(Beats {
-        ours: agreed_interval(settings.beats_offered, client_request),
-        clients: agreed_interval(client_offer, settings.beats_wished),
+    Ok(NegotiatedHeartbeats {
+        server_interval: negotiate_heartbeat_interval(settings.offered_heartbeat_interval, client_request),
+        client_interval: negotiate_heartbeat_interval(client_offer, settings.requested_heartbeat_interval),
     })
 }

@@ -1,18 +1,21 @@
 //! Decodes the batch in a SEND from another node. No I/O.
 
 use bytes::Bytes;
-use forwarder::wire::{self, Decoded, WireError};
+use forwarder::wire::{self, DecodedBatch, WireError};
 
-use super::Settings;
-use super::frame::Frame;
-use super::refusal::Refusal;
-use crate::ingest::transit::check_hops;
+use super::StompServerSettings;
+use super::error::StompServerError;
+use super::frame::ClientFrame;
+use crate::ingest::transit::check_for_routing_loop;
 
 /// Returns the batch in `frame`, or `None` if the frame contains ordinary producer lines.
 ///
-/// [`Refusal::Wire`] persists until this node is upgraded. [`Refusal::Batch`] is permanent, and the sender sets the
+/// [`StompServerError::UnsupportedWireVersion`] persists until this node is upgraded. [`StompServerError::BatchRejected`] is permanent, and the sender sets the
 /// batch aside.
-pub(super) fn read(frame: &Frame<'_>, settings: &Settings) -> Result<Option<Decoded>, Refusal> {
+pub(super) fn decode_batch(
+    frame: &ClientFrame<'_>,
+    settings: &StompServerSettings,
+) -> Result<Option<DecodedBatch>, StompServerError> {
     if frame.header("packetboat-wire").is_none() {
         return Ok(None);
     }
@@ -28,12 +31,15 @@ pub(super) fn read(frame: &Frame<'_>, settings: &Settings) -> Result<Option<Deco
     let decoded = match wire::decode(find_header, &body, &settings.mesh) {
         Ok(Some(decoded)) => decoded,
         Ok(None) => return Ok(None),
-        Err(error @ WireError::Version(_)) => return Err(Refusal::Wire(error.to_string())),
-        Err(error) => return Err(Refusal::Batch(error.to_string())),
+        Err(error @ WireError::UnsupportedVersion(_)) => {
+            return Err(StompServerError::UnsupportedWireVersion(error.to_string()));
+        }
+        Err(error) => return Err(StompServerError::BatchRejected(error.to_string())),
     };
 
-    if let Some(origin) = &decoded.batch.label {
-        check_hops(origin, &settings.node).map_err(|error| Refusal::Batch(error.to_string()))?;
+    if let Some(origin) = &decoded.batch.origin {
+        check_for_routing_loop(origin, &settings.node)
+            .map_err(|error| StompServerError::BatchRejected(error.to_string()))?;
     }
     Ok(Some(decoded))
 }

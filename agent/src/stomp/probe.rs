@@ -7,37 +7,37 @@ use tokio::time::Instant;
 
 use crate::users::Permissions;
 
-use super::Settings;
-use super::decode::{Decoded, Decoder};
-use super::session::{Action, FrameContext, Session};
-use crate::clients::budget::Budget;
+use super::StompServerSettings;
+use super::decode::{ClientFrameDecoder, DecodeOutcome};
+use super::session::{FrameContext, ServerSession, SessionAction};
+use crate::clients::budget::ResourceBudget;
 
 /// An open STOMP 1.2 producer session with full permissions.
-pub struct Probe {
-    decoder: Decoder,
-    session: Session,
-    opened: Instant,
+pub struct SessionProbe {
+    decoder: ClientFrameDecoder,
+    session: ServerSession,
+    opened_at: Instant,
 }
 
-impl Probe {
+impl SessionProbe {
     /// Opens a session with these settings.
-    pub fn new(settings: Settings) -> Self {
-        let decoder = Decoder::new(&settings.limits);
-        let memory_share = Budget::new(settings.limits.shared_bytes).share(None);
-        let subscriber_slot = Budget::new(settings.limits.subscribers).share(None);
-        let session = Session::new(Arc::new(settings), 0, memory_share, subscriber_slot);
+    pub fn new(settings: StompServerSettings) -> Self {
+        let decoder = ClientFrameDecoder::new(&settings.limits);
+        let memory_share = ResourceBudget::new(settings.limits.memory_budget_bytes).empty_share(None);
+        let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
+        let session = ServerSession::new(Arc::new(settings), 0, memory_share, subscriber_slot);
 
-        let mut probe = Self { decoder, session, opened: Instant::now() };
-        probe.take(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
+        let mut probe = Self { decoder, session, opened_at: Instant::now() };
+        probe.process_frames(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
         probe
     }
 
     /// Parses `bytes` and returns the number of complete frames.
-    pub fn decode(&mut self, bytes: &[u8]) -> usize {
+    pub fn decode_frames(&mut self, bytes: &[u8]) -> usize {
         let version = self.session.version();
         let mut rest = bytes;
         let mut frames = 0;
-        while let Ok(Decoded::Frame(_, frame_bytes)) = self.decoder.decode(version, rest) {
+        while let Ok(DecodeOutcome::Frame(_, frame_bytes)) = self.decoder.decode(version, rest) {
             rest = &rest[frame_bytes..];
             frames += 1;
         }
@@ -46,22 +46,24 @@ impl Probe {
 
     /// Processes the frames in `bytes`. Returns the number of valid lines, and the size of the RECEIPTs that would be
     /// sent after the commit.
-    pub fn take(&mut self, bytes: &[u8]) -> (u32, usize) {
-        let full_queues = vec![false; self.session.gathered.checked.len()];
-        let context = FrameContext { now: self.opened, now_seconds: 0, full: &full_queues };
+    pub fn process_frames(&mut self, bytes: &[u8]) -> (u32, usize) {
+        let full_queues = vec![false; self.session.buffered_lines.lines_by_queue.len()];
+        let context = FrameContext { now: self.opened_at, now_seconds: 0, full_queues: &full_queues };
 
         let mut rest = bytes;
-        while let Ok(Decoded::Frame(frame, frame_bytes)) = self.decoder.decode(self.session.version(), rest) {
+        while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) =
+            self.decoder.decode(self.session.version(), rest)
+        {
             rest = &rest[frame_bytes..];
-            if let Action::Admit(_) = self.session.frame(&frame, context) {
-                self.session.admitted(Permissions::of_everybody());
-                self.decoder.open(None);
+            if let SessionAction::Authenticate(_) = self.session.on_frame(&frame, context) {
+                self.session.on_authenticated(Permissions::unrestricted());
+                self.decoder.on_session_open(None);
             }
         }
 
-        let buffer = &mut self.session.gathered;
-        let valid_lines = buffer.checked.iter().map(|lines| lines.count()).sum();
-        for lines in &mut buffer.checked {
+        let buffer = &mut self.session.buffered_lines;
+        let valid_lines = buffer.lines_by_queue.iter().map(|lines| lines.valid_count()).sum();
+        for lines in &mut buffer.lines_by_queue {
             lines.clear();
         }
         let receipts = std::mem::take(&mut buffer.receipts);

@@ -8,31 +8,31 @@ use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 use tokio::net::tcp::OwnedReadHalf;
 
 use super::writer::TlsWriter;
-use crate::tls::{Socket, TlsStream, closed};
+use crate::tls::{ServerTlsStream, SharedTcpStream, wait_for_peer_close};
 
 /// The reading half of a connection.
-pub(super) trait Reader: AsyncRead + Unpin + Sync {
+pub(super) trait ConnectionReader: AsyncRead + Unpin + Sync {
     /// Waits until the client closes its side or the connection fails, even if there is unread data. Never completes
     /// for a stream without a socket. Cancel-safe.
-    fn left(&self) -> impl Future<Output = ()> + Send {
+    fn wait_for_disconnect(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 }
 
-impl Reader for OwnedReadHalf {
-    async fn left(&self) {
-        closed(self.as_ref()).await;
+impl ConnectionReader for OwnedReadHalf {
+    async fn wait_for_disconnect(&self) {
+        wait_for_peer_close(self.as_ref()).await;
     }
 }
 
 /// The reading half of a TLS session.
 pub(super) struct TlsReader {
-    half: ReadHalf<TlsStream>,
-    socket: Socket,
+    half: ReadHalf<ServerTlsStream>,
+    socket: SharedTcpStream,
 }
 
 /// Splits a TLS session into its two halves.
-pub(super) fn split(stream: TlsStream) -> (TlsReader, TlsWriter) {
+pub(super) fn split_tls_stream(stream: ServerTlsStream) -> (TlsReader, TlsWriter) {
     let socket = stream.get_ref().0.clone();
     let (read_half, write_half) = tokio::io::split(stream);
     let reader = TlsReader { half: read_half, socket: socket.clone() };
@@ -50,17 +50,17 @@ impl AsyncRead for TlsReader {
     }
 }
 
-impl Reader for TlsReader {
-    async fn left(&self) {
-        closed(self.socket.as_ref()).await;
+impl ConnectionReader for TlsReader {
+    async fn wait_for_disconnect(&self) {
+        wait_for_peer_close(self.socket.as_ref()).await;
     }
 }
 
 #[cfg(test)]
-impl Reader for tokio::io::Chain<&[u8], tokio::io::Repeat> {}
+impl ConnectionReader for tokio::io::Chain<&[u8], tokio::io::Repeat> {}
 
 #[cfg(test)]
-impl Reader for ReadHalf<tokio::io::DuplexStream> {}
+impl ConnectionReader for ReadHalf<tokio::io::DuplexStream> {}
 
 #[cfg(test)]
-impl Reader for &[u8] {}
+impl ConnectionReader for &[u8] {}

@@ -6,33 +6,33 @@ use std::collections::VecDeque;
 use std::future::pending;
 use std::time::Duration;
 
-use forwarder::stomp::Version;
+use forwarder::stomp::StompVersion;
 use futures_util::FutureExt;
-use spool::{CommitError, Delivery};
+use spool::{CommitError, SubscriberDelivery};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::decode::SharedCode;
+use super::decode::SharedFrameCodec;
 use super::encode;
-use super::refusal::Refusal;
-use super::session::Receipts;
-use super::writer::{Writer, write_all};
+use super::error::StompServerError;
+use super::session::ReceiptFrames;
+use super::writer::{ConnectionWriter, write_all_with_timeout};
 use crate::ingest::intake::PendingCommit;
 
 /// A command from the reading side.
 #[derive(Debug)]
 pub(super) enum WriteCommand {
     /// The session is open, with this version, maximum heartbeat interval and dictionary encoding state.
-    Open { version: Version, beat: Option<Duration>, code: Option<SharedCode> },
+    Open { version: StompVersion, heartbeat_interval: Option<Duration>, codec: Option<SharedFrameCodec> },
     /// Write immediately.
-    Now(Vec<u8>),
+    Immediate(Vec<u8>),
     /// Write immediately, then confirm the delivery, if any, so that the spool may delete the batch.
-    Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery> },
+    Message { frame: Vec<u8>, needs_encoded_frame: bool, auto_ack: Option<SubscriberDelivery> },
     /// Write once the pending commit is on disk.
-    AfterCommit(PendingCommit, Receipts),
+    AfterCommit(PendingCommit, ReceiptFrames),
     /// Write after all earlier frames, then close.
-    Last(Vec<u8>),
+    Close(Vec<u8>),
 }
 
 /// A command and the permit for its bytes, which is released once they are written. Commands are boxed, because each of
@@ -45,62 +45,62 @@ pub(super) struct QueuedCommand {
 
 /// The reason the writer stopped.
 #[derive(Debug)]
-pub(super) enum WriterEnd {
+pub(super) enum WriterStopReason {
     /// All commands were executed. The client's lines are on disk even if it has disconnected.
     Done,
     /// A commit failed, and the client was sent an ERROR.
-    NotCommitted(CommitError),
+    CommitFailed(CommitError),
     /// The client stopped reading.
-    NotRead,
+    WriteTimeout,
 }
 
 /// The writing side of a session.
 #[derive(Debug)]
 pub(super) struct SessionWriter<W> {
     writer: W,
-    write_time: Duration,
-    version: Version,
-    beat: Option<Duration>,
+    write_timeout: Duration,
+    version: StompVersion,
+    heartbeat_interval: Option<Duration>,
     /// `None` unless the client supports dictionary-encoded frames. Frames are encoded in send order.
-    code: Option<SharedCode>,
-    written_at: Instant,
+    codec: Option<SharedFrameCodec>,
+    last_write_at: Instant,
     /// `false` once a write has failed. The client's lines are still committed.
-    heard: bool,
+    is_writable: bool,
     /// No more commands will come.
-    closing: bool,
-    waiting: VecDeque<WaitingFrames>,
+    is_closing: bool,
+    awaiting_commit: VecDeque<FramesAwaitingCommit>,
     /// Frames to write now.
-    out: Vec<u8>,
+    output: Vec<u8>,
     /// The permit for the bytes of those frames.
-    out_permit: Option<OwnedSemaphorePermit>,
+    output_permit: Option<OwnedSemaphorePermit>,
     /// Deliveries to confirm once those frames are written.
-    done: Vec<Delivery>,
+    auto_acks: Vec<SubscriberDelivery>,
 }
 
 /// Frames waiting for a commit. An entry without lines waits only for the entries before it.
 #[derive(Debug)]
-struct WaitingFrames {
-    pending: PendingCommit,
-    receipts: Receipts,
+struct FramesAwaitingCommit {
+    commit: PendingCommit,
+    receipts: ReceiptFrames,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<W: Writer> SessionWriter<W> {
+impl<W: ConnectionWriter> SessionWriter<W> {
     /// Creates the writing side. `write_timeout` does not expire while the connection is making progress.
     pub(super) fn new(writer: W, write_timeout: Duration) -> Self {
         Self {
             writer,
-            write_time: write_timeout,
-            version: Version::V1_0,
-            beat: None,
-            code: None,
-            written_at: Instant::now(),
-            heard: true,
-            closing: false,
-            waiting: VecDeque::new(),
-            out: Vec::new(),
-            out_permit: None,
-            done: Vec::new(),
+            write_timeout,
+            version: StompVersion::V1_0,
+            heartbeat_interval: None,
+            codec: None,
+            last_write_at: Instant::now(),
+            is_writable: true,
+            is_closing: false,
+            awaiting_commit: VecDeque::new(),
+            output: Vec::new(),
+            output_permit: None,
+            auto_acks: Vec::new(),
         }
     }
 
@@ -109,89 +109,95 @@ impl<W: Writer> SessionWriter<W> {
     pub(super) fn run(
         mut self,
         mut commands: mpsc::Receiver<Box<QueuedCommand>>,
-    ) -> impl Future<Output = WriterEnd> {
+    ) -> impl Future<Output = WriterStopReason> {
         async move {
             let mut commit_error = None;
             while commit_error.is_none() && !self.is_finished() {
                 tokio::select! {
                     biased;
-                    result = settled(self.waiting.front()) => commit_error = self.settle(result).err(),
-                    command = commands.recv(), if !self.closing => self.take(command),
-                    () = until(self.beat_due()) => self.out.push(b'\n'),
+                    result = wait_for_commit(self.awaiting_commit.front()) => commit_error = self.on_commit_result(result).err(),
+                    command = commands.recv(), if !self.is_closing => self.on_command(command),
+                    () = wait_for_deadline(self.next_heartbeat_at()) => self.output.push(b'\n'),
                 }
 
                 // Collect everything else that is ready, so that it is sent in the same write.
                 while let Some(command) = commands.recv().now_or_never() {
-                    if self.closing {
+                    if self.is_closing {
                         break;
                     }
-                    self.take(command);
+                    self.on_command(command);
                 }
                 while commit_error.is_none() {
-                    let Some(result) = settled(self.waiting.front()).now_or_never() else { break };
-                    commit_error = self.settle(result).err();
+                    let Some(result) = wait_for_commit(self.awaiting_commit.front()).now_or_never() else {
+                        break;
+                    };
+                    commit_error = self.on_commit_result(result).err();
                 }
 
                 if !self.flush().await {
-                    return WriterEnd::NotRead;
+                    return WriterStopReason::WriteTimeout;
                 }
             }
 
             // An error only means that the client has already disconnected.
-            drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
+            drop(timeout(self.write_timeout, self.writer.stream().shutdown()).await);
             match commit_error {
-                Some(error) => WriterEnd::NotCommitted(error),
-                None => WriterEnd::Done,
+                Some(error) => WriterStopReason::CommitFailed(error),
+                None => WriterStopReason::Done,
             }
         }
     }
 
     /// Whether no more commands will come and no frame is waiting for a commit.
     fn is_finished(&self) -> bool {
-        self.closing && self.waiting.is_empty()
+        self.is_closing && self.awaiting_commit.is_empty()
     }
 
     /// Executes a command. `None` means that the reading side has closed the channel.
-    fn take(&mut self, queued_command: Option<Box<QueuedCommand>>) {
+    fn on_command(&mut self, queued_command: Option<Box<QueuedCommand>>) {
         let Some(queued_command) = queued_command else {
-            self.close();
+            self.start_closing();
             return;
         };
 
         let QueuedCommand { command, permit } = *queued_command;
         match command {
-            WriteCommand::Open { version, beat: heartbeat_interval, code: codec } => {
+            WriteCommand::Open { version, heartbeat_interval, codec } => {
                 self.version = version;
-                self.beat = heartbeat_interval;
-                self.code = codec;
+                self.heartbeat_interval = heartbeat_interval;
+                self.codec = codec;
             }
-            WriteCommand::Now(frames) => self.write(frames, permit),
-            WriteCommand::Message { frame, is_for_code: needs_encoded_frame, done: auto_ack } => {
-                if needs_encoded_frame && let Some(codec) = &self.code {
-                    codec.lock().put(&frame, &mut self.out);
-                    merge(&mut self.out_permit, permit);
+            WriteCommand::Immediate(frames) => self.buffer_frames(frames, permit),
+            WriteCommand::Message { frame, needs_encoded_frame, auto_ack } => {
+                if needs_encoded_frame && let Some(codec) = &self.codec {
+                    codec.lock().encode_frame(&frame, &mut self.output);
+                    merge_permits(&mut self.output_permit, permit);
                 } else {
-                    self.write(frame, permit);
+                    self.buffer_frames(frame, permit);
                 }
                 if let Some(delivery) = auto_ack {
-                    self.done.push(delivery);
+                    self.auto_acks.push(delivery);
                 }
             }
-            WriteCommand::AfterCommit(commit, receipts) => self.wait_for(commit, receipts, permit),
-            WriteCommand::Last(frames) => {
-                self.close();
-                let receipts = Receipts { frames, first: None, first_refused: 0 };
-                self.waiting.push_back(WaitingFrames { pending: PendingCommit::default(), receipts, permit });
+            WriteCommand::AfterCommit(commit, receipts) => self.queue_until_commit(commit, receipts, permit),
+            WriteCommand::Close(frames) => {
+                self.start_closing();
+                let receipts = ReceiptFrames { frames, first_id: None, first_rejected_lines: 0 };
+                self.awaiting_commit.push_back(FramesAwaitingCommit {
+                    commit: PendingCommit::default(),
+                    receipts,
+                    permit,
+                });
             }
         }
     }
 
     /// Queues receipts until their commit. Receipts for the same commit share an entry. Lines without a receipt are
     /// merged with the next entry, so only the last entry can lack receipts.
-    fn wait_for(
+    fn queue_until_commit(
         &mut self,
         commit: PendingCommit,
-        receipts: Receipts,
+        receipts: ReceiptFrames,
         mut permit: Option<OwnedSemaphorePermit>,
     ) {
         let has_receipts = !receipts.frames.is_empty();
@@ -200,45 +206,51 @@ impl<W: Writer> SessionWriter<W> {
             permit = None;
         }
 
-        match self.waiting.back_mut() {
-            Some(last) if last.receipts.frames.is_empty() || last.pending.shares_commit_with(&commit) => {
-                last.pending.add(commit);
+        match self.awaiting_commit.back_mut() {
+            Some(last) if last.receipts.frames.is_empty() || last.commit.shares_commit_with(&commit) => {
+                last.commit.merge(commit);
                 last.receipts.append(receipts);
-                merge(&mut last.permit, permit);
+                merge_permits(&mut last.permit, permit);
             }
-            _ => self.waiting.push_back(WaitingFrames { pending: commit, receipts, permit }),
+            _ => self.awaiting_commit.push_back(FramesAwaitingCommit { commit, receipts, permit }),
         }
 
         if has_receipts {
-            self.hurry();
+            self.expedite_last_commit();
         }
     }
 
     /// Requests that the last pending commit is made without delay.
-    fn hurry(&self) {
-        if let Some(last) = self.waiting.back() {
-            last.pending.hurry();
+    fn expedite_last_commit(&self) {
+        if let Some(last) = self.awaiting_commit.back() {
+            last.commit.expedite();
         }
     }
 
     /// Stops accepting commands and expedites the last commit, because the client, a shutdown or a drain is waiting for
     /// the session to close.
-    fn close(&mut self) {
-        self.closing = true;
-        self.hurry();
+    fn start_closing(&mut self) {
+        self.is_closing = true;
+        self.expedite_last_commit();
     }
 
     /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.
-    fn settle(&mut self, result: Result<(), CommitError>) -> Result<(), CommitError> {
-        let Some(WaitingFrames { receipts, permit, .. }) = self.waiting.pop_front() else {
+    fn on_commit_result(&mut self, result: Result<(), CommitError>) -> Result<(), CommitError> {
+        let Some(FramesAwaitingCommit { receipts, permit, .. }) = self.awaiting_commit.pop_front() else {
             return Ok(());
         };
 
         match &result {
-            Ok(()) => self.write(self.coded(receipts.frames), permit),
+            Ok(()) => self.buffer_frames(self.dictionary_encode(receipts.frames), permit),
             Err(error) => {
-                let message = Refusal::NotCommitted(error.to_string()).to_string();
-                encode::error(self.version, &message, receipts.first.as_deref(), &[], &mut self.out);
+                let message = StompServerError::CommitFailed(error.to_string()).to_string();
+                encode::append_error(
+                    self.version,
+                    &message,
+                    receipts.first_id.as_deref(),
+                    &[],
+                    &mut self.output,
+                );
             }
         }
         result
@@ -246,54 +258,54 @@ impl<W: Writer> SessionWriter<W> {
 
     /// Dictionary-encodes `frames` if the client has sent encoded frames itself. Each frame contains NUL only as its
     /// terminator.
-    fn coded(&self, frames: Vec<u8>) -> Vec<u8> {
-        let Some(codec) = &self.code else { return frames };
+    fn dictionary_encode(&self, frames: Vec<u8>) -> Vec<u8> {
+        let Some(codec) = &self.codec else { return frames };
         let mut codec = codec.lock();
-        if !codec.has_received() {
+        if !codec.has_received_encoded_frame() {
             return frames;
         }
 
         let mut encoded_frames = Vec::new();
         for frame in frames.trim_ascii_end().split_inclusive(|&byte| byte == 0) {
-            codec.put(frame.trim_ascii_start(), &mut encoded_frames);
+            codec.encode_frame(frame.trim_ascii_start(), &mut encoded_frames);
         }
         encoded_frames
     }
 
     /// Appends `frames` to the next write.
-    fn write(&mut self, frames: Vec<u8>, permit: Option<OwnedSemaphorePermit>) {
-        if self.out.is_empty() {
-            self.out = frames;
+    fn buffer_frames(&mut self, frames: Vec<u8>, permit: Option<OwnedSemaphorePermit>) {
+        if self.output.is_empty() {
+            self.output = frames;
         } else {
-            self.out.extend_from_slice(&frames);
+            self.output.extend_from_slice(&frames);
         }
-        merge(&mut self.out_permit, permit);
+        merge_permits(&mut self.output_permit, permit);
     }
 
     /// Writes the frames that are ready. Returns `false` if the client has stopped reading.
     async fn flush(&mut self) -> bool {
-        if self.heard && !self.out.is_empty() {
-            let result = write_all(&mut self.writer, &self.out, self.write_time).await;
+        if self.is_writable && !self.output.is_empty() {
+            let result = write_all_with_timeout(&mut self.writer, &self.output, self.write_timeout).await;
             match result {
                 Some(Ok(())) => {
-                    self.written_at = Instant::now();
+                    self.last_write_at = Instant::now();
                     self.confirm_written_deliveries();
                 }
                 // The reader will also see the failure, after it has read the remaining data.
-                Some(Err(_)) => self.heard = false,
+                Some(Err(_)) => self.is_writable = false,
                 None => return false,
             }
         }
 
-        self.out = Vec::new();
-        self.out_permit = None;
+        self.output = Vec::new();
+        self.output_permit = None;
         // Batches that were not written are released.
-        self.done.clear();
+        self.auto_acks.clear();
         true
     }
 
     fn confirm_written_deliveries(&mut self) {
-        for delivery in self.done.drain(..) {
+        for delivery in self.auto_acks.drain(..) {
             if delivery.confirm().is_err() {
                 // The spool is closed, and the process is about to exit.
                 break;
@@ -302,26 +314,26 @@ impl<W: Writer> SessionWriter<W> {
     }
 
     /// Returns when the next heartbeat is due. It is sent after half the interval, to tolerate small delays.
-    fn beat_due(&self) -> Option<Instant> {
-        if !self.heard {
+    fn next_heartbeat_at(&self) -> Option<Instant> {
+        if !self.is_writable {
             return None;
         }
 
-        let delay = self.beat? / 2;
-        Some(self.written_at + delay)
+        let delay = self.heartbeat_interval? / 2;
+        Some(self.last_write_at + delay)
     }
 }
 
 /// Waits until the commit of the oldest entry succeeds or fails, forever if there is no entry.
-async fn settled(oldest: Option<&WaitingFrames>) -> Result<(), CommitError> {
+async fn wait_for_commit(oldest: Option<&FramesAwaitingCommit>) -> Result<(), CommitError> {
     match oldest {
-        Some(entry) => entry.pending.settled().await,
+        Some(entry) => entry.commit.wait_for_result().await,
         None => pending().await,
     }
 }
 
 /// Waits for `deadline`, forever if there is none.
-async fn until(deadline: Option<Instant>) {
+async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
@@ -329,7 +341,7 @@ async fn until(deadline: Option<Instant>) {
 }
 
 /// Adds `permit` to `total`, so that both are released together.
-fn merge(total: &mut Option<OwnedSemaphorePermit>, permit: Option<OwnedSemaphorePermit>) {
+fn merge_permits(total: &mut Option<OwnedSemaphorePermit>, permit: Option<OwnedSemaphorePermit>) {
     let Some(permit) = permit else { return };
     match total {
         Some(total) => total.merge(permit),

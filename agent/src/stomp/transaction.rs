@@ -3,41 +3,41 @@
 
 use std::time::Duration;
 
-use line::Checked;
+use line::ValidatedLines;
 use tokio::time::Instant;
 
 use super::SessionLimits;
-use super::frame::quoted;
-use super::refusal::Refusal;
-use super::subscriptions::Named;
-use crate::clients::budget::Share;
+use super::error::StompServerError;
+use super::frame::redacted_excerpt;
+use super::subscriptions::MessageNumbers;
+use crate::clients::budget::BudgetShare;
 
 /// The open transactions of a session.
 #[derive(Debug)]
-pub(super) struct Transactions {
-    count_max: usize,
-    bytes_max: usize,
-    time_max: Duration,
-    queues: usize,
-    open: Vec<Transaction>,
+pub(super) struct SessionTransactions {
+    max_count: usize,
+    max_bytes: usize,
+    timeout: Duration,
+    queue_count: usize,
+    open: Vec<OpenTransaction>,
     /// Charges the memory of `open` to the budget that all sessions share.
-    share: Share,
+    memory_share: BudgetShare,
 }
 
 #[derive(Debug)]
-struct Transaction {
+struct OpenTransaction {
     name: Vec<u8>,
-    begun: Instant,
+    started_at: Instant,
     bytes: usize,
     /// The lines of each queue.
-    checked: Vec<Checked>,
-    answers: Vec<BufferedAck>,
+    lines_by_queue: Vec<ValidatedLines>,
+    acks: Vec<BufferedAck>,
 }
 
 /// An ACK or NACK buffered until COMMIT.
 #[derive(Debug)]
 pub(super) struct BufferedAck {
-    pub(super) named: Named,
+    pub(super) messages: MessageNumbers,
     pub(super) is_ack: bool,
 }
 
@@ -45,135 +45,138 @@ pub(super) struct BufferedAck {
 #[derive(Debug)]
 pub(super) struct TransactionContent {
     /// The lines of each queue.
-    pub(super) checked: Vec<Checked>,
-    pub(super) answers: Vec<BufferedAck>,
+    pub(super) lines_by_queue: Vec<ValidatedLines>,
+    pub(super) acks: Vec<BufferedAck>,
     /// Accounts for the memory of the lines.
-    pub(super) share: Share,
+    pub(super) memory_share: BudgetShare,
 }
 
-impl Transactions {
-    pub(super) fn new(limits: &SessionLimits, queue_count: usize, memory_share: Share) -> Self {
+impl SessionTransactions {
+    pub(super) fn new(limits: &SessionLimits, queue_count: usize, memory_share: BudgetShare) -> Self {
         Self {
-            count_max: limits.transactions,
-            bytes_max: limits.transaction_bytes,
-            time_max: limits.transaction_time,
-            queues: queue_count,
+            max_count: limits.max_transactions,
+            max_bytes: limits.max_transaction_bytes,
+            timeout: limits.transaction_timeout,
+            queue_count,
             open: Vec::new(),
-            share: memory_share,
+            memory_share,
         }
     }
 
-    pub(super) fn any_open(&self) -> bool {
+    pub(super) fn is_any_open(&self) -> bool {
         !self.open.is_empty()
     }
 
     /// Returns the deadline of the oldest transaction, and the error to send if it passes.
-    pub(super) fn next_due(&self) -> Option<(Instant, Refusal)> {
-        let oldest = self.open.iter().min_by_key(|transaction| transaction.begun)?;
-        let error = Refusal::TransactionTime { name: quoted(&oldest.name), seconds: self.time_max.as_secs() };
-        Some((oldest.begun + self.time_max, error))
+    pub(super) fn next_deadline(&self) -> Option<(Instant, StompServerError)> {
+        let oldest = self.open.iter().min_by_key(|transaction| transaction.started_at)?;
+        let error = StompServerError::TransactionTimeout {
+            name: redacted_excerpt(&oldest.name),
+            seconds: self.timeout.as_secs(),
+        };
+        Some((oldest.started_at + self.timeout, error))
     }
 
     /// Extends all deadlines, to exclude time in which the server was not reading from the client.
-    pub(super) fn postpone(&mut self, delay: Duration) {
+    pub(super) fn extend_deadlines(&mut self, delay: Duration) {
         for transaction in &mut self.open {
-            transaction.begun += delay;
+            transaction.started_at += delay;
         }
     }
 
-    pub(super) fn begin(&mut self, name: &[u8], now: Instant) -> Result<(), Refusal> {
+    pub(super) fn begin(&mut self, name: &[u8], now: Instant) -> Result<(), StompServerError> {
         if self.open.iter().any(|transaction| transaction.name == name) {
-            return Err(Refusal::TransactionOpen(quoted(name)));
+            return Err(StompServerError::DuplicateTransaction(redacted_excerpt(name)));
         }
-        if self.open.len() == self.count_max {
-            return Err(Refusal::TransactionCount(self.count_max));
+        if self.open.len() == self.max_count {
+            return Err(StompServerError::TooManyTransactions(self.max_count));
         }
 
-        let lines_by_queue = std::iter::repeat_with(Checked::default).take(self.queues).collect();
-        self.open.push(Transaction {
+        let lines_by_queue = std::iter::repeat_with(ValidatedLines::default).take(self.queue_count).collect();
+        self.open.push(OpenTransaction {
             name: name.to_vec(),
-            begun: now,
+            started_at: now,
             bytes: 0,
-            checked: lines_by_queue,
-            answers: Vec::new(),
+            lines_by_queue,
+            acks: Vec::new(),
         });
-        self.grow(self.open.len() - 1, name.len())
+        self.charge_bytes(self.open.len() - 1, name.len())
     }
 
     /// Adds a SEND with a body of `body_bytes`. `validate` appends its lines and returns how many it rejected.
-    pub(super) fn add(
+    pub(super) fn add_lines(
         &mut self,
         name: &[u8],
         queue: usize,
         body_bytes: usize,
-        validate: impl FnOnce(&mut Checked) -> u64,
-    ) -> Result<u64, Refusal> {
-        let index = self.index(name)?;
-        let queue_lines = &mut self.open[index].checked[queue];
+        validate: impl FnOnce(&mut ValidatedLines) -> u64,
+    ) -> Result<u64, StompServerError> {
+        let index = self.find_index(name)?;
+        let queue_lines = &mut self.open[index].lines_by_queue[queue];
         let bytes_before = queue_lines.lines.len();
         let rejected_lines = validate(queue_lines);
 
         // Charge the larger size: lines grow when a timestamp is added, and rejected lines are kept verbatim.
         let added_bytes = queue_lines.lines.len() - bytes_before;
-        self.grow(index, added_bytes.max(body_bytes))?;
+        self.charge_bytes(index, added_bytes.max(body_bytes))?;
         Ok(rejected_lines)
     }
 
     /// Adds an ACK or a NACK.
-    pub(super) fn answer(&mut self, name: &[u8], ack: BufferedAck) -> Result<(), Refusal> {
-        let index = self.index(name)?;
-        let bytes = size_of::<BufferedAck>() + size_of_val(ack.named.as_slice());
-        self.open[index].answers.push(ack);
-        self.grow(index, bytes)
+    pub(super) fn add_ack(&mut self, name: &[u8], ack: BufferedAck) -> Result<(), StompServerError> {
+        let index = self.find_index(name)?;
+        let bytes = size_of::<BufferedAck>() + size_of_val(ack.messages.as_slice());
+        self.open[index].acks.push(ack);
+        self.charge_bytes(index, bytes)
     }
 
     /// Charges `bytes` to the transaction at `index`. Fails if that exceeds the session's limit or the shared budget.
-    fn grow(&mut self, index: usize, bytes: usize) -> Result<(), Refusal> {
+    fn charge_bytes(&mut self, index: usize, bytes: usize) -> Result<(), StompServerError> {
         self.open[index].bytes += bytes;
 
-        let total_bytes = self.share.amount() + bytes;
-        if total_bytes > self.bytes_max {
-            return Err(Refusal::TransactionBytes(self.bytes_max));
+        let total_bytes = self.memory_share.amount() + bytes;
+        if total_bytes > self.max_bytes {
+            return Err(StompServerError::TransactionsTooLarge(self.max_bytes));
         }
-        if !self.share.resize(total_bytes) {
-            return Err(Refusal::Memory);
+        if !self.memory_share.try_resize(total_bytes) {
+            return Err(StompServerError::MemoryExhausted);
         }
         Ok(())
     }
 
     /// Remaps the open transactions after the queues have changed. `old_indexes` contains the old index of each new
     /// queue. Fails if a transaction contains lines for a removed queue.
-    pub(super) fn renumber(&mut self, old_indexes: &[Option<usize>]) -> Result<(), Refusal> {
-        self.queues = old_indexes.len();
+    pub(super) fn remap_queues(&mut self, old_indexes: &[Option<usize>]) -> Result<(), StompServerError> {
+        self.queue_count = old_indexes.len();
 
         for transaction in &mut self.open {
             let mut old_queues =
-                std::mem::replace(&mut transaction.checked, Vec::with_capacity(old_indexes.len()));
+                std::mem::replace(&mut transaction.lines_by_queue, Vec::with_capacity(old_indexes.len()));
             for &old_index in old_indexes {
                 let lines = match old_index {
                     Some(index) => std::mem::take(&mut old_queues[index]),
-                    None => Checked::default(),
+                    None => ValidatedLines::default(),
                 };
-                transaction.checked.push(lines);
+                transaction.lines_by_queue.push(lines);
             }
 
             // Lines that were not moved belong to a removed queue.
-            if !old_queues.iter().all(Checked::is_empty) {
-                return Err(Refusal::TransactionQueue(quoted(&transaction.name)));
+            if !old_queues.iter().all(ValidatedLines::is_empty) {
+                return Err(StompServerError::TransactionQueueRemoved(redacted_excerpt(&transaction.name)));
             }
         }
         Ok(())
     }
 
     /// Ends a transaction and returns its content.
-    pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, Refusal> {
-        let index = self.index(name)?;
-        let Transaction { bytes, checked: lines_by_queue, answers: acks, .. } = self.open.swap_remove(index);
-        Ok(TransactionContent { checked: lines_by_queue, answers: acks, share: self.share.split(bytes) })
+    pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, StompServerError> {
+        let index = self.find_index(name)?;
+        let OpenTransaction { bytes, lines_by_queue, acks, .. } = self.open.swap_remove(index);
+        Ok(TransactionContent { lines_by_queue, acks, memory_share: self.memory_share.split_off(bytes) })
     }
 
-    fn index(&self, name: &[u8]) -> Result<usize, Refusal> {
+    fn find_index(&self, name: &[u8]) -> Result<usize, StompServerError> {
         let index = self.open.iter().position(|transaction| transaction.name == name);
-        index.ok_or_else(|| Refusal::TransactionUnknown(quoted(name)))
+        index.ok_or_else(|| StompServerError::UnknownTransaction(redacted_excerpt(name)))
     }
 }

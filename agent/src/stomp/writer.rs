@@ -3,16 +3,16 @@
 use std::io;
 use std::time::Duration;
 
-use forwarder::dial::has_sent_within;
+use forwarder::connect::has_sent_within;
 use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 
-use crate::tls::{Socket, TlsStream};
+use crate::tls::{ServerTlsStream, SharedTcpStream};
 
 /// The writing half of a connection.
-pub(super) trait Writer {
+pub(super) trait ConnectionWriter {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send);
 
     /// The underlying socket.
@@ -22,8 +22,8 @@ pub(super) trait Writer {
 }
 
 /// Writes and flushes `bytes`. Returns `None` if the client reads nothing for `write_timeout`.
-pub(super) async fn write_all(
-    writer: &mut impl Writer,
+pub(super) async fn write_all_with_timeout(
+    writer: &mut impl ConnectionWriter,
     mut bytes: &[u8],
     write_timeout: Duration,
 ) -> Option<io::Result<()>> {
@@ -48,7 +48,7 @@ pub(super) async fn write_all(
     }
 }
 
-impl Writer for OwnedWriteHalf {
+impl ConnectionWriter for OwnedWriteHalf {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
         self
     }
@@ -60,11 +60,11 @@ impl Writer for OwnedWriteHalf {
 
 /// The writing half of a TLS session.
 pub(super) struct TlsWriter {
-    pub(super) half: WriteHalf<TlsStream>,
-    pub(super) socket: Socket,
+    pub(super) half: WriteHalf<ServerTlsStream>,
+    pub(super) socket: SharedTcpStream,
 }
 
-impl Writer for TlsWriter {
+impl ConnectionWriter for TlsWriter {
     fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
         &mut self.half
     }
@@ -82,13 +82,13 @@ mod tests {
 
     use super::*;
 
-    impl Writer for DuplexStream {
+    impl ConnectionWriter for DuplexStream {
         fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
             self
         }
     }
 
-    impl Writer for WriteHalf<DuplexStream> {
+    impl ConnectionWriter for WriteHalf<DuplexStream> {
         fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
             self
         }
@@ -111,7 +111,10 @@ mod tests {
             }
         };
         let writes = async {
-            write_all(&mut writer, &vec![0; 20 * PART_BYTES], write_timeout).await.unwrap().unwrap()
+            write_all_with_timeout(&mut writer, &vec![0; 20 * PART_BYTES], write_timeout)
+                .await
+                .unwrap()
+                .unwrap()
         };
         tokio::join!(reads, writes);
     }

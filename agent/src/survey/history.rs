@@ -5,40 +5,40 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use parking_lot::Mutex;
-use topology::model::Member;
+use topology::model::RosterMember;
 
-use super::fetch::{Cause, NoAnswer};
-use super::seen::Seen;
+use super::fetch::{NodeQueryError, QueryErrorKind};
+use super::results::SurveyResults;
 
 /// After this time, a node that stopped responding is assumed to be unreachable by design.
-const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
+const MAX_LOST_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// Surveys only run on demand. After a longer interval between surveys, the time of a failure is unknown.
-const TIMED_WITHIN: Duration = Duration::from_secs(60);
+const MAX_FAILURE_TIME_UNCERTAINTY: Duration = Duration::from_secs(60);
 
 /// The results of earlier surveys, by node. They survive a reload. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SurveyHistory(Arc<Mutex<HashMap<String, NodeHistory>>>);
+pub(crate) struct SurveyHistory(Arc<Mutex<HashMap<String, NodeQueryHistory>>>);
 
 #[derive(Debug, Default)]
-struct NodeHistory {
+struct NodeQueryHistory {
     /// When the node was last queried.
-    asked_at: Wall,
+    queried_at: WallTime,
     /// The error of that query, if it failed.
-    failure: Option<NoAnswer>,
-    answered_at: Option<Wall>,
+    failure: Option<NodeQueryError>,
+    responded_at: Option<WallTime>,
     /// The time of the first failure since the last response.
-    lost_since: Option<Wall>,
+    lost_since: Option<WallTime>,
 }
 
-impl NodeHistory {
-    fn record_failure(&mut self, error: &NoAnswer, now: Wall) {
-        self.asked_at = now;
+impl NodeQueryHistory {
+    fn record_failure(&mut self, error: &NodeQueryError, now: WallTime) {
+        self.queried_at = now;
         self.failure = Some(error.clone());
 
         // Only a node that has responded before can be lost.
-        if self.answered_at.is_some() {
+        if self.responded_at.is_some() {
             self.lost_since.get_or_insert(now);
         }
     }
@@ -46,28 +46,32 @@ impl NodeHistory {
 
 impl SurveyHistory {
     /// Sorts responsive nodes first, because they are quick to query. The rest follow, least recently queried first.
-    pub(super) fn order(&self, members: &mut [&Member]) {
+    pub(super) fn sort_by_query_priority(&self, members: &mut [&RosterMember]) {
         let histories = self.0.lock();
         members.sort_by_cached_key(|member| match histories.get(&member.name) {
-            Some(history) => (history.failure.is_some(), history.asked_at),
+            Some(history) => (history.failure.is_some(), history.queried_at),
             // A node that was never queried comes before those that have failed.
-            None => (true, Wall::EPOCH),
+            None => (true, WallTime::EPOCH),
         });
     }
 
     /// Records the results of a survey, and supplements them with earlier results.
-    pub(super) fn compare(&self, results: &mut Seen<'_>, now: Wall) {
+    pub(super) fn record_and_supplement(&self, results: &mut SurveyResults<'_>, now: WallTime) {
         let mut histories = self.0.lock();
         histories.retain(|name, _| results.nodes.contains_key(&**name));
 
         for (name, node) in &mut results.nodes {
             let previous = histories.remove(*name);
-            let history = match (&mut node.answer, previous) {
-                (Ok(_), _) => NodeHistory { asked_at: now, answered_at: Some(now), ..NodeHistory::default() },
-                (Err(error), _) if error.cause == Cause::Closed => continue,
-                (Err(error), None) if error.cause == Cause::Skipped => continue,
+            let history = match (&mut node.response, previous) {
+                (Ok(_), _) => NodeQueryHistory {
+                    queried_at: now,
+                    responded_at: Some(now),
+                    ..NodeQueryHistory::default()
+                },
+                (Err(error), _) if error.kind == QueryErrorKind::NotExposed => continue,
+                (Err(error), None) if error.kind == QueryErrorKind::Skipped => continue,
                 // A skipped node inherits its last failure, but never its last response.
-                (Err(error), Some(previous)) if error.cause == Cause::Skipped => {
+                (Err(error), Some(previous)) if error.kind == QueryErrorKind::Skipped => {
                     if let Some(failure) = &previous.failure {
                         error.clone_from(failure);
                     }
@@ -80,9 +84,11 @@ impl SurveyHistory {
                 }
             };
 
-            node.lost_since = history.lost_since.filter(|&since| now.since(since) < LOST_FOR);
-            node.failed_at = match (node.lost_since, history.answered_at) {
-                (Some(lost_at), Some(responded_at)) if lost_at.since(responded_at) <= TIMED_WITHIN => {
+            node.lost_since = history.lost_since.filter(|&since| now.since(since) < MAX_LOST_DURATION);
+            node.failed_at = match (node.lost_since, history.responded_at) {
+                (Some(lost_at), Some(responded_at))
+                    if lost_at.since(responded_at) <= MAX_FAILURE_TIME_UNCERTAINTY =>
+                {
                     Some(lost_at)
                 }
                 _ => None,

@@ -1,36 +1,36 @@
-//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of the [`Seen`].
+//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of the [`SurveyResults`].
 
-mod blame;
 mod brokers;
-mod complete;
 mod databases;
 mod members;
+mod root_causes;
 mod sites;
 #[cfg(test)]
 mod tests;
 mod topologies;
+mod watermarks;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{Rounded, Wall};
+use forwarder::{RoundedDuration, WallTime};
 use serde::Serialize;
-use topology::model::ListedDatabase;
+use topology::model::RosterDatabase;
 
-use self::complete::CompleteIn;
-use super::digest::{Figures, PRODUCERS_MAX, Producer};
-use super::fetch::Cause;
-use super::rabbitmq::QueueState;
-use super::seen::Seen;
-use crate::status::problems::{Problem, Severity, Subject};
+use self::watermarks::DatabaseWatermark;
+use super::fetch::QueryErrorKind;
+use super::node_summary::{MAX_PRODUCERS, NodeStats, ProducerSummary};
+use super::rabbitmq::BrokerQueueStats;
+use super::results::SurveyResults;
+use crate::status::problems::{Problem, ProblemSubject, Severity};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// The maximum number of nodes named in one message.
-const NAMED_MAX: usize = 3;
+const MAX_LISTED_NAMES: usize = 3;
 
 /// The content of `/mesh.json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Overview {
+pub(crate) struct MeshOverview {
     pub(crate) mesh: String,
     /// The node that ran the survey. `None` for a CLI command.
     pub(crate) seen_from: Option<String>,
@@ -38,15 +38,15 @@ pub(crate) struct Overview {
     version: &'static str,
     /// Its commit.
     revision: &'static str,
-    pub(crate) now_ms: Wall,
+    pub(crate) now_ms: WallTime,
     /// The total number of problems, including unlisted ones.
     problem_count: usize,
     /// The problems that require action, worst first.
     pub(crate) problems: Vec<MeshProblem>,
     /// All agents, brokers and consumers, worst first.
-    pub(crate) nodes: Vec<NodeShown>,
+    pub(crate) nodes: Vec<NodeView>,
     /// The top producers across all responding agents, largest first.
-    producers: Vec<Producer>,
+    producers: Vec<ProducerSummary>,
 }
 
 /// A problem that affects one or more nodes.
@@ -57,12 +57,12 @@ pub(crate) struct MeshProblem {
     /// The affected nodes.
     pub(crate) nodes: Vec<String>,
     #[serde(skip)]
-    reach: Reach,
+    scope: ProblemScope,
 }
 
 /// The blast radius of a problem, largest first. At equal severity, a cause sorts before its effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Reach {
+enum ProblemScope {
     /// No metric reaches a database.
     Database,
     /// A whole queue is blocked.
@@ -72,42 +72,45 @@ enum Reach {
     /// Several nodes disagree.
     Mesh,
     /// A node reports a problem with one of its components.
-    Part,
+    Component,
     /// The metrics of a site are late.
     Site,
 }
 
 /// A node of the mesh.
 #[derive(Debug, Serialize)]
-pub(crate) struct NodeShown {
+pub(crate) struct NodeView {
     pub(crate) name: String,
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
-    pub(crate) level: Level,
+    pub(crate) level: HealthLevel,
     #[serde(with = "as_word")]
     pub(crate) state: NodeState,
     /// Whether the node responded to the query.
-    pub(crate) answers: bool,
+    #[serde(rename = "answers")]
+    pub(crate) has_responded: bool,
     /// The node's worst problem, or how its state was inferred. May be empty.
-    pub(crate) what: String,
+    #[serde(rename = "what")]
+    pub(crate) description: String,
     /// The nodes that it sends to and pulls from, according to the topology.
     sends_to: Vec<String>,
     fetches_from: Vec<String>,
     /// The databases that it writes to, according to the topology.
-    writes_to: Vec<ListedDatabase>,
+    writes_to: Vec<RosterDatabase>,
     /// The node's watermark in each database, earliest first.
-    pub(crate) complete: Vec<CompleteIn>,
+    #[serde(rename = "complete")]
+    pub(crate) watermarks: Vec<DatabaseWatermark>,
     #[serde(flatten)]
-    pub(crate) figures: Figures,
+    pub(crate) stats: NodeStats,
     /// The queues of a broker.
-    pub(crate) queues: Vec<QueueState>,
+    pub(crate) queues: Vec<BrokerQueueStats>,
 }
 
 /// The health level of a node, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
+pub(crate) enum HealthLevel {
     Critical,
     Warning,
     /// The node cannot be observed from here. This is not an alert.
@@ -121,7 +124,7 @@ pub(crate) enum Level {
 pub(crate) enum NodeState {
     /// The state is just the health level.
     #[strum(transparent)]
-    Rated(Level),
+    Rated(HealthLevel),
     /// A link has been down for a few seconds.
     Connecting,
     Draining,
@@ -141,23 +144,23 @@ pub(crate) enum NodeState {
     Lost,
 }
 
-impl Overview {
+impl MeshOverview {
     /// Evaluates a survey that finished at `now`.
-    pub(crate) fn of(mesh: &str, results: Seen<'_>, now: Wall) -> Self {
-        let (mut nodes, mut problems) = members::judge(&results, now);
-        complete::judge(&results, &mut nodes, now);
-        topologies::judge(&mut nodes, &mut problems);
+    pub(crate) fn from_results(mesh: &str, results: SurveyResults<'_>, now: WallTime) -> Self {
+        let (mut nodes, mut problems) = members::rate_members(&results, now);
+        watermarks::set_site_watermarks(&results, &mut nodes, now);
+        topologies::report_topology_mismatches(&mut nodes, &mut problems);
 
         // A database is reported with the worst of its causes.
         problems.sort_by_key(MeshProblem::rank);
-        databases::judge(&mut nodes, &mut problems);
-        brokers::judge(&results, &mut nodes, &mut problems);
-        sites::judge(&results, &mut nodes, &mut problems, now);
-        problems.extend(skipped(&results));
+        databases::report_database_outages(&mut nodes, &mut problems);
+        brokers::rate_brokers(&results, &mut nodes, &mut problems);
+        sites::rate_sites(&results, &mut nodes, &mut problems, now);
+        problems.extend(skipped_nodes_problem(&results));
 
         problems.sort_by_key(MeshProblem::rank);
-        let problems = members::joined(problems, &nodes);
-        let problems = joined(problems);
+        let problems = members::merge_node_outages(problems, &nodes);
+        let problems = merge_duplicate_problems(problems);
         sort_worst_first(&mut nodes, &problems);
 
         Self {
@@ -175,7 +178,7 @@ impl Overview {
 }
 
 /// Sorts `nodes` by level, and then by their first mention in `problems`.
-fn sort_worst_first(nodes: &mut [NodeShown], problems: &[MeshProblem]) {
+fn sort_worst_first(nodes: &mut [NodeView], problems: &[MeshProblem]) {
     const NOT_MENTIONED: (usize, usize) = (usize::MAX, 0);
 
     let mut first_mentions = HashMap::new();
@@ -188,88 +191,90 @@ fn sort_worst_first(nodes: &mut [NodeShown], problems: &[MeshProblem]) {
     nodes.sort_by_cached_key(|node| {
         let first_mention = first_mentions.get(node.name.as_str()).copied().unwrap_or(NOT_MENTIONED);
         // A healthy node with a remark, such as a pause, comes before the other healthy ones.
-        let has_remark = node.answers && !node.what.is_empty();
+        let has_remark = node.has_responded && !node.description.is_empty();
         (node.level, first_mention, !has_remark)
     });
 }
 
 /// The producers with the highest rates in the whole mesh, largest first.
-fn top_producers(results: Seen<'_>) -> Vec<Producer> {
-    let summaries = results.nodes.into_values().filter_map(|node| node.answer.ok());
+fn top_producers(results: SurveyResults<'_>) -> Vec<ProducerSummary> {
+    let summaries = results.nodes.into_values().filter_map(|node| node.response.ok());
     let mut producers: Vec<_> = summaries.flat_map(|summary| summary.producers).collect();
 
     producers.sort_by(|a, b| {
         b.metrics_per_second.total_cmp(&a.metrics_per_second).then_with(|| a.node.cmp(&b.node))
     });
-    producers.truncate(PRODUCERS_MAX);
+    producers.truncate(MAX_PRODUCERS);
     producers
 }
 
 impl MeshProblem {
     fn new(
-        scope: Reach,
+        scope: ProblemScope,
         severity: Severity,
         nodes: Vec<String>,
         subject: String,
         text: String,
         remedy: String,
     ) -> Self {
-        let problem = Problem::new(severity, Subject::Other(subject), text, remedy);
-        Self { problem, nodes, reach: scope }
+        let problem = Problem::new(severity, ProblemSubject::Other(subject), text, remedy);
+        Self { problem, nodes, scope }
     }
 
     /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.
     fn rank(&self) -> impl Ord + use<> {
         let problem = &self.problem;
         // Only the scopes that are larger than a node take precedence over the phase of the impact.
-        let coarse_scope = self.reach.min(Reach::Node);
-        (problem.severity, coarse_scope, problem.tense, self.reach, problem.rank())
+        let coarse_scope = self.scope.min(ProblemScope::Node);
+        (problem.severity, coarse_scope, problem.phase, self.scope, problem.sort_key())
     }
 }
 
-impl NodeShown {
+impl NodeView {
     /// Creates a node in the unknown state.
     fn unknown(name: &str, kind: NodeKind) -> Self {
         Self {
             name: name.to_owned(),
             kind,
             region: None,
-            level: Level::Unknown,
-            state: NodeState::Rated(Level::Unknown),
-            answers: false,
-            what: String::new(),
+            level: HealthLevel::Unknown,
+            state: NodeState::Rated(HealthLevel::Unknown),
+            has_responded: false,
+            description: String::new(),
             sends_to: Vec::new(),
             fetches_from: Vec::new(),
             writes_to: Vec::new(),
-            complete: Vec::new(),
-            figures: Figures::default(),
+            watermarks: Vec::new(),
+            stats: NodeStats::default(),
             queues: Vec::new(),
         }
     }
 
     /// Whether this is an agent or consumer whose state is entirely unknown.
-    pub(crate) fn is_unseen(&self) -> bool {
-        self.kind != NodeKind::Broker && self.state == NodeState::Rated(Level::Unknown)
+    pub(crate) fn is_unobserved(&self) -> bool {
+        self.kind != NodeKind::Broker && self.state == NodeState::Rated(HealthLevel::Unknown)
     }
 
     /// Whether the node is dead, or has been silent or unresponsive for minutes.
-    fn is_gone(&self) -> bool {
-        !self.answers && self.level == Level::Critical && !matches!(self.state, NodeState::Rated(_))
+    fn is_down(&self) -> bool {
+        !self.has_responded
+            && self.level == HealthLevel::Critical
+            && !matches!(self.state, NodeState::Rated(_))
     }
 
     /// Sets the health level, which also becomes the state.
-    fn set_level(&mut self, level: Level, description: String) {
-        self.is(level, NodeState::Rated(level), description);
+    fn set_level(&mut self, level: HealthLevel, description: String) {
+        self.set_state(level, NodeState::Rated(level), description);
     }
 
-    fn is(&mut self, level: Level, state: NodeState, description: String) {
+    fn set_state(&mut self, level: HealthLevel, state: NodeState, description: String) {
         self.level = level;
         self.state = state;
-        self.what = description;
+        self.description = description;
     }
 }
 
-impl From<Severity> for Level {
+impl From<Severity> for HealthLevel {
     fn from(severity: Severity) -> Self {
         match severity {
             Severity::Critical => Self::Critical,
@@ -281,7 +286,7 @@ impl From<Severity> for Level {
 
 /// Merges problems with the same subject and remedy, as when a hundred agents lose their broker. Prefixes each subject
 /// with its node's name, and preserves the order.
-fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
+fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     let mut merged_problems: Vec<MeshProblem> = Vec::new();
     let mut first_index_by_key = HashMap::new();
 
@@ -292,7 +297,7 @@ fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
 
         match merged_problems.get_mut(first_index) {
             // Two losses on the same node remain separate problems.
-            Some(first) if next.reach == Reach::Part && first.nodes[0] != next.nodes[0] => {
+            Some(first) if next.scope == ProblemScope::Component && first.nodes[0] != next.nodes[0] => {
                 if !first.nodes.contains(&next.nodes[0]) {
                     first.nodes.extend(next.nodes);
                 }
@@ -301,22 +306,22 @@ fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
         }
     }
 
-    for MeshProblem { problem, nodes, reach: scope } in &mut merged_problems {
-        if *scope != Reach::Part {
+    for MeshProblem { problem, nodes, scope } in &mut merged_problems {
+        if *scope != ProblemScope::Component {
             continue;
         }
 
-        problem.subject = Subject::Other(format!("{}, {}", nodes[0], problem.subject));
+        problem.subject = ProblemSubject::Other(format!("{}, {}", nodes[0], problem.subject));
         if nodes.len() > 1 {
-            problem.text += &format!("; also on {}", named(&nodes[1..]));
+            problem.text += &format!("; also on {}", format_name_list(&nodes[1..]));
         }
     }
     merged_problems
 }
 
 /// Reports the nodes that the survey ran out of time for, because they cannot be assumed healthy.
-fn skipped(results: &Seen<'_>) -> Option<MeshProblem> {
-    let count = results.failures().filter(|(_, error)| error.cause == Cause::Skipped).count();
+fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
+    let count = results.failures().filter(|(_, error)| error.kind == QueryErrorKind::Skipped).count();
     if count == 0 {
         return None;
     }
@@ -325,20 +330,28 @@ fn skipped(results: &Seen<'_>) -> Option<MeshProblem> {
     let text = format!("timed out before querying {count} of {} nodes", results.nodes.len());
     let remedy = "Many nodes are slow or silent, so they are queried in rotation. \
                   Run `packetboat status -t FILE` to query all at once";
-    Some(MeshProblem::new(Reach::Node, Severity::Warning, Vec::new(), subject, text, remedy.to_owned()))
+    Some(MeshProblem::new(
+        ProblemScope::Node,
+        Severity::Warning,
+        Vec::new(),
+        subject,
+        text,
+        remedy.to_owned(),
+    ))
 }
 
 /// `a`, `a and b`, or `a, b, c and 2 more`.
-pub(crate) fn named(names: &[impl AsRef<str>]) -> String {
-    let mut items: Vec<_> = names.iter().take(NAMED_MAX).map(|name| name.as_ref().to_owned()).collect();
-    if names.len() > NAMED_MAX {
-        items.push(format!("{} more", names.len() - NAMED_MAX));
+pub(crate) fn format_name_list(names: &[impl AsRef<str>]) -> String {
+    let mut items: Vec<_> =
+        names.iter().take(MAX_LISTED_NAMES).map(|name| name.as_ref().to_owned()).collect();
+    if names.len() > MAX_LISTED_NAMES {
+        items.push(format!("{} more", names.len() - MAX_LISTED_NAMES));
     }
 
     let last = items.pop().unwrap_or_default();
     if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
 }
 
-fn rounded(seconds: u64) -> Rounded {
-    Rounded(Duration::from_secs(seconds))
+fn rounded_duration(seconds: u64) -> RoundedDuration {
+    RoundedDuration(Duration::from_secs(seconds))
 }

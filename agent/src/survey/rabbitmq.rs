@@ -2,31 +2,31 @@
 
 use std::time::Duration;
 
-use forwarder::dial::passcode;
-use forwarder::http::{GetError, Page, StatusCode, Uri};
-use forwarder::tls::TlsOnce;
+use forwarder::connect::passcode;
+use forwarder::http::{HttpGetError, StatusCode, StreamingResponse, Uri};
+use forwarder::tls::LazyTlsCredentials;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use topology::model::{HttpUrl, ListedBroker, Management};
+use topology::model::{HttpUrl, ManagementApi, RosterBroker};
 
-use super::fetch::{Cause, NoAnswer};
-use crate::status::problems::foreign;
+use super::fetch::{NodeQueryError, QueryErrorKind};
+use crate::status::problems::replace_backticks;
 
 /// Each queue needs its own request. Listing all queues would be expensive on a shared broker with thousands of them.
-const QUEUES_MAX: usize = 32;
+const MAX_QUEUES: usize = 32;
 /// Responses contain a few short fields per cluster node.
-const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// This endpoint returns 503 during an alarm.
-const ALARMS: &str = "health/checks/alarms";
+const ALARMS_ENDPOINT: &str = "health/checks/alarms";
 
 /// The state of a RabbitMQ cluster.
 #[derive(Debug, Clone, Default)]
-pub(super) struct BrokerState {
+pub(super) struct RabbitMqClusterState {
     pub(super) hosts: Vec<BrokerHost>,
-    pub(super) alarms: Vec<Alarm>,
+    pub(super) alarms: Vec<ResourceAlarm>,
     /// The queues of the mesh that exist.
-    pub(super) queues: Vec<QueueState>,
+    pub(super) queues: Vec<BrokerQueueStats>,
 }
 
 /// One cluster node.
@@ -40,26 +40,28 @@ pub(super) struct BrokerHost {
 /// An entry in the node list. Before RabbitMQ 3.8.10, only this list reports alarms.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-struct ListedHost {
+struct ClusterNodeEntry {
     #[serde(flatten)]
     host: BrokerHost,
     disk_free_alarm: Option<bool>,
     mem_alarm: Option<bool>,
 }
 
-impl ListedHost {
-    fn alarms(&self) -> impl Iterator<Item = Alarm> {
+impl ClusterNodeEntry {
+    fn alarms(&self) -> impl Iterator<Item = ResourceAlarm> {
         let flags = [("disk", self.disk_free_alarm), ("memory", self.mem_alarm)];
         let raised_flags = flags.into_iter().filter(|(_, flag)| *flag == Some(true));
-        raised_flags
-            .map(|(resource, _)| Alarm { node: self.host.name.clone(), resource: resource.to_owned() })
+        raised_flags.map(|(resource, _)| ResourceAlarm {
+            node: self.host.name.clone(),
+            resource: resource.to_owned(),
+        })
     }
 }
 
 /// A node that is short of a resource.
 #[derive(Debug, Clone, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(super) struct Alarm {
+pub(super) struct ResourceAlarm {
     pub(super) node: String,
     /// Such as `disk space` or `memory`.
     pub(super) resource: String,
@@ -69,14 +71,14 @@ pub(super) struct Alarm {
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(tag = "status", rename_all = "snake_case")]
-enum Health {
+enum AlarmCheckResponse {
     Ok,
-    Failed { alarms: Vec<Alarm> },
+    Failed { alarms: Vec<ResourceAlarm> },
 }
 
 /// A queue. RabbitMQ has no statistics for it in its first few seconds, or while its node is down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct QueueState {
+pub(crate) struct BrokerQueueStats {
     /// Its destination in the topology.
     #[serde(skip_deserializing)]
     pub(crate) name: String,
@@ -85,63 +87,69 @@ pub(crate) struct QueueState {
 }
 
 /// One address of the API.
-struct Api<'a> {
+struct ManagementApiClient<'a> {
     url: &'a HttpUrl,
     headers: &'a [(&'static str, String)],
-    tls: &'a TlsOnce,
-    limit: Duration,
+    tls: &'a LazyTlsCredentials,
+    timeout: Duration,
 }
 
 /// Tries the addresses of `management` in order. `timeout` is the timeout per request.
-pub(super) async fn ask(
-    broker: &ListedBroker,
-    management: &Management,
+pub(super) async fn query_broker(
+    broker: &RosterBroker,
+    management: &ManagementApi,
     timeout: Duration,
-) -> Result<BrokerState, NoAnswer> {
+) -> Result<RabbitMqClusterState, NodeQueryError> {
     // Only hosts that run surveys need the passcode file.
-    let authorization = passcode::authorization(Some(&management.login), Some(&management.passcode_file))
-        .await
-        .map_err(|error| NoAnswer::new(Cause::Closed, error.to_string()))?;
+    let authorization =
+        passcode::load_authorization_header(Some(&management.login), Some(&management.passcode_file))
+            .await
+            .map_err(|error| NodeQueryError::new(QueryErrorKind::NotExposed, error.to_string()))?;
     let mut headers = Vec::new();
     if let Some(authorization) = authorization {
         headers.push(("authorization", authorization));
     }
-    let tls = TlsOnce::new(management.tls.clone());
+    let tls = LazyTlsCredentials::new(management.tls.clone());
 
-    let mut failure = NoAnswer::new(Cause::Closed, String::new());
+    let mut failure = NodeQueryError::new(QueryErrorKind::NotExposed, String::new());
     for url in &management.urls {
-        let api = Api { url, headers: &headers, tls: &tls, limit: timeout };
-        match api.state(broker).await {
+        let api = ManagementApiClient { url, headers: &headers, tls: &tls, timeout };
+        match api.fetch_cluster_state(broker).await {
             Ok(state) => return Ok(state),
             // Keep the first unexpected response, which says more than an unreachable address.
-            Err(_) if failure.cause == Cause::Wrong => {}
+            Err(_) if failure.kind == QueryErrorKind::UnexpectedResponse => {}
             Err(error) => failure = error,
         }
     }
     Err(failure)
 }
 
-impl Api<'_> {
-    async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
+impl ManagementApiClient<'_> {
+    async fn fetch_cluster_state(
+        &self,
+        broker: &RosterBroker,
+    ) -> Result<RabbitMqClusterState, NodeQueryError> {
         let login_remedy = "Write the user's passcode to `passcode_file`, and tag the user: \
                             `rabbitmqctl set_user_tags LOGIN monitoring`";
-        let hosts: Option<Vec<ListedHost>> =
-            self.get("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy).await?;
-        let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; check `urls` under `management`"))?;
+        let hosts: Option<Vec<ClusterNodeEntry>> =
+            self.get_json("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy).await?;
+        let hosts = hosts.ok_or_else(|| {
+            self.unexpected_response_error("has no /api/nodes; check `urls` under `management`")
+        })?;
 
-        let alarms = match self.get(ALARMS, login_remedy).await? {
-            Some(Health::Ok) => Vec::new(),
-            Some(Health::Failed { alarms }) => alarms,
-            None => hosts.iter().flat_map(ListedHost::alarms).collect(),
+        let alarms = match self.get_json(ALARMS_ENDPOINT, login_remedy).await? {
+            Some(AlarmCheckResponse::Ok) => Vec::new(),
+            Some(AlarmCheckResponse::Failed { alarms }) => alarms,
+            None => hosts.iter().flat_map(ClusterNodeEntry::alarms).collect(),
         };
 
         let hosts = hosts.into_iter().map(|entry| entry.host).collect();
         let queues = self.fetch_queues(broker).await?;
-        Ok(BrokerState { hosts, alarms, queues })
+        Ok(RabbitMqClusterState { hosts, alarms, queues })
     }
 
     /// Queries the queues of the mesh, and omits those that do not exist.
-    async fn fetch_queues(&self, broker: &ListedBroker) -> Result<Vec<QueueState>, NoAnswer> {
+    async fn fetch_queues(&self, broker: &RosterBroker) -> Result<Vec<BrokerQueueStats>, NodeQueryError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
         let login_remedy = format!(
@@ -149,7 +157,7 @@ impl Api<'_> {
         );
 
         let mut queues = Vec::new();
-        for destination in broker.queues.iter().take(QUEUES_MAX) {
+        for destination in broker.queues.iter().take(MAX_QUEUES) {
             // RabbitMQ names the queues behind exchanges and topics itself.
             let Some(name) = destination.strip_prefix("/queue/").or(destination.strip_prefix("/amq/queue/"))
             else {
@@ -160,46 +168,61 @@ impl Api<'_> {
             let name = encode(name).to_string().replace("%252F", "%2F");
             let path = format!("queues/{}/{name}?columns=name,messages,consumers", encode(vhost));
 
-            if let Some(queue) = self.get::<QueueState>(&path, &login_remedy).await? {
-                queues.push(QueueState { name: destination.clone(), ..queue });
+            if let Some(queue) = self.get_json::<BrokerQueueStats>(&path, &login_remedy).await? {
+                queues.push(BrokerQueueStats { name: destination.clone(), ..queue });
             }
         }
         Ok(queues)
     }
 
     /// Returns `None` for a 404. `login_remedy` is the remedy for a rejected login.
-    async fn get<T: DeserializeOwned>(&self, path: &str, login_remedy: &str) -> Result<Option<T>, NoAnswer> {
-        let url: Uri =
-            format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is not a valid address"))?;
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        login_remedy: &str,
+    ) -> Result<Option<T>, NodeQueryError> {
+        let url: Uri = format!("{}/api/{path}", self.url)
+            .parse()
+            .map_err(|_| self.unexpected_response_error("is not a valid address"))?;
         let is_expected_status: fn(StatusCode) -> bool = match path {
-            ALARMS => |status| status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE,
+            ALARMS_ENDPOINT => |status| status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE,
             _ => |status| status.is_success(),
         };
 
         let request = async {
-            let response =
-                Box::pin(Page::open_if(is_expected_status, &url, self.headers, self.limit, self.tls)).await?;
-            response.text(ANSWER_BYTES_MAX, Duration::ZERO).await
+            let response = Box::pin(StreamingResponse::get_with_status_check(
+                is_expected_status,
+                &url,
+                self.headers,
+                self.timeout,
+                self.tls,
+            ))
+            .await?;
+            response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await
         };
 
         match request.await {
             Ok(body) => serde_json::from_str(&body)
                 .map(Some)
-                .map_err(|_| self.wrong("did not return a RabbitMQ response")),
-            Err(GetError::Status(StatusCode::NOT_FOUND, _)) => Ok(None),
-            Err(GetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
-                Err(self.wrong(&format!("rejected the `management` login. {login_remedy}")))
+                .map_err(|_| self.unexpected_response_error("did not return a RabbitMQ response")),
+            Err(HttpGetError::Status(StatusCode::NOT_FOUND, _)) => Ok(None),
+            Err(HttpGetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
+                Err(self
+                    .unexpected_response_error(&format!("rejected the `management` login. {login_remedy}")))
             }
-            Err(error @ (GetError::Http(_) | GetError::Silent(_))) => Err(NoAnswer {
-                cause: Cause::Unreached,
-                text: format!("cannot read {}: {}", self.url, foreign(&error.to_string())),
+            Err(error @ (HttpGetError::Http(_) | HttpGetError::Timeout(_))) => Err(NodeQueryError {
+                kind: QueryErrorKind::Unreachable,
+                text: format!("cannot read {}: {}", self.url, replace_backticks(&error.to_string())),
             }),
-            Err(error) => Err(self.wrong(&format!("failed: {}", foreign(&error.to_string())))),
+            Err(error) => {
+                Err(self
+                    .unexpected_response_error(&format!("failed: {}", replace_backticks(&error.to_string()))))
+            }
         }
     }
 
-    fn wrong(&self, description: &str) -> NoAnswer {
-        NoAnswer::new(Cause::Wrong, format!("{} {description}", self.url))
+    fn unexpected_response_error(&self, description: &str) -> NodeQueryError {
+        NodeQueryError::new(QueryErrorKind::UnexpectedResponse, format!("{} {description}", self.url))
     }
 }
 
@@ -229,23 +252,28 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
         let roster = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).roster();
         let broker = &roster.brokers[0];
         let url = &broker.management.as_ref().unwrap().urls[0];
-        let api = Api { url, headers: &[], tls: &TlsOnce::default(), limit: Duration::from_secs(120) };
+        let api = ManagementApiClient {
+            url,
+            headers: &[],
+            tls: &LazyTlsCredentials::default(),
+            timeout: Duration::from_secs(120),
+        };
 
         let state = tokio::select! {
-            state = api.state(broker) => state.unwrap(),
+            state = api.fetch_cluster_state(broker) => state.unwrap(),
             _ = axum::serve(listener, routes).into_future() => unreachable!(),
         };
 
         let name = "/queue/graphite".to_owned();
-        assert_eq!(state.queues, [QueueState { name, messages: Some(7), consumers: Some(1) }]);
+        assert_eq!(state.queues, [BrokerQueueStats { name, messages: Some(7), consumers: Some(1) }]);
         let alarms: Vec<_> = state.alarms.iter().map(|alarm| (&*alarm.node, &*alarm.resource)).collect();
         assert_eq!(alarms, [("a", "disk")]);
     }
 
     #[test]
     fn api_responses_keep_their_format() {
-        crate::formats::assert_round_trip::<ListedHost>("rabbitmq_host");
-        crate::formats::assert_round_trip::<Vec<Health>>("rabbitmq_health");
-        crate::formats::assert_round_trip::<QueueState>("rabbitmq_queue");
+        crate::formats::assert_round_trip::<ClusterNodeEntry>("rabbitmq_host");
+        crate::formats::assert_round_trip::<Vec<AlarmCheckResponse>>("rabbitmq_health");
+        crate::formats::assert_round_trip::<BrokerQueueStats>("rabbitmq_queue");
     }
 }

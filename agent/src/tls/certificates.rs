@@ -7,78 +7,78 @@ use std::sync::Arc;
 use forwarder::Clock;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use topology::model::TlsServer;
+use topology::model::TlsServerSettings;
 
 use super::set::{CertificateSet, CertificateSetError};
-use super::{Acceptor, ClientCertificate};
+use super::{ClientCertPolicy, TlsSessionAcceptor};
 use crate::fingerprint::FileFingerprints;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// The certificate of an agent's listeners. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Certificates {
-    files: Arc<TlsServer>,
+pub(crate) struct ListenerCertificates {
+    files: Arc<TlsServerSettings>,
     clock: Clock,
-    current: Arc<Mutex<Current>>,
+    current: Arc<Mutex<ActiveCertificate>>,
 }
 
 #[derive(Debug)]
-struct Current {
+struct ActiveCertificate {
     set: CertificateSet,
     /// The fingerprints of the files when they were last read.
-    seen: FileFingerprints,
+    file_fingerprints: FileFingerprints,
     /// Whether the last reload failed.
     is_stale: bool,
 }
 
-impl Certificates {
+impl ListenerCertificates {
     /// Loads `files`. A certificate that has expired or is not yet valid is logged as an error but still used, because
     /// there is no alternative and the agent's other work must continue.
-    pub(crate) async fn open(files: &TlsServer, clock: Clock) -> Result<Self, CertificateSetError> {
-        let file_fingerprints = fingerprints(files).await;
+    pub(crate) async fn load(files: &TlsServerSettings, clock: Clock) -> Result<Self, CertificateSetError> {
+        let file_fingerprints = read_fingerprints(files).await;
         let set = CertificateSet::read(files, &clock).await?;
 
-        if let Some(validity_error) = set.identity.certificate().time_fault(clock.now_seconds()) {
-            let file = set.identity.file().display();
+        if let Some(validity_error) = set.identity.certificate().validity_period_error(clock.now_seconds()) {
+            let file = set.identity.cert_path().display();
             tracing::error!(%file, fault = %validity_error, "the TLS certificate has expired or is not valid yet; clients will reject it");
         }
 
-        let current = Arc::new(Mutex::new(Current { set, seen: file_fingerprints, is_stale: false }));
+        let current = Arc::new(Mutex::new(ActiveCertificate { set, file_fingerprints, is_stale: false }));
         Ok(Self { files: Arc::new(files.clone()), clock, current })
     }
 
     /// Returns the acceptor for a new connection.
-    pub(crate) fn acceptor(&self, policy: ClientCertificate) -> Acceptor {
-        Acceptor::new(self.config(policy), Arc::clone(&self.files))
+    pub(crate) fn acceptor(&self, policy: ClientCertPolicy) -> TlsSessionAcceptor {
+        TlsSessionAcceptor::new(self.config(policy), Arc::clone(&self.files))
     }
 
     /// Returns the rustls configuration in use.
-    pub(super) fn config(&self, policy: ClientCertificate) -> Arc<ServerConfig> {
+    pub(super) fn config(&self, policy: ClientCertPolicy) -> Arc<ServerConfig> {
         self.current.lock().set.config(policy)
     }
 
     /// Reloads the files if they have changed or the last reload failed. Updates the gauges in `metrics`.
-    pub(super) async fn poll(&self, metrics: &Metrics) {
+    pub(super) async fn reload_if_changed(&self, metrics: &NodeMetrics) {
         // Fingerprint the files before reading them, so that the next poll detects a change in between.
-        let file_fingerprints = fingerprints(&self.files).await;
-        let has_changed = self.current.lock().seen != file_fingerprints;
+        let file_fingerprints = read_fingerprints(&self.files).await;
+        let has_changed = self.current.lock().file_fingerprints != file_fingerprints;
 
         // A rejected certificate may become valid later without its file changing.
         if has_changed || self.current.lock().is_stale {
-            let result = self.read_in_time().await;
-            self.take(result, file_fingerprints, has_changed);
+            let result = self.read_valid_set().await;
+            self.apply_reload(result, file_fingerprints, has_changed);
         }
 
         let current = self.current.lock();
         let expires_at = current.set.identity.certificate().not_after_seconds;
         let seconds_to_expiry = expires_at.saturating_sub(self.clock.now_seconds());
-        metrics.certificate(&self.files.identity.cert, Some(seconds_to_expiry), current.is_stale);
+        metrics.set_certificate_status(&self.files.identity.cert, Some(seconds_to_expiry), current.is_stale);
     }
 
     /// Reads the files, and rejects a certificate that has expired or is not valid yet.
-    async fn read_in_time(&self) -> Result<CertificateSet, String> {
+    async fn read_valid_set(&self) -> Result<CertificateSet, String> {
         let set = CertificateSet::read(&self.files, &self.clock).await.map_err(|error| error.to_string())?;
-        match set.identity.certificate().time_fault(self.clock.now_seconds()) {
+        match set.identity.certificate().validity_period_error(self.clock.now_seconds()) {
             None => Ok(set),
             Some(validity_error) => {
                 Err(format!("the certificate {} {validity_error}", self.files.identity.cert.display()))
@@ -86,7 +86,7 @@ impl Certificates {
         }
     }
 
-    fn take(
+    fn apply_reload(
         &self,
         result: Result<CertificateSet, String>,
         file_fingerprints: FileFingerprints,
@@ -94,7 +94,7 @@ impl Certificates {
     ) {
         let file = self.files.identity.cert.display();
         let mut current = self.current.lock();
-        current.seen = file_fingerprints;
+        current.file_fingerprints = file_fingerprints;
         current.is_stale = result.is_err();
 
         match result {
@@ -111,7 +111,7 @@ impl Certificates {
     }
 }
 
-async fn fingerprints(files: &TlsServer) -> FileFingerprints {
+async fn read_fingerprints(files: &TlsServerSettings) -> FileFingerprints {
     let identity = [files.identity.cert.as_path(), &files.identity.key];
-    FileFingerprints::of(identity.into_iter().chain(files.client_ca.as_deref())).await
+    FileFingerprints::from_paths(identity.into_iter().chain(files.client_ca.as_deref())).await
 }

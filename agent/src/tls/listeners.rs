@@ -8,20 +8,20 @@ use std::sync::Arc;
 use futures_util::future::select_all;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Acceptor;
-use crate::clients::accept_loop::Accept;
+use super::TlsSessionAcceptor;
+use crate::clients::accept_loop::ConnectionAcceptor;
 
 /// Returns the acceptor for a new connection, which a reload may change.
-type CurrentAcceptor = Arc<dyn Fn() -> Option<Acceptor> + Send + Sync>;
+type AcceptorProvider = Arc<dyn Fn() -> Option<TlsSessionAcceptor> + Send + Sync>;
 
 /// The listeners of one protocol, which share its limits. Clones accept from the same sockets.
 #[derive(Clone, Default)]
-pub(crate) struct Listeners {
+pub(crate) struct TcpListeners {
     plain: Arc<[TcpListener]>,
     tls: Arc<[TcpListener]>,
     /// Whether clients may speak HTTP/2.
     pub(crate) has_http2: bool,
-    acceptor: Option<CurrentAcceptor>,
+    acceptor_provider: Option<AcceptorProvider>,
 }
 
 /// The kind of listener that accepted a connection.
@@ -30,10 +30,10 @@ pub(crate) enum ListenerKind {
     /// Without TLS.
     Plain,
     /// With TLS. The client still has to do the handshake.
-    Tls(Acceptor),
+    Tls(TlsSessionAcceptor),
 }
 
-impl Listeners {
+impl TcpListeners {
     /// Combines plaintext and TLS listeners. Either list may be empty.
     pub(crate) fn new(
         plain: impl IntoIterator<Item = TcpListener>,
@@ -47,24 +47,24 @@ impl Listeners {
     }
 
     /// Sets the callback that provides the acceptor for each TLS connection.
-    pub(crate) fn accepting_with(
+    pub(crate) fn with_acceptor_provider(
         self,
-        acceptor: impl Fn() -> Option<Acceptor> + Send + Sync + 'static,
+        acceptor: impl Fn() -> Option<TlsSessionAcceptor> + Send + Sync + 'static,
     ) -> Self {
-        Self { acceptor: Some(Arc::new(acceptor)), ..self }
+        Self { acceptor_provider: Some(Arc::new(acceptor)), ..self }
     }
 
     /// One listener with TLS, whose acceptor never changes.
     #[cfg(test)]
-    pub(crate) fn with_tls(listener: TcpListener, acceptor: Acceptor) -> Self {
-        Self::new(None, Some(listener)).accepting_with(move || Some(acceptor.clone()))
+    pub(crate) fn with_tls(listener: TcpListener, acceptor: TlsSessionAcceptor) -> Self {
+        Self::new(None, Some(listener)).with_acceptor_provider(move || Some(acceptor.clone()))
     }
 }
 
-impl Accept for Listeners {
-    type Accepted = (TcpStream, SocketAddr, ListenerKind);
+impl ConnectionAcceptor for TcpListeners {
+    type Connection = (TcpStream, SocketAddr, ListenerKind);
 
-    async fn accept(&self) -> io::Result<Self::Accepted> {
+    async fn accept(&self) -> io::Result<Self::Connection> {
         let accept_plain = async {
             let (stream, peer) = accept_any(&self.plain).await?;
             Ok((stream, peer, ListenerKind::Plain))
@@ -72,11 +72,12 @@ impl Accept for Listeners {
 
         let accept_tls = async {
             let (stream, peer) = accept_any(&self.tls).await?;
-            let Some(mut acceptor) = self.acceptor.as_ref().and_then(|get_acceptor| get_acceptor()) else {
+            let Some(mut acceptor) = self.acceptor_provider.as_ref().and_then(|get_acceptor| get_acceptor())
+            else {
                 return Err(io::Error::other("the node has no certificate"));
             };
             if self.has_http2 {
-                acceptor = acceptor.offering_http2();
+                acceptor = acceptor.with_http2();
             }
             Ok((stream, peer, ListenerKind::Tls(acceptor)))
         };
@@ -97,7 +98,7 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     result
 }
 
-impl From<TcpListener> for Listeners {
+impl From<TcpListener> for TcpListeners {
     fn from(plain: TcpListener) -> Self {
         Self::new(Some(plain), None)
     }

@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::tls::{Authorities, FileError, Identity, provider};
+use forwarder::tls::{CertificateWithKey, PemFileError, TrustStore, crypto_provider};
 use rustls::ServerConfig;
 use rustls::pki_types::UnixTime;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::time_provider::TimeProvider;
-use topology::model::TlsServer;
+use topology::model::TlsServerSettings;
 
-use super::ClientCertificate;
+use super::ClientCertPolicy;
 
 /// A matching certificate, key and chain, together with the client CA.
 #[derive(Debug, Clone)]
 pub(super) struct CertificateSet {
-    pub(super) identity: Identity,
-    required: Arc<ServerConfig>,
-    optional: Arc<ServerConfig>,
+    pub(super) identity: CertificateWithKey,
+    client_cert_required: Arc<ServerConfig>,
+    client_cert_optional: Arc<ServerConfig>,
 }
 
 /// Why the files cannot be used.
@@ -27,7 +27,7 @@ pub(super) struct CertificateSet {
 pub(crate) enum CertificateSetError {
     /// A file is unreadable or invalid.
     #[error(transparent)]
-    File(#[from] FileError),
+    File(#[from] PemFileError),
     /// Each file is valid, but rustls rejects the configuration.
     #[error("cannot set up TLS with {file}: {message}")]
     Config {
@@ -40,40 +40,42 @@ pub(crate) enum CertificateSetError {
 
 impl CertificateSet {
     /// Reads `files`.
-    pub(super) async fn read(files: &TlsServer, clock: &Clock) -> Result<Self, CertificateSetError> {
-        let identity = Identity::read(&files.identity).await?;
+    pub(super) async fn read(files: &TlsServerSettings, clock: &Clock) -> Result<Self, CertificateSetError> {
+        let identity = CertificateWithKey::load(&files.identity).await?;
         let client_cas = match &files.client_ca {
-            Some(file) => Some(Authorities::read(file).await?),
+            Some(file) => Some(TrustStore::from_file(file).await?),
             None => None,
         };
 
-        let required = config(&identity, client_cas.as_ref(), ClientCertificate::Required, clock)?;
-        let optional = config(&identity, client_cas.as_ref(), ClientCertificate::Optional, clock)?;
-        Ok(Self { identity, required, optional })
+        let required =
+            build_server_config(&identity, client_cas.as_ref(), ClientCertPolicy::Required, clock)?;
+        let optional =
+            build_server_config(&identity, client_cas.as_ref(), ClientCertPolicy::Optional, clock)?;
+        Ok(Self { identity, client_cert_required: required, client_cert_optional: optional })
     }
 
     /// The rustls configuration for a listener.
-    pub(super) fn config(&self, policy: ClientCertificate) -> Arc<ServerConfig> {
+    pub(super) fn config(&self, policy: ClientCertPolicy) -> Arc<ServerConfig> {
         Arc::clone(match policy {
-            ClientCertificate::Required => &self.required,
-            ClientCertificate::Optional => &self.optional,
+            ClientCertPolicy::Required => &self.client_cert_required,
+            ClientCertPolicy::Optional => &self.client_cert_optional,
         })
     }
 }
 
-fn config(
-    identity: &Identity,
-    client_cas: Option<&Authorities>,
-    policy: ClientCertificate,
+fn build_server_config(
+    identity: &CertificateWithKey,
+    client_cas: Option<&TrustStore>,
+    policy: ClientCertPolicy,
     clock: &Clock,
 ) -> Result<Arc<ServerConfig>, CertificateSetError> {
     let config_error = |error: &dyn std::fmt::Display| CertificateSetError::Config {
-        file: identity.file().display().to_string(),
+        file: identity.cert_path().display().to_string(),
         message: error.to_string(),
     };
 
     let time_provider = Arc::new(TlsTimeProvider(clock.clone()));
-    let builder = ServerConfig::builder_with_details(provider(), time_provider)
+    let builder = ServerConfig::builder_with_details(crypto_provider(), time_provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| config_error(&error))?;
 
@@ -81,8 +83,8 @@ fn config(
         None => builder.with_no_client_auth(),
         Some(authorities) => {
             let mut verifier_builder =
-                WebPkiClientVerifier::builder_with_provider(authorities.roots(), provider());
-            if policy == ClientCertificate::Optional {
+                WebPkiClientVerifier::builder_with_provider(authorities.roots(), crypto_provider());
+            if policy == ClientCertPolicy::Optional {
                 verifier_builder = verifier_builder.allow_unauthenticated();
             }
             let verifier = verifier_builder.build().map_err(|error| config_error(&error))?;

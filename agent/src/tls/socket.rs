@@ -12,9 +12,9 @@ use tokio::net::TcpStream;
 
 /// A TCP connection with several owners. Only one of them reads and writes.
 #[derive(Debug, Clone)]
-pub(crate) struct Socket(Arc<TcpStream>);
+pub(crate) struct SharedTcpStream(Arc<TcpStream>);
 
-impl Socket {
+impl SharedTcpStream {
     pub(super) fn new(stream: TcpStream) -> Self {
         Self(Arc::new(stream))
     }
@@ -37,19 +37,19 @@ impl Socket {
 }
 
 /// Waits until the peer closes the connection or it fails, even if there is unread data. Cancel-safe.
-pub(crate) async fn closed(socket: &TcpStream) {
+pub(crate) async fn wait_for_peer_close(socket: &TcpStream) {
     // This is the only interest that is woken by a close but not by unread data. It fails only while the runtime is
     // shutting down.
     drop(socket.ready(Interest::PRIORITY).await);
 }
 
-impl AsRef<TcpStream> for Socket {
+impl AsRef<TcpStream> for SharedTcpStream {
     fn as_ref(&self) -> &TcpStream {
         &self.0
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for SharedTcpStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let poll =
             self.poll_io(cx, TcpStream::poll_read_ready, |stream| stream.try_read(buf.initialize_unfilled()));
@@ -59,7 +59,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for SharedTcpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_io(cx, TcpStream::poll_write_ready, |stream| stream.try_write(bytes))
     }

@@ -6,80 +6,89 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::tls::{TlsFiles, TlsStream as ClientStream};
+use forwarder::tls::{TlsClientCredentials, TlsStream as ClientStream};
 use rustls::pki_types::pem::PemObject;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use topology::model::{TlsClient, TlsIdentity, TlsServer};
+use topology::model::{TlsClientSettings, TlsIdentity, TlsServerSettings};
 
-use super::certificates::Certificates;
-use super::testing::{Authority, Issued, Leaf, written};
+use super::certificates::ListenerCertificates;
+use super::testing::{
+    CertificateSpec, IssuedTestCertificate, TestCertificateAuthority, write_file_atomically,
+};
 use super::*;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 mod mesh;
 
 /// Test timeout.
-const LIMIT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A CA, and a certificate for `localhost` in files.
-pub(crate) struct Rig {
+pub(crate) struct TlsFixture {
     pub(crate) dir: TempDir,
-    pub(crate) ca: Authority,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) ca: TestCertificateAuthority,
+    pub(crate) metrics: Arc<NodeMetrics>,
     now_ms: Arc<AtomicI64>,
 }
 
-impl Rig {
+impl TlsFixture {
     pub(crate) fn new() -> Self {
         let fixture = Self {
             dir: TempDir::new().unwrap(),
-            ca: Authority::new("our ca"),
-            metrics: Arc::new(Metrics::new().unwrap()),
+            ca: TestCertificateAuthority::new("our ca"),
+            metrics: Arc::new(NodeMetrics::new().unwrap()),
             now_ms: Arc::new(AtomicI64::new(Clock::system().now_ms())),
         };
-        fixture.ca.issue(Leaf::named(&["localhost"])).files(fixture.dir.path(), "server");
+        fixture
+            .ca
+            .issue(CertificateSpec::for_hosts(&["localhost"]))
+            .write_files(fixture.dir.path(), "server");
         fixture
     }
 
     /// The listeners' TLS settings in the topology.
-    pub(crate) fn server(&self) -> TlsServer {
+    pub(crate) fn server_settings(&self) -> TlsServerSettings {
         let file = |name| self.dir.path().join(name);
-        TlsServer {
+        TlsServerSettings {
             identity: TlsIdentity { cert: file("server.pem"), key: file("server.key") },
             client_ca: None,
         }
     }
 
     /// The same settings, with a `client_ca`: clients need a certificate from this CA.
-    pub(crate) fn mutual(&self) -> TlsServer {
-        TlsServer { client_ca: Some(self.ca.file(self.dir.path(), "ca")), ..self.server() }
+    pub(crate) fn mutual_tls_settings(&self) -> TlsServerSettings {
+        TlsServerSettings {
+            client_ca: Some(self.ca.write_file(self.dir.path(), "ca")),
+            ..self.server_settings()
+        }
     }
 
-    pub(crate) async fn certificates(&self, files: &TlsServer) -> Certificates {
+    pub(crate) async fn load_certificates(&self, files: &TlsServerSettings) -> ListenerCertificates {
         let clock = Clock::manual(Arc::clone(&self.now_ms));
-        let certificates = Certificates::open(files, clock).await.unwrap();
-        certificates.poll(&self.metrics).await;
+        let certificates = ListenerCertificates::load(files, clock).await.unwrap();
+        certificates.reload_if_changed(&self.metrics).await;
         certificates
     }
 
     /// A client that trusts this CA.
-    pub(crate) fn client(&self, identity: Option<&Issued>) -> TlsClient {
-        let identity = identity.map(|issued| issued.files(self.dir.path(), "client"));
-        TlsClient { ca: Some(self.ca.file(self.dir.path(), "ca")), identity }
+    pub(crate) fn client_settings(&self, identity: Option<&IssuedTestCertificate>) -> TlsClientSettings {
+        let identity = identity.map(|issued| issued.write_files(self.dir.path(), "client"));
+        TlsClientSettings { ca: Some(self.ca.write_file(self.dir.path(), "ca")), identity }
     }
 
     /// Connects to the listener at `address` as a client that trusts this CA.
-    pub(crate) async fn dial(
+    pub(crate) async fn connect(
         &self,
         address: std::net::SocketAddr,
-        identity: Option<&Issued>,
+        identity: Option<&IssuedTestCertificate>,
     ) -> Result<ClientStream, String> {
-        let files = TlsFiles::read(&self.client(identity)).await.unwrap();
+        let files = TlsClientCredentials::load(&self.client_settings(identity)).await.unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
-        let handshake = timeout(LIMIT, files.begin(stream, "localhost")).await.expect("the handshake ends");
+        let handshake =
+            timeout(TEST_TIMEOUT, files.connect(stream, "localhost")).await.expect("the handshake ends");
         handshake.map_err(|error| error.to_string())
     }
 
@@ -88,9 +97,9 @@ impl Rig {
     }
 
     /// The value of a certificate gauge.
-    fn metric(&self, name: &str) -> i64 {
+    fn gauge_value(&self, name: &str) -> i64 {
         let prefix = format!("{name}{{file=\"{}\"}} ", self.file("server.pem").display());
-        let text = String::from_utf8(self.metrics.text().unwrap()).unwrap();
+        let text = String::from_utf8(self.metrics.encode_text().unwrap()).unwrap();
         let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
         value.unwrap_or_else(|| panic!("no {prefix} in {text}")).parse().unwrap()
     }
@@ -98,10 +107,10 @@ impl Rig {
 
 /// Runs both ends of one handshake. Returns the text that the client received and the names that the server
 /// saw.
-async fn shake_hands(
-    fixture: &Rig,
-    acceptor: &Acceptor,
-    identity: Option<&Issued>,
+async fn run_handshake(
+    fixture: &TlsFixture,
+    acceptor: &TlsSessionAcceptor,
+    identity: Option<&IssuedTestCertificate>,
 ) -> (Result<String, String>, Result<Vec<String>, String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -111,11 +120,11 @@ async fn shake_hands(
         let mut stream = acceptor.accept(stream).await.map_err(|error| error.to_string())?;
         stream.write_all(b"welcome").await.unwrap();
         stream.shutdown().await.unwrap();
-        Ok(client_names(&stream))
+        Ok(client_certificate_names(&stream))
     };
 
     let client = async {
-        let mut stream = fixture.dial(address, identity).await?;
+        let mut stream = fixture.connect(address, identity).await?;
         let mut greeting = String::new();
         stream.read_to_string(&mut greeting).await.map_err(|error| error.to_string())?;
         Ok(greeting)
@@ -126,32 +135,39 @@ async fn shake_hands(
 
 #[tokio::test]
 async fn mutual_tls_admits_only_certificates_of_the_ca() {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.mutual()).await;
-    let required = certificates.acceptor(ClientCertificate::Required);
-    let optional = certificates.acceptor(ClientCertificate::Optional);
-    let trusted_cert = fixture.ca.issue(Leaf { common_name: "web-1".into(), ..Leaf::named(&["web-1.test"]) });
-    let untrusted_cert = Authority::new("strange").issue(Leaf::named(&["web-1.test"]));
-    let expired_cert = fixture.ca.issue(Leaf { days: (2020, 2021), ..Leaf::named(&["web-1.test"]) });
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.mutual_tls_settings()).await;
+    let required = certificates.acceptor(ClientCertPolicy::Required);
+    let optional = certificates.acceptor(ClientCertPolicy::Optional);
+    let trusted_cert = fixture.ca.issue(CertificateSpec {
+        common_name: "web-1".into(),
+        ..CertificateSpec::for_hosts(&["web-1.test"])
+    });
+    let untrusted_cert =
+        TestCertificateAuthority::new("strange").issue(CertificateSpec::for_hosts(&["web-1.test"]));
+    let expired_cert = fixture.ca.issue(CertificateSpec {
+        validity_years: (2020, 2021),
+        ..CertificateSpec::for_hosts(&["web-1.test"])
+    });
 
     for acceptor in [&required, &optional] {
-        let (client_result, server_result) = shake_hands(&fixture, acceptor, Some(&trusted_cert)).await;
+        let (client_result, server_result) = run_handshake(&fixture, acceptor, Some(&trusted_cert)).await;
         assert_eq!(client_result.unwrap(), "welcome");
         assert_eq!(server_result.unwrap(), ["web-1.test", "web-1"]);
 
-        let (client_result, server_result) = shake_hands(&fixture, acceptor, Some(&untrusted_cert)).await;
+        let (client_result, server_result) = run_handshake(&fixture, acceptor, Some(&untrusted_cert)).await;
         assert!(client_result.unwrap_err().contains("it may have rejected our client certificate"));
         let ca = fixture.file("ca.pem");
         let expected = format!("the client certificate is not signed by a CA in {}", ca.display());
         assert_eq!(server_result, Err(expected));
 
-        let (_, server_result) = shake_hands(&fixture, acceptor, Some(&expired_cert)).await;
+        let (_, server_result) = run_handshake(&fixture, acceptor, Some(&expired_cert)).await;
         let error = server_result.unwrap_err();
         assert!(error.contains("the client certificate was rejected"), "{error}");
         assert!(error.contains("expired"), "{error}");
     }
 
-    let (client_result, server_result) = shake_hands(&fixture, &required, None).await;
+    let (client_result, server_result) = run_handshake(&fixture, &required, None).await;
     let error = client_result.unwrap_err();
     assert!(error.contains("a client certificate is required"), "{error}");
     assert!(error.contains("set tls.cert and tls.key"), "{error}");
@@ -159,56 +175,59 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
         server_result.unwrap_err().starts_with("the client sent no certificate, but this port requires one")
     );
 
-    let (client_result, server_result) = shake_hands(&fixture, &optional, None).await;
+    let (client_result, server_result) = run_handshake(&fixture, &optional, None).await;
     assert_eq!(client_result.unwrap(), "welcome");
     assert_eq!(server_result, Ok(Vec::new()));
 }
 
 #[tokio::test]
 async fn without_a_client_ca_no_certificate_is_requested() {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.server()).await;
-    let trusted_cert = fixture.ca.issue(Leaf::named(&["web-1.test"]));
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
+    let trusted_cert = fixture.ca.issue(CertificateSpec::for_hosts(&["web-1.test"]));
 
     let results =
-        shake_hands(&fixture, &certificates.acceptor(ClientCertificate::Required), Some(&trusted_cert)).await;
+        run_handshake(&fixture, &certificates.acceptor(ClientCertPolicy::Required), Some(&trusted_cert))
+            .await;
     assert_eq!(results, (Ok("welcome".to_owned()), Ok(Vec::new())));
 }
 
 /// Returns the listener's error for a client that writes `first_bytes`.
-async fn verdict_on(first_bytes: &[u8]) -> String {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.server()).await;
-    let acceptor = certificates.acceptor(ClientCertificate::Required).within(Duration::from_millis(100));
+async fn handshake_error_for(first_bytes: &[u8]) -> String {
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
+    let acceptor = certificates.acceptor(ClientCertPolicy::Required).with_timeout(Duration::from_millis(100));
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(first_bytes).await.unwrap();
 
     let (stream, _) = listener.accept().await.unwrap();
-    timeout(LIMIT, acceptor.accept(stream)).await.unwrap().unwrap_err().to_string()
+    timeout(TEST_TIMEOUT, acceptor.accept(stream)).await.unwrap().unwrap_err().to_string()
 }
 
 #[tokio::test]
 async fn clients_without_tls_and_slow_clients_get_different_errors() {
     let not_tls_error =
         "the client is not using TLS, but this port requires it: enable TLS, or use a plaintext port";
-    assert_eq!(verdict_on(b"CONNECT\n\n\0").await, not_tls_error);
-    assert_eq!(verdict_on(b"a 1 1700000001\n").await, not_tls_error);
-    assert_eq!(verdict_on(b"").await, "no TLS handshake within 100ms");
-    assert_eq!(verdict_on(b"\x16\x03\x01\x02").await, "no TLS handshake within 100ms");
-    assert!(verdict_on(b"\x16GET / HTTP/1.1\r\n\r\n").await.starts_with("the TLS handshake failed: "));
+    assert_eq!(handshake_error_for(b"CONNECT\n\n\0").await, not_tls_error);
+    assert_eq!(handshake_error_for(b"a 1 1700000001\n").await, not_tls_error);
+    assert_eq!(handshake_error_for(b"").await, "no TLS handshake within 100ms");
+    assert_eq!(handshake_error_for(b"\x16\x03\x01\x02").await, "no TLS handshake within 100ms");
+    assert!(
+        handshake_error_for(b"\x16GET / HTTP/1.1\r\n\r\n").await.starts_with("the TLS handshake failed: ")
+    );
 }
 
 #[tokio::test]
 async fn the_error_for_a_client_that_does_not_trust_us_explains_it() {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.server()).await;
-    let acceptor = certificates.acceptor(ClientCertificate::Required);
-    let mut stranger = Rig::new();
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
+    let acceptor = certificates.acceptor(ClientCertPolicy::Required);
+    let mut stranger = TlsFixture::new();
     stranger.dir = TempDir::new().unwrap();
 
-    let (client_result, server_result) = shake_hands(&stranger, &acceptor, None).await;
+    let (client_result, server_result) = run_handshake(&stranger, &acceptor, None).await;
 
     assert!(client_result.is_err());
     let file = fixture.file("server.pem").display().to_string();
@@ -218,42 +237,45 @@ async fn the_error_for_a_client_that_does_not_trust_us_explains_it() {
 
 #[tokio::test]
 async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.server()).await;
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async || {
         let (stream, _) = listener.accept().await.unwrap();
-        certificates.acceptor(ClientCertificate::Required).accept(stream).await.unwrap()
+        certificates.acceptor(ClientCertPolicy::Required).accept(stream).await.unwrap()
     };
-    let server_name = |stream: &TlsStream| stream.get_ref().1.server_name().map(str::to_owned);
+    let server_name = |stream: &ServerTlsStream| stream.get_ref().1.server_name().map(str::to_owned);
 
-    let (old_client, mut old_server) = tokio::join!(fixture.dial(address, None), accept());
+    let (old_client, mut old_server) = tokio::join!(fixture.connect(address, None), accept());
     let mut old_client = old_client.unwrap();
     assert_eq!(server_name(&old_server).as_deref(), Some("localhost"));
-    let old_expiry = fixture.metric("packetboat_certificate_expiry_seconds");
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
+    let old_expiry = fixture.gauge_value("packetboat_certificate_expiry_seconds");
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 0);
 
-    let renewed_cert = fixture.ca.issue(Leaf { days: (2020, 2100), ..Leaf::named(&["localhost"]) });
+    let renewed_cert = fixture.ca.issue(CertificateSpec {
+        validity_years: (2020, 2100),
+        ..CertificateSpec::for_hosts(&["localhost"])
+    });
     let new_key = renewed_cert.key_pem.clone();
-    written(fixture.dir.path(), "server.pem", &renewed_cert.cert_pem);
-    certificates.poll(&fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
+    write_file_atomically(fixture.dir.path(), "server.pem", &renewed_cert.cert_pem);
+    certificates.reload_if_changed(&fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 1);
     assert_eq!(
-        fixture.metric("packetboat_certificate_expiry_seconds"),
+        fixture.gauge_value("packetboat_certificate_expiry_seconds"),
         old_expiry,
         "the expiry of the certificate in use"
     );
-    let (client, _server) = tokio::join!(fixture.dial(address, None), accept());
+    let (client, _server) = tokio::join!(fixture.connect(address, None), accept());
     client.expect("the old certificate is in use");
-    certificates.poll(&fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
+    certificates.reload_if_changed(&fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 1);
 
-    written(fixture.dir.path(), "server.key", &new_key);
-    certificates.poll(&fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
-    assert!(fixture.metric("packetboat_certificate_expiry_seconds") < old_expiry - 365 * 24 * 3600);
-    let (client, _server) = tokio::join!(fixture.dial(address, None), accept());
+    write_file_atomically(fixture.dir.path(), "server.key", &new_key);
+    certificates.reload_if_changed(&fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 0);
+    assert!(fixture.gauge_value("packetboat_certificate_expiry_seconds") < old_expiry - 365 * 24 * 3600);
+    let (client, _server) = tokio::join!(fixture.connect(address, None), accept());
     client.expect("the new certificate is in use");
 
     // The session that started with the old certificate still works.
@@ -267,104 +289,126 @@ async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
 }
 
 /// Replaces files, and returns whether the new set is in use afterwards.
-async fn is_taken(fixture: &Rig, files: &TlsServer, replace_files: impl FnOnce(&Rig)) -> bool {
-    let certificates = fixture.certificates(files).await;
-    let old_config = certificates.config(ClientCertificate::Required);
+async fn replace_and_reload(
+    fixture: &TlsFixture,
+    files: &TlsServerSettings,
+    replace_files: impl FnOnce(&TlsFixture),
+) -> bool {
+    let certificates = fixture.load_certificates(files).await;
+    let old_config = certificates.config(ClientCertPolicy::Required);
 
     replace_files(fixture);
-    certificates.poll(&fixture.metrics).await;
+    certificates.reload_if_changed(&fixture.metrics).await;
 
-    let is_stale = fixture.metric("packetboat_certificate_stale") == 1;
-    let is_reloaded = !Arc::ptr_eq(&old_config, &certificates.config(ClientCertificate::Required));
+    let is_stale = fixture.gauge_value("packetboat_certificate_stale") == 1;
+    let is_reloaded = !Arc::ptr_eq(&old_config, &certificates.config(ClientCertPolicy::Required));
     assert_ne!(is_reloaded, is_stale);
     is_reloaded
 }
 
 #[tokio::test]
 async fn only_valid_certificate_files_are_loaded() {
-    let renew = |fixture: &Rig, leaf| {
-        fixture.ca.issue(leaf).files(fixture.dir.path(), "server");
+    let renew = |fixture: &TlsFixture, leaf| {
+        fixture.ca.issue(leaf).write_files(fixture.dir.path(), "server");
     };
-    let fixture = Rig::new();
+    let fixture = TlsFixture::new();
     assert!(
-        is_taken(&fixture, &fixture.server(), |fixture| renew(fixture, Leaf::named(&["localhost"]))).await
+        replace_and_reload(&fixture, &fixture.server_settings(), |fixture| renew(
+            fixture,
+            CertificateSpec::for_hosts(&["localhost"])
+        ))
+        .await
     );
     assert!(
-        is_taken(&fixture, &fixture.mutual(), |fixture| drop(fixture.ca.file(fixture.dir.path(), "ca")))
-            .await
+        replace_and_reload(&fixture, &fixture.mutual_tls_settings(), |fixture| drop(
+            fixture.ca.write_file(fixture.dir.path(), "ca")
+        ))
+        .await
     );
 
-    let expired = Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) };
-    assert!(!is_taken(&fixture, &fixture.server(), |fixture| renew(fixture, expired)).await);
+    let expired =
+        CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) };
+    assert!(
+        !replace_and_reload(&fixture, &fixture.server_settings(), |fixture| renew(fixture, expired)).await
+    );
 
-    let fixture = Rig::new();
-    let remove_key = |fixture: &Rig| std::fs::remove_file(fixture.file("server.key")).unwrap();
-    assert!(!is_taken(&fixture, &fixture.server(), remove_key).await);
+    let fixture = TlsFixture::new();
+    let remove_key = |fixture: &TlsFixture| std::fs::remove_file(fixture.file("server.key")).unwrap();
+    assert!(!replace_and_reload(&fixture, &fixture.server_settings(), remove_key).await);
 
-    let fixture = Rig::new();
-    let truncate_cert = |fixture: &Rig| {
+    let fixture = TlsFixture::new();
+    let truncate_cert = |fixture: &TlsFixture| {
         let pem = std::fs::read_to_string(fixture.file("server.pem")).unwrap();
         std::fs::write(fixture.file("server.pem"), &pem[..pem.len() / 2]).unwrap();
     };
-    assert!(!is_taken(&fixture, &fixture.server(), truncate_cert).await);
+    assert!(!replace_and_reload(&fixture, &fixture.server_settings(), truncate_cert).await);
 
-    let fixture = Rig::new();
-    let mutual = fixture.mutual();
+    let fixture = TlsFixture::new();
+    let mutual = fixture.mutual_tls_settings();
     assert!(
-        !is_taken(&fixture, &mutual, |fixture| drop(written(fixture.dir.path(), "ca.pem", "nothing"))).await
+        !replace_and_reload(&fixture, &mutual, |fixture| drop(write_file_atomically(
+            fixture.dir.path(),
+            "ca.pem",
+            "nothing"
+        )))
+        .await
     );
 }
 
 #[tokio::test]
 async fn a_certificate_that_is_not_valid_yet_is_loaded_once_it_is() {
-    let fixture = Rig::new();
-    let certificates = fixture.certificates(&fixture.server()).await;
+    let fixture = TlsFixture::new();
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
 
     fixture
         .ca
-        .issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) })
-        .files(fixture.dir.path(), "server");
-    certificates.poll(&fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
+        .issue(CertificateSpec { validity_years: (2110, 2120), ..CertificateSpec::for_hosts(&["localhost"]) })
+        .write_files(fixture.dir.path(), "server");
+    certificates.reload_if_changed(&fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 1);
 
     fixture.now_ms.store(4_450_000_000_000, Ordering::Relaxed);
-    certificates.poll(&fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
+    certificates.reload_if_changed(&fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 0);
 }
 
 #[tokio::test]
 async fn the_time_until_expiry_is_shown_and_is_negative_afterwards() {
-    let fixture = Rig::new();
+    let fixture = TlsFixture::new();
     let der = rustls::pki_types::CertificateDer::from_pem_file(fixture.file("server.pem")).unwrap();
-    let expires_at = Certificate::parse(&der).unwrap().not_after_seconds;
-    let certificates = fixture.certificates(&fixture.server()).await;
+    let expires_at = CertificateInfo::parse(&der).unwrap().not_after_seconds;
+    let certificates = fixture.load_certificates(&fixture.server_settings()).await;
 
     for seconds_to_expiry in [1000, 0, -5] {
         fixture.now_ms.store((expires_at - seconds_to_expiry) * 1000, Ordering::Relaxed);
-        certificates.poll(&fixture.metrics).await;
-        assert_eq!(fixture.metric("packetboat_certificate_expiry_seconds"), seconds_to_expiry);
+        certificates.reload_if_changed(&fixture.metrics).await;
+        assert_eq!(fixture.gauge_value("packetboat_certificate_expiry_seconds"), seconds_to_expiry);
     }
 }
 
 /// There is no other certificate, and the agent has other work besides its listeners.
 #[tokio::test]
 async fn an_expired_certificate_does_not_keep_an_agent_from_starting() {
-    let fixture = Rig::new();
+    let fixture = TlsFixture::new();
     fixture
         .ca
-        .issue(Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) })
-        .files(fixture.dir.path(), "server");
+        .issue(CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) })
+        .write_files(fixture.dir.path(), "server");
 
-    fixture.certificates(&fixture.server()).await;
-    assert!(fixture.metric("packetboat_certificate_expiry_seconds") < 0);
+    fixture.load_certificates(&fixture.server_settings()).await;
+    assert!(fixture.gauge_value("packetboat_certificate_expiry_seconds") < 0);
 }
 
 #[tokio::test]
 async fn a_key_of_another_certificate_keeps_an_agent_from_starting() {
-    let fixture = Rig::new();
-    written(fixture.dir.path(), "server.key", &fixture.ca.issue(Leaf::named(&["localhost"])).key_pem);
+    let fixture = TlsFixture::new();
+    write_file_atomically(
+        fixture.dir.path(),
+        "server.key",
+        &fixture.ca.issue(CertificateSpec::for_hosts(&["localhost"])).key_pem,
+    );
 
-    let result = Certificates::open(&fixture.server(), Clock::system()).await;
+    let result = ListenerCertificates::load(&fixture.server_settings(), Clock::system()).await;
 
     let error = result.unwrap_err().to_string();
     let key = fixture.file("server.key");
@@ -375,19 +419,19 @@ async fn a_key_of_another_certificate_keeps_an_agent_from_starting() {
 
 #[tokio::test]
 async fn metrics_also_show_the_certificates_of_links() {
-    let fixture = Rig::new();
-    let identity = fixture.server().identity;
+    let fixture = TlsFixture::new();
+    let identity = fixture.server_settings().identity;
     let clock = Clock::manual(Arc::clone(&fixture.now_ms));
-    let mut link = watch::LinkCertificate::new(identity);
+    let mut link = watch::LinkCertificateMonitor::new(identity);
 
-    link.poll(&clock, &fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
-    let expiry = fixture.metric("packetboat_certificate_expiry_seconds");
+    link.refresh_metrics(&clock, &fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 0);
+    let expiry = fixture.gauge_value("packetboat_certificate_expiry_seconds");
     assert!(expiry > 0);
 
-    written(fixture.dir.path(), "server.key", "nothing");
+    write_file_atomically(fixture.dir.path(), "server.key", "nothing");
     fixture.now_ms.fetch_add(7000, Ordering::Relaxed);
-    link.poll(&clock, &fixture.metrics).await;
-    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
-    assert_eq!(fixture.metric("packetboat_certificate_expiry_seconds"), expiry - 7);
+    link.refresh_metrics(&clock, &fixture.metrics).await;
+    assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 1);
+    assert_eq!(fixture.gauge_value("packetboat_certificate_expiry_seconds"), expiry - 7);
 }

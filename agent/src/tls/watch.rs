@@ -4,43 +4,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::tls::Identity;
+use forwarder::tls::CertificateWithKey;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsIdentity;
 
-use super::Certificates;
+use super::ListenerCertificates;
 use crate::fingerprint::FileFingerprints;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// How often the files are checked for changes.
-const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Polls a node's certificates for changes until `stop`. A certificate shared by several links is checked once.
-pub(crate) async fn watch(
-    listener_certificate: Option<Certificates>,
+pub(crate) async fn watch_certificates(
+    listener_certificate: Option<ListenerCertificates>,
     link_identities: Vec<TlsIdentity>,
     clock: Clock,
-    metrics: Arc<Metrics>,
+    metrics: Arc<NodeMetrics>,
     stop: CancellationToken,
 ) {
-    let mut link_certificates: Vec<LinkCertificate> = Vec::new();
+    let mut link_certificates: Vec<LinkCertificateMonitor> = Vec::new();
     for files in link_identities {
         if link_certificates.iter().all(|other| other.files != files) {
-            link_certificates.push(LinkCertificate::new(files));
+            link_certificates.push(LinkCertificateMonitor::new(files));
         }
     }
 
-    metrics.forget_certificates();
+    metrics.clear_certificates();
 
-    let mut ticker = interval(POLL_EVERY);
+    let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticker.tick()).await.is_some() {
         if let Some(listener_certificate) = &listener_certificate {
-            listener_certificate.poll(&metrics).await;
+            listener_certificate.reload_if_changed(&metrics).await;
         }
         for certificate in &mut link_certificates {
-            certificate.poll(&clock, &metrics).await;
+            certificate.refresh_metrics(&clock, &metrics).await;
         }
     }
 }
@@ -48,27 +48,27 @@ pub(crate) async fn watch(
 /// Monitors a link's client certificate. The link reloads the files itself on every connect. This type only reports the
 /// time until expiry, and whether the next connect could use the certificate.
 #[derive(Debug)]
-pub(super) struct LinkCertificate {
+pub(super) struct LinkCertificateMonitor {
     files: TlsIdentity,
     /// The fingerprints of the files when they were last read.
-    seen: Option<FileFingerprints>,
+    file_fingerprints: Option<FileFingerprints>,
     not_after_seconds: Option<i64>,
     is_stale: bool,
 }
 
-impl LinkCertificate {
+impl LinkCertificateMonitor {
     pub(super) fn new(files: TlsIdentity) -> Self {
-        Self { files, seen: None, not_after_seconds: None, is_stale: false }
+        Self { files, file_fingerprints: None, not_after_seconds: None, is_stale: false }
     }
 
     /// Reads the files if they have changed, and sets the gauges in `metrics`.
-    pub(super) async fn poll(&mut self, clock: &Clock, metrics: &Metrics) {
+    pub(super) async fn refresh_metrics(&mut self, clock: &Clock, metrics: &NodeMetrics) {
         let paths = [self.files.cert.as_path(), &self.files.key];
-        let fingerprints = FileFingerprints::of(paths.into_iter()).await;
+        let fingerprints = FileFingerprints::from_paths(paths.into_iter()).await;
 
-        if self.seen.as_ref() != Some(&fingerprints) {
-            self.seen = Some(fingerprints);
-            let result = Identity::read(&self.files).await;
+        if self.file_fingerprints.as_ref() != Some(&fingerprints) {
+            self.file_fingerprints = Some(fingerprints);
+            let result = CertificateWithKey::load(&self.files).await;
             self.is_stale = result.is_err();
             match result {
                 Ok(identity) => self.not_after_seconds = Some(identity.certificate().not_after_seconds),
@@ -80,6 +80,6 @@ impl LinkCertificate {
 
         let seconds_to_expiry =
             self.not_after_seconds.map(|expires_at| expires_at.saturating_sub(clock.now_seconds()));
-        metrics.certificate(&self.files.cert, seconds_to_expiry, self.is_stale);
+        metrics.set_certificate_status(&self.files.cert, seconds_to_expiry, self.is_stale);
     }
 }

@@ -9,67 +9,67 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use crate::users::denied::Denied;
-use crate::users::keyed::Tag;
+use crate::users::error::AuthenticationError;
+use crate::users::keyed_hash::HmacTag;
 use crate::users::stored_hash::StoredHash;
 
 /// Maximum number of concurrent checks. Each needs 19 MiB and 20 ms by default, or more up to the hash cost limits.
-const AT_A_TIME: usize = 2;
+const MAX_RUNNING_CHECKS: usize = 2;
 /// Maximum number of running and queued checks. At 20 ms each, the last waits for 5 s.
-const OPEN_CHECKS_MAX: usize = 512;
+const MAX_PENDING_CHECKS: usize = 512;
 /// Maximum number of running and queued checks per network. After an agent restart, all producers at a site log in at
 /// once.
-const OPEN_CHECKS_PER_NETWORK: usize = 128;
+const MAX_CHECKS_PER_NETWORK: usize = 128;
 /// The per-network limit after recent failed logins.
-const OPEN_CHECKS_PER_SUSPECT: usize = 16;
+const MAX_CHECKS_PER_FAILING_NETWORK: usize = 16;
 
 /// The function that checks a passcode. Tests pass in one that counts its calls.
-pub(super) type CheckPasscode = Arc<dyn Fn(&StoredHash, &[u8]) -> bool + Send + Sync>;
+pub(super) type VerifyPasscodeFn = Arc<dyn Fn(&StoredHash, &[u8]) -> bool + Send + Sync>;
 
 /// Checks passcodes against hashes. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct PasscodeChecker {
-    fits: CheckPasscode,
+    verify: VerifyPasscodeFn,
     permits: Arc<Semaphore>,
-    open_checks: OpenChecks,
+    pending_checks: PendingPasscodeChecks,
 }
 
 /// The running and queued checks.
 #[derive(Debug, Clone, Default)]
-struct OpenChecks(Arc<Mutex<HashMap<Tag, Check>>>);
+struct PendingPasscodeChecks(Arc<Mutex<HashMap<HmacTag, PendingPasscodeCheck>>>);
 
 /// A running or queued check.
 #[derive(Debug)]
-struct Check {
+struct PendingPasscodeCheck {
     network: IpAddr,
-    verdict: Verdict,
+    outcome: CheckOutcomeReceiver,
 }
 
 /// The result of a check, or `None` until it is known.
-type Verdict = watch::Receiver<Option<bool>>;
+type CheckOutcomeReceiver = watch::Receiver<Option<bool>>;
 
 /// Held by the caller that runs a check. If it is dropped without an outcome, a waiting caller takes over.
 #[derive(Debug)]
-struct RunGuard {
-    tag: Tag,
-    verdict: watch::Sender<Option<bool>>,
-    open_checks: OpenChecks,
+struct PasscodeCheckGuard {
+    tag: HmacTag,
+    outcome: watch::Sender<Option<bool>>,
+    pending_checks: PendingPasscodeChecks,
 }
 
 /// How a caller gets the outcome of its check.
-enum CallerRole {
+enum SingleFlightRole {
     /// The caller runs the check.
-    Runs(RunGuard),
+    Leader(PasscodeCheckGuard),
     /// The caller waits for another caller's check.
-    Waits(Verdict),
+    Follower(CheckOutcomeReceiver),
 }
 
 impl PasscodeChecker {
-    pub(super) fn new(verify: CheckPasscode) -> Self {
+    pub(super) fn new(verify: VerifyPasscodeFn) -> Self {
         Self {
-            fits: verify,
-            permits: Arc::new(Semaphore::new(AT_A_TIME)),
-            open_checks: OpenChecks::default(),
+            verify,
+            permits: Arc::new(Semaphore::new(MAX_RUNNING_CHECKS)),
+            pending_checks: PendingPasscodeChecks::default(),
         }
     }
 
@@ -78,72 +78,88 @@ impl PasscodeChecker {
     /// that has started continues for the other callers.
     pub(super) async fn check(
         &self,
-        tag: Tag,
+        tag: HmacTag,
         network: IpAddr,
         has_recent_failures: bool,
         hash: &Arc<StoredHash>,
         passcode: &[u8],
-    ) -> Result<bool, Denied> {
+    ) -> Result<bool, AuthenticationError> {
         loop {
-            match self.open_checks.role(tag, network, has_recent_failures)? {
-                CallerRole::Runs(guard) => return self.run(guard, Arc::clone(hash), passcode).await,
-                CallerRole::Waits(mut receiver) => {
+            match self.pending_checks.join_or_register(tag, network, has_recent_failures)? {
+                SingleFlightRole::Leader(guard) => {
+                    return self.run_check(guard, Arc::clone(hash), passcode).await;
+                }
+                SingleFlightRole::Follower(mut receiver) => {
                     // The wait fails if the other caller was cancelled before its check started.
                     if let Ok(outcome) = receiver.wait_for(Option::is_some).await {
-                        return outcome.ok_or(Denied::Busy);
+                        return outcome.ok_or(AuthenticationError::Busy);
                     }
                 }
             }
         }
     }
 
-    async fn run(&self, guard: RunGuard, hash: Arc<StoredHash>, passcode: &[u8]) -> Result<bool, Denied> {
+    async fn run_check(
+        &self,
+        guard: PasscodeCheckGuard,
+        hash: Arc<StoredHash>,
+        passcode: &[u8],
+    ) -> Result<bool, AuthenticationError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
 
-        let verify = Arc::clone(&self.fits);
+        let verify = Arc::clone(&self.verify);
         let passcode = passcode.to_vec();
         let check = move || {
             // The check owns the permit, because it outlives a cancelled caller.
             let _permit = permit;
             let is_match = verify(&hash, &passcode);
-            guard.verdict.send_replace(Some(is_match));
+            guard.outcome.send_replace(Some(is_match));
             is_match
         };
 
         #[expect(clippy::disallowed_methods, reason = "unrelated to the spool, and at most two run at once")]
         let task = tokio::task::spawn_blocking(check);
         // The task fails only if the runtime is shutting down.
-        task.await.map_err(|_| Denied::Busy)
+        task.await.map_err(|_| AuthenticationError::Busy)
     }
 }
 
-impl OpenChecks {
+impl PendingPasscodeChecks {
     /// Joins the check for `tag`, or registers a new check if the limits allow it.
-    fn role(&self, tag: Tag, network: IpAddr, has_recent_failures: bool) -> Result<CallerRole, Denied> {
+    fn join_or_register(
+        &self,
+        tag: HmacTag,
+        network: IpAddr,
+        has_recent_failures: bool,
+    ) -> Result<SingleFlightRole, AuthenticationError> {
         let mut checks = self.0.lock();
         if let Some(check) = checks.get(&tag) {
-            return Ok(CallerRole::Waits(check.verdict.clone()));
+            return Ok(SingleFlightRole::Follower(check.outcome.clone()));
         }
-        if checks.len() >= OPEN_CHECKS_MAX {
-            return Err(Denied::Busy);
+        if checks.len() >= MAX_PENDING_CHECKS {
+            return Err(AuthenticationError::Busy);
         }
 
         let network_limit =
-            if has_recent_failures { OPEN_CHECKS_PER_SUSPECT } else { OPEN_CHECKS_PER_NETWORK };
+            if has_recent_failures { MAX_CHECKS_PER_FAILING_NETWORK } else { MAX_CHECKS_PER_NETWORK };
         let network_checks = checks.values().filter(|check| check.network == network).count();
         if network_checks >= network_limit {
-            return Err(Denied::Busy);
+            return Err(AuthenticationError::Busy);
         }
 
         let (sender, receiver) = watch::channel(None);
-        checks.insert(tag, Check { network, verdict: receiver });
-        Ok(CallerRole::Runs(RunGuard { tag, verdict: sender, open_checks: self.clone() }))
+        checks.insert(tag, PendingPasscodeCheck { network, outcome: receiver });
+        Ok(SingleFlightRole::Leader(PasscodeCheckGuard {
+            tag,
+            outcome: sender,
+            pending_checks: self.clone(),
+        }))
     }
 }
 
-impl Drop for RunGuard {
+impl Drop for PasscodeCheckGuard {
     fn drop(&mut self) {
-        self.open_checks.0.lock().remove(&self.tag);
+        self.pending_checks.0.lock().remove(&self.tag);
     }
 }
 
@@ -159,26 +175,26 @@ pub(super) mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::users::keyed::Key;
+    use crate::users::keyed_hash::HmacKey;
     use crate::users::stored_hash::tests::quick_hash;
 
     /// Counts the checks of a test.
     #[derive(Debug, Default)]
-    pub(in crate::users) struct Runs {
-        now: AtomicUsize,
-        most: AtomicUsize,
+    pub(in crate::users) struct PasscodeCheckCounter {
+        running: AtomicUsize,
+        max_concurrent: AtomicUsize,
         total: AtomicUsize,
         /// No check completes while this is set.
         is_blocked: AtomicBool,
     }
 
-    impl Runs {
+    impl PasscodeCheckCounter {
         /// A check that takes `pause` longer than the real one, and is counted.
-        pub(in crate::users) fn counted(self: &Arc<Self>, pause: Duration) -> CheckPasscode {
+        pub(in crate::users) fn counting_verifier(self: &Arc<Self>, pause: Duration) -> VerifyPasscodeFn {
             let counter = Arc::clone(self);
             Arc::new(move |hash, passcode| {
-                let running = counter.now.fetch_add(1, Ordering::SeqCst) + 1;
-                counter.most.fetch_max(running, Ordering::SeqCst);
+                let running = counter.running.fetch_add(1, Ordering::SeqCst) + 1;
+                counter.max_concurrent.fetch_max(running, Ordering::SeqCst);
                 counter.total.fetch_add(1, Ordering::SeqCst);
 
                 #[expect(clippy::disallowed_methods, reason = "argon2 blocks its thread, too")]
@@ -187,14 +203,14 @@ pub(super) mod tests {
                     std::thread::yield_now();
                 }
 
-                let is_match = hash.fits(passcode);
-                counter.now.fetch_sub(1, Ordering::SeqCst);
+                let is_match = hash.verify_passcode(passcode);
+                counter.running.fetch_sub(1, Ordering::SeqCst);
                 is_match
             })
         }
 
-        pub(in crate::users) fn most(&self) -> usize {
-            self.most.load(Ordering::SeqCst)
+        pub(in crate::users) fn max_concurrent(&self) -> usize {
+            self.max_concurrent.load(Ordering::SeqCst)
         }
 
         pub(in crate::users) fn total(&self) -> usize {
@@ -203,7 +219,7 @@ pub(super) mod tests {
     }
 
     /// Starts all `attempts` before the first check can run, then lets them finish.
-    pub(in crate::users) async fn all_at_once<F: Future>(
+    pub(in crate::users) async fn run_simultaneously<F: Future>(
         checker: &PasscodeChecker,
         attempts: impl Iterator<Item = F>,
     ) -> Vec<F::Output> {
@@ -216,82 +232,82 @@ pub(super) mod tests {
     }
 
     /// A network with recent failed logins.
-    const SUSPECT: u32 = 0;
-    const PAUSE: Duration = Duration::from_millis(5);
+    const FAILING_NETWORK: u32 = 0;
+    const CHECK_DELAY: Duration = Duration::from_millis(5);
 
-    struct Rig {
-        runs: Arc<Runs>,
+    struct CheckerFixture {
+        counter: Arc<PasscodeCheckCounter>,
         checker: PasscodeChecker,
-        key: Key,
+        key: HmacKey,
         hash: Arc<StoredHash>,
     }
 
-    impl Rig {
+    impl CheckerFixture {
         fn new() -> Self {
-            let counter = Arc::new(Runs::default());
-            let checker = PasscodeChecker::new(counter.counted(PAUSE));
+            let counter = Arc::new(PasscodeCheckCounter::default());
+            let checker = PasscodeChecker::new(counter.counting_verifier(CHECK_DELAY));
             let hash = Arc::new(StoredHash::parse(&quick_hash("right")).unwrap());
-            Self { runs: counter, checker, key: Key::draw().unwrap(), hash }
+            Self { counter, checker, key: HmacKey::generate().unwrap(), hash }
         }
 
-        async fn check(&self, network: u32, passcode: &str) -> Result<bool, Denied> {
-            let tag = self.key.tag(&[passcode.as_bytes()]);
+        async fn check(&self, network: u32, passcode: &str) -> Result<bool, AuthenticationError> {
+            let tag = self.key.compute_tag(&[passcode.as_bytes()]);
             let address = IpAddr::V4(network.into());
-            let has_recent_failures = network == SUSPECT;
+            let has_recent_failures = network == FAILING_NETWORK;
             self.checker.check(tag, address, has_recent_failures, &self.hash, passcode.as_bytes()).await
         }
 
         fn is_idle(&self) -> bool {
-            self.checker.open_checks.0.lock().is_empty()
-                && self.checker.permits.available_permits() == AT_A_TIME
+            self.checker.pending_checks.0.lock().is_empty()
+                && self.checker.permits.available_permits() == MAX_RUNNING_CHECKS
         }
     }
 
     #[tokio::test]
     async fn two_checks_run_at_a_time_and_the_others_wait() {
-        let fixture = Rig::new();
+        let fixture = CheckerFixture::new();
         let guesses: Vec<String> = (0..50).map(|number| format!("guess {number}")).collect();
 
         let checks = guesses.iter().zip(0..).map(|(guess, network)| fixture.check(network, guess));
         assert!(join_all(checks).await.iter().all(|outcome| *outcome == Ok(false)));
-        assert_eq!((fixture.runs.most(), fixture.runs.total()), (2, 50));
+        assert_eq!((fixture.counter.max_concurrent(), fixture.counter.total()), (2, 50));
         assert!(fixture.is_idle());
     }
 
     #[tokio::test]
     async fn one_check_serves_all_identical_attempts() {
-        let fixture = Rig::new();
+        let fixture = CheckerFixture::new();
 
-        let right = all_at_once(&fixture.checker, (0..50).map(|_| fixture.check(1, "right"))).await;
+        let right = run_simultaneously(&fixture.checker, (0..50).map(|_| fixture.check(1, "right"))).await;
         assert!(right.iter().all(|outcome| *outcome == Ok(true)));
-        assert_eq!(fixture.runs.total(), 1);
+        assert_eq!(fixture.counter.total(), 1);
 
-        let wrong = all_at_once(&fixture.checker, (0..50).map(|_| fixture.check(1, "wrong"))).await;
+        let wrong = run_simultaneously(&fixture.checker, (0..50).map(|_| fixture.check(1, "wrong"))).await;
         assert!(wrong.iter().all(|outcome| *outcome == Ok(false)));
-        assert_eq!(fixture.runs.total(), 2);
+        assert_eq!(fixture.counter.total(), 2);
     }
 
     #[tokio::test]
     async fn open_checks_are_limited_per_network_and_in_total() {
-        let fixture = Rig::new();
+        let fixture = CheckerFixture::new();
         let guess = |number: u32| format!("guess {number}");
         let guesses: Vec<String> = (0..600).map(guess).collect();
         let count_busy = async |count: usize, network: fn(u32) -> u32| {
             let attempts =
                 (0..).zip(&guesses[..count]).map(|(number, guess)| fixture.check(network(number), guess));
-            let outcomes = all_at_once(&fixture.checker, attempts).await;
-            outcomes.iter().filter(|outcome| **outcome == Err(Denied::Busy)).count()
+            let outcomes = run_simultaneously(&fixture.checker, attempts).await;
+            outcomes.iter().filter(|outcome| **outcome == Err(AuthenticationError::Busy)).count()
         };
 
-        assert_eq!(count_busy(40, |_| SUSPECT).await, 40 - OPEN_CHECKS_PER_SUSPECT);
-        assert_eq!(count_busy(300, |_| 1).await, 300 - OPEN_CHECKS_PER_NETWORK);
-        assert_eq!(count_busy(600, |number| number + 1).await, 600 - OPEN_CHECKS_MAX);
+        assert_eq!(count_busy(40, |_| FAILING_NETWORK).await, 40 - MAX_CHECKS_PER_FAILING_NETWORK);
+        assert_eq!(count_busy(300, |_| 1).await, 300 - MAX_CHECKS_PER_NETWORK);
+        assert_eq!(count_busy(600, |number| number + 1).await, 600 - MAX_PENDING_CHECKS);
         assert!(fixture.is_idle());
     }
 
     #[tokio::test]
     async fn a_cancelled_attempt_does_not_cancel_the_check_for_others() {
-        let fixture = Rig::new();
+        let fixture = CheckerFixture::new();
 
         // Both permits are in use, so the first of the two identical checks is queued, and its caller is cancelled.
         let a = fixture.check(1, "a");
@@ -302,13 +318,13 @@ pub(super) mod tests {
             tokio::join!(a, b, cancelled_check, remaining_check);
         assert_eq!((a, b, remaining_outcome), (Ok(false), Ok(false), Ok(true)));
         assert!(cancelled_outcome.is_err(), "it did not wait");
-        assert_eq!(fixture.runs.most(), 2);
+        assert_eq!(fixture.counter.max_concurrent(), 2);
 
         // If a caller is cancelled while its check is running, the check continues for the others.
-        let checks_before = fixture.runs.total();
-        fixture.runs.is_blocked.store(true, Ordering::SeqCst);
+        let checks_before = fixture.counter.total();
+        fixture.counter.is_blocked.store(true, Ordering::SeqCst);
         let mut cancelled_check = Box::pin(fixture.check(1, "c"));
-        while fixture.runs.total() == checks_before {
+        while fixture.counter.total() == checks_before {
             assert!(cancelled_check.as_mut().now_or_never().is_none());
             yield_now().await;
         }
@@ -316,8 +332,8 @@ pub(super) mod tests {
 
         let mut remaining_check = Box::pin(fixture.check(1, "c"));
         assert!(remaining_check.as_mut().now_or_never().is_none());
-        fixture.runs.is_blocked.store(false, Ordering::SeqCst);
+        fixture.counter.is_blocked.store(false, Ordering::SeqCst);
         assert_eq!(remaining_check.await, Ok(false));
-        assert_eq!(fixture.runs.total(), checks_before + 1);
+        assert_eq!(fixture.counter.total(), checks_before + 1);
     }
 }

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use forwarder::dial::passcode::trim;
-use forwarder::log_throttle::Summary;
+use forwarder::connect::passcode::trim_invisible;
+use forwarder::log_throttle::OutageSummary;
 use forwarder::{Clock, LogThrottle};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -15,29 +15,29 @@ use tokio::time::Instant;
 use topology::text::{SAVE_AS_UTF8, is_utf16};
 
 use crate::fingerprint::FileFingerprint;
-use crate::users::stored_hash::{HashFault, StoredHash};
+use crate::users::stored_hash::{ParseHashError, StoredHash};
 
 /// Maximum file size. A larger file cannot be a hash file.
-const FILE_BYTES_MAX: u64 = 4096;
+const MAX_HASH_FILE_BYTES: u64 = 4096;
 /// A hash is not cached if the file changed less than this long ago, because another change so soon may not update the
 /// file's timestamps.
-const SETTLED_AFTER_MS: i64 = 2000;
+const MIN_CACHEABLE_AGE_MS: i64 = 2000;
 
 /// One user's hash file.
 #[derive(Debug)]
-pub(super) struct HashFile {
+pub(super) struct PasscodeHashFile {
     login: String,
     path: PathBuf,
     clock: Clock,
-    last_read: Mutex<LastRead>,
+    last_read: Mutex<HashFileState>,
 }
 
 /// The result of the last read.
 #[derive(Debug, Default)]
-struct LastRead {
-    hash: Option<(FileFingerprint, Arc<StoredHash>)>,
-    fault: Option<String>,
-    faults: LogThrottle,
+struct HashFileState {
+    cached_hash: Option<(FileFingerprint, Arc<StoredHash>)>,
+    error: Option<String>,
+    log_throttle: LogThrottle,
 }
 
 /// A user whose `passcode_hash_file` cannot be used, in `/status.json`.
@@ -51,103 +51,106 @@ pub(crate) struct LockedOutUser {
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-enum FileFault {
+enum HashFileError {
     #[error("cannot be read ({0}): make it readable by the user that the agent runs as")]
     Read(#[from] std::io::Error),
     #[error("is not a regular file: put the hash on the first line of a file")]
-    NoFile,
-    #[error("is larger than {FILE_BYTES_MAX} bytes: put the hash, and nothing else, on its first line")]
-    Large,
+    NotRegularFile,
+    #[error("is larger than {MAX_HASH_FILE_BYTES} bytes: put the hash, and nothing else, on its first line")]
+    TooLarge,
     #[error("is UTF-16: {SAVE_AS_UTF8}")]
     Utf16,
     #[error("has a first line that {0}")]
-    Hash(#[from] HashFault),
+    InvalidHash(#[from] ParseHashError),
 }
 
 /// Checks that the file at `path` contains a valid passcode hash.
 pub(crate) async fn check_hash_file(path: &Path) -> Result<(), impl std::error::Error + Send + Sync + use<>> {
-    let file = HashFile::new(String::new(), path.to_owned(), Clock::system());
+    let file = PasscodeHashFile::new(String::new(), path.to_owned(), Clock::system());
     file.load().await.map(drop)
 }
 
-impl HashFile {
+impl PasscodeHashFile {
     pub(super) fn new(login: String, path: PathBuf, clock: Clock) -> Self {
         Self { login, path, clock, last_read: Mutex::default() }
     }
 
     /// Returns the current hash. If the file is unusable, logs the reason and returns `None`.
-    pub(super) async fn hash(&self) -> Option<Arc<StoredHash>> {
+    pub(super) async fn load_or_log_error(&self) -> Option<Arc<StoredHash>> {
         let result = self.load().await;
 
         let mut last_read = self.last_read.lock();
         let file = self.path.display();
         match result {
             Ok(hash) => {
-                last_read.fault = None;
-                if last_read.faults.recovered(Instant::now()).is_some() {
+                last_read.error = None;
+                if last_read.log_throttle.record_recovery(Instant::now()).is_some() {
                     tracing::info!(user = self.login, %file, "the passcode hash file is valid again");
                 }
                 Some(hash)
             }
             Err(error) => {
                 let message = error.to_string();
-                if let Some(Summary { attempts, .. }) = last_read.faults.failed(Instant::now(), &message) {
+                if let Some(OutageSummary { attempts, .. }) =
+                    last_read.log_throttle.record_failure(Instant::now(), &message)
+                {
                     tracing::warn!(
                         user = self.login, %file, fault = %error, attempts,
                         "the user cannot log in: the passcode hash file is not valid"
                     );
                 }
-                last_read.fault = Some(message);
+                last_read.error = Some(message);
                 None
             }
         }
     }
 
     /// Returns the user if the file was unusable when last read.
-    pub(super) fn locked_out(&self) -> Option<LockedOutUser> {
-        let error = self.last_read.lock().fault.clone()?;
+    pub(super) fn locked_out_user(&self) -> Option<LockedOutUser> {
+        let error = self.last_read.lock().error.clone()?;
         Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault: error })
     }
 
     /// Returns the hash, reading the file only if it has changed.
-    async fn load(&self) -> Result<Arc<StoredHash>, FileFault> {
+    async fn load(&self) -> Result<Arc<StoredHash>, HashFileError> {
         let metadata = tokio::fs::metadata(&self.path).await?;
         if !metadata.is_file() {
             // Opening a named pipe might block forever.
-            return Err(FileFault::NoFile);
+            return Err(HashFileError::NotRegularFile);
         }
 
-        if let Some((fingerprint, hash)) = &self.last_read.lock().hash
-            && *fingerprint == FileFingerprint::of(&metadata)
+        if let Some((fingerprint, hash)) = &self.last_read.lock().cached_hash
+            && *fingerprint == FileFingerprint::from_metadata(&metadata)
         {
             return Ok(Arc::clone(hash));
         }
 
-        let (fingerprint, hash) = self.read().await?;
+        let (fingerprint, hash) = self.read_and_parse().await?;
         let hash = Arc::new(hash);
 
-        let changed_at_ms = fingerprint.changed_seconds() * 1000;
-        let is_cacheable = changed_at_ms + SETTLED_AFTER_MS < self.clock.now_ms();
-        self.last_read.lock().hash = if is_cacheable { Some((fingerprint, Arc::clone(&hash))) } else { None };
+        let changed_at_ms = fingerprint.ctime_seconds() * 1000;
+        let is_cacheable = changed_at_ms + MIN_CACHEABLE_AGE_MS < self.clock.now_ms();
+        self.last_read.lock().cached_hash =
+            if is_cacheable { Some((fingerprint, Arc::clone(&hash))) } else { None };
         Ok(hash)
     }
 
-    async fn read(&self) -> Result<(FileFingerprint, StoredHash), FileFault> {
+    async fn read_and_parse(&self) -> Result<(FileFingerprint, StoredHash), HashFileError> {
         let file = File::open(&self.path).await?;
-        let fingerprint = FileFingerprint::of(&file.metadata().await?);
+        let fingerprint = FileFingerprint::from_metadata(&file.metadata().await?);
 
         let mut content = Vec::new();
-        file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content).await?;
-        if content.len() as u64 > FILE_BYTES_MAX {
-            return Err(FileFault::Large);
+        file.take(MAX_HASH_FILE_BYTES + 1).read_to_end(&mut content).await?;
+        if content.len() as u64 > MAX_HASH_FILE_BYTES {
+            return Err(HashFileError::TooLarge);
         }
         if is_utf16(&content) {
-            return Err(FileFault::Utf16);
+            return Err(HashFileError::Utf16);
         }
 
-        let text = String::from_utf8(content).map_err(|_| HashFault::Form)?;
+        let text = String::from_utf8(content).map_err(|_| ParseHashError::Malformed)?;
         let first_line = text.lines().next().unwrap_or_default();
-        let hash = StoredHash::parse(trim(first_line))?;
+        let hash = StoredHash::parse(trim_invisible(first_line))?;
         Ok((fingerprint, hash))
     }
 }
@@ -159,13 +162,13 @@ mod tests {
     use super::*;
     use crate::users::stored_hash::tests::quick_hash;
 
-    fn file(path: &Path) -> HashFile {
-        HashFile::new("web".into(), path.into(), Clock::system())
+    fn hash_file(path: &Path) -> PasscodeHashFile {
+        PasscodeHashFile::new("web".into(), path.into(), Clock::system())
     }
 
-    async fn fault_of(path: &Path) -> String {
-        let file = file(path);
-        assert!(file.hash().await.is_none());
+    async fn load_error_message(path: &Path) -> String {
+        let file = hash_file(path);
+        assert!(file.load_or_log_error().await.is_none());
         file.load().await.unwrap_err().to_string()
     }
 
@@ -173,18 +176,21 @@ mod tests {
     async fn the_first_line_is_the_hash_and_a_change_is_read_at_once() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
-        let file = file(&path);
+        let file = hash_file(&path);
 
         // These writes keep the inode and the size, and happen within the file system's timestamp resolution.
         for passcode in ["first", "other", "third"] {
             std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick_hash(passcode))).unwrap();
-            assert!(file.hash().await.unwrap().fits(passcode.as_bytes()), "{passcode}");
+            assert!(
+                file.load_or_log_error().await.unwrap().verify_passcode(passcode.as_bytes()),
+                "{passcode}"
+            );
         }
 
         let replacement = dir.path().join("new");
         std::fs::write(&replacement, quick_hash("fresh")).unwrap();
         std::fs::rename(&replacement, &path).unwrap();
-        assert!(file.hash().await.unwrap().fits(b"fresh"));
+        assert!(file.load_or_log_error().await.unwrap().verify_passcode(b"fresh"));
     }
 
     #[tokio::test]
@@ -193,14 +199,14 @@ mod tests {
         let path = dir.path().join("web.hash");
         std::fs::write(&path, quick_hash("first")).unwrap();
         let future_clock = Clock::manual(Arc::new(i64::MAX.into()));
-        let file = HashFile::new("web".into(), path.clone(), future_clock);
+        let file = PasscodeHashFile::new("web".into(), path.clone(), future_clock);
 
-        let first = file.hash().await.unwrap();
-        assert!(Arc::ptr_eq(&first, &file.hash().await.unwrap()));
+        let first = file.load_or_log_error().await.unwrap();
+        assert!(Arc::ptr_eq(&first, &file.load_or_log_error().await.unwrap()));
 
         std::fs::write(dir.path().join("new"), quick_hash("other")).unwrap();
         std::fs::rename(dir.path().join("new"), &path).unwrap();
-        assert!(file.hash().await.unwrap().fits(b"other"));
+        assert!(file.load_or_log_error().await.unwrap().verify_passcode(b"other"));
     }
 
     #[tokio::test]
@@ -208,23 +214,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
 
-        let error = fault_of(&path).await;
+        let error = load_error_message(&path).await;
         assert!(error.starts_with("cannot be read (No such file"), "{error}");
-        assert_eq!(fault_of(dir.path()).await, FileFault::NoFile.to_string());
-        assert_eq!(fault_of(Path::new("/dev/zero")).await, FileFault::NoFile.to_string());
+        assert_eq!(load_error_message(dir.path()).await, HashFileError::NotRegularFile.to_string());
+        assert_eq!(
+            load_error_message(Path::new("/dev/zero")).await,
+            HashFileError::NotRegularFile.to_string()
+        );
 
         let valid_hash = quick_hash("right");
         for content in [&b""[..], b"\n", b"right", b"\xff", &valid_hash.as_bytes()[..valid_hash.len() - 30]] {
             std::fs::write(&path, content).unwrap();
-            assert_eq!(fault_of(&path).await, FileFault::Hash(HashFault::Form).to_string());
+            assert_eq!(
+                load_error_message(&path).await,
+                HashFileError::InvalidHash(ParseHashError::Malformed).to_string()
+            );
         }
 
         std::fs::write(&path, [b'a'; 5000]).unwrap();
-        assert_eq!(fault_of(&path).await, FileFault::Large.to_string());
+        assert_eq!(load_error_message(&path).await, HashFileError::TooLarge.to_string());
 
-        let file = file(&path);
-        assert!(file.hash().await.is_none());
+        let file = hash_file(&path);
+        assert!(file.load_or_log_error().await.is_none());
         std::fs::write(&path, valid_hash).unwrap();
-        assert!(file.hash().await.is_some());
+        assert!(file.load_or_log_error().await.is_some());
     }
 }

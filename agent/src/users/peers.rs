@@ -5,23 +5,23 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use topology::model::Peer;
+use topology::model::InboundPeer;
 
 use crate::users::Permissions;
 
 /// The nodes with a declared link to this agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Peers(Arc<[Arc<Declared>]>);
+pub struct DeclaredPeers(Arc<[Arc<DeclaredPeer>]>);
 
 /// A node whose `packetboat-*` headers are trusted. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct TrustedPeer {
-    declared: Arc<Declared>,
+    peer: Arc<DeclaredPeer>,
     permissions: Permissions,
 }
 
 #[derive(Debug)]
-struct Declared {
+struct DeclaredPeer {
     name: Arc<str>,
     origins: HashSet<String>,
 }
@@ -32,27 +32,27 @@ struct Declared {
     "the login {login:?} belongs to node {node:?}, but CONNECT contains packetboat-node:{claimed}: \
      give each node its own user"
 )]
-pub struct OtherNode {
+pub struct NodeMismatchError {
     login: String,
     node: String,
     claimed: String,
 }
 
-impl Peers {
+impl DeclaredPeers {
     /// Creates the set from the peers that the topology declares.
-    pub fn new(peers: &[Peer]) -> Self {
-        Self(peers.iter().map(Declared::new).collect())
+    pub fn new(peers: &[InboundPeer]) -> Self {
+        Self(peers.iter().map(DeclaredPeer::new).collect())
     }
 
     /// Returns the session's node if its headers are trusted. `claimed_node` is CONNECT's `packetboat-node` header.
     ///
     /// If the agent has users, the authenticated user determines the node, and any claim must match it. Without users,
     /// identities cannot be verified, so the claim is trusted if the topology declares a link from that node.
-    pub fn trusted(
+    pub fn identify_peer(
         &self,
         permissions: &Permissions,
         claimed_node: Option<&[u8]>,
-    ) -> Result<Option<TrustedPeer>, OtherNode> {
+    ) -> Result<Option<TrustedPeer>, NodeMismatchError> {
         let Some(login) = permissions.login() else {
             return Ok(claimed_node.and_then(|name| self.find(name, permissions)));
         };
@@ -61,10 +61,10 @@ impl Peers {
         if let Some(claimed_node) = claimed_node
             && claimed_node != node.as_bytes()
         {
-            return Err(OtherNode {
+            return Err(NodeMismatchError {
                 login: login.to_owned(),
                 node: node.to_owned(),
-                claimed: beginning(claimed_node),
+                claimed: escaped_excerpt(claimed_node),
             });
         }
 
@@ -83,22 +83,22 @@ impl Peers {
 
     fn find(&self, name: &[u8], permissions: &Permissions) -> Option<TrustedPeer> {
         let peer = self.0.iter().find(|peer| peer.name.as_bytes() == name)?;
-        let self_metric_prefixes = peer.origins.iter().map(|origin| own_metrics(origin));
+        let self_metric_prefixes = peer.origins.iter().map(|origin| self_metric_prefix(origin));
         Some(TrustedPeer {
-            declared: Arc::clone(peer),
-            permissions: permissions.with_own_metrics(self_metric_prefixes),
+            peer: Arc::clone(peer),
+            permissions: permissions.with_self_metrics(self_metric_prefixes),
         })
     }
 }
 
 /// Returns the prefix of a node's self-metrics. The node and any node that relays them may send them regardless of
 /// their user's `prefixes`.
-pub(crate) fn own_metrics(node: &str) -> String {
+pub(crate) fn self_metric_prefix(node: &str) -> String {
     format!("carbon.packetboat.{node}.")
 }
 
-impl Declared {
-    fn new(peer: &Peer) -> Arc<Self> {
+impl DeclaredPeer {
+    fn new(peer: &InboundPeer) -> Arc<Self> {
         let origins = peer.origins.iter().cloned().collect();
         Arc::new(Self { name: peer.name.as_str().into(), origins })
     }
@@ -106,13 +106,13 @@ impl Declared {
 
 impl TrustedPeer {
     /// Returns a peer that this node connects to and collects from.
-    pub fn dialled(peer: &Peer) -> Self {
-        Self { declared: Declared::new(peer), permissions: Permissions::of_everybody() }
+    pub fn for_collection(peer: &InboundPeer) -> Self {
+        Self { peer: DeclaredPeer::new(peer), permissions: Permissions::unrestricted() }
     }
 
     /// The node's name in the topology.
     pub fn name(&self) -> &Arc<str> {
-        &self.declared.name
+        &self.peer.name
     }
 
     /// The permissions that determine what this node may send.
@@ -122,13 +122,13 @@ impl TrustedPeer {
 
     /// Whether the topology routes `origin` through this peer. The two nodes may run different versions of the
     /// topology.
-    pub fn stands_before(&self, origin: &str) -> bool {
-        self.declared.origins.contains(origin)
+    pub fn may_relay_origin(&self, origin: &str) -> bool {
+        self.peer.origins.contains(origin)
     }
 }
 
 /// Truncates and escapes a header value for an error message.
-fn beginning(bytes: &[u8]) -> String {
+fn escaped_excerpt(bytes: &[u8]) -> String {
     const MAX_EXCERPT_BYTES: usize = 60;
 
     let excerpt = &bytes[..bytes.len().min(MAX_EXCERPT_BYTES)];
@@ -141,48 +141,48 @@ mod tests {
     use crate::users::tests::user;
     use topology::model::User;
 
-    fn peers() -> Peers {
-        let peer = |name: &str, origins: &[&str]| Peer {
+    fn peers() -> DeclaredPeers {
+        let peer = |name: &str, origins: &[&str]| InboundPeer {
             name: name.into(),
             origins: origins.iter().map(|&origin| origin.into()).collect(),
         };
-        Peers::new(&[peer("eu-edge", &["eu-edge", "dmz-web"]), peer("us-east", &["us-east"])])
+        DeclaredPeers::new(&[peer("eu-edge", &["eu-edge", "dmz-web"]), peer("us-east", &["us-east"])])
     }
 
-    fn node_user(node: &str) -> Permissions {
-        Permissions::of(&User { node: Some(node.into()), ..user("link") })
+    fn node_permissions(node: &str) -> Permissions {
+        Permissions::from_user(&User { node: Some(node.into()), ..user("link") })
     }
 
-    fn check(permissions: &Permissions, claimed_node: Option<&str>, expected: Option<&str>) {
-        let peer = peers().trusted(permissions, claimed_node.map(str::as_bytes)).unwrap();
+    fn assert_trusted_peer(permissions: &Permissions, claimed_node: Option<&str>, expected: Option<&str>) {
+        let peer = peers().identify_peer(permissions, claimed_node.map(str::as_bytes)).unwrap();
         assert_eq!(peer.as_ref().map(|peer| &**peer.name()), expected, "{claimed_node:?}");
     }
 
     #[test]
     fn without_users_a_client_may_claim_to_be_any_node_that_links_here() {
-        let everybody = Permissions::of_everybody();
-        check(&everybody, Some("eu-edge"), Some("eu-edge"));
-        check(&everybody, Some("us-east"), Some("us-east"));
+        let everybody = Permissions::unrestricted();
+        assert_trusted_peer(&everybody, Some("eu-edge"), Some("eu-edge"));
+        assert_trusted_peer(&everybody, Some("us-east"), Some("us-east"));
         for claimed_node in [None, Some(""), Some("eu"), Some("eu-edge "), Some("EU-EDGE"), Some("dmz-web")] {
-            check(&everybody, claimed_node, None);
+            assert_trusted_peer(&everybody, claimed_node, None);
         }
     }
 
     #[test]
     fn with_users_a_client_is_only_the_node_of_its_user() {
-        check(&node_user("eu-edge"), Some("eu-edge"), Some("eu-edge"));
-        check(&node_user("eu-edge"), None, Some("eu-edge"));
-        check(&node_user("unlinked"), Some("unlinked"), None);
+        assert_trusted_peer(&node_permissions("eu-edge"), Some("eu-edge"), Some("eu-edge"));
+        assert_trusted_peer(&node_permissions("eu-edge"), None, Some("eu-edge"));
+        assert_trusted_peer(&node_permissions("unlinked"), Some("unlinked"), None);
 
-        let producer = Permissions::of(&user("web"));
-        check(&producer, Some("eu-edge"), None);
-        check(&producer, None, None);
+        let producer = Permissions::from_user(&user("web"));
+        assert_trusted_peer(&producer, Some("eu-edge"), None);
+        assert_trusted_peer(&producer, None, None);
     }
 
     #[test]
     fn a_user_that_is_one_node_cannot_claim_to_be_another() {
         for claimed_node in [&b"us-east"[..], b"", b"eu-edge\n", &[b'x'; 5000]] {
-            let error = peers().trusted(&node_user("eu-edge"), Some(claimed_node)).unwrap_err();
+            let error = peers().identify_peer(&node_permissions("eu-edge"), Some(claimed_node)).unwrap_err();
             let text = error.to_string();
             assert!(text.starts_with("the login \"link\" belongs to node \"eu-edge\""), "{text}");
             assert!(text.len() < 300 && !text.contains('\n'), "{text}");
@@ -191,16 +191,16 @@ mod tests {
 
     #[test]
     fn a_subscriber_is_a_node_by_its_claim_or_by_its_user() {
-        let producer = Permissions::of(&user("web"));
+        let producer = Permissions::from_user(&user("web"));
         for (permissions, claimed_node, expected) in [
-            (&Permissions::of_everybody(), Some("unlinked"), true),
-            (&Permissions::of_everybody(), None, false),
-            (&node_user("unlinked"), None, true),
+            (&Permissions::unrestricted(), Some("unlinked"), true),
+            (&Permissions::unrestricted(), None, false),
+            (&node_permissions("unlinked"), None, true),
             (&producer, Some("eu-edge"), false),
             (&producer, None, false),
         ] {
             assert_eq!(
-                Peers::is_node(permissions, claimed_node.map(str::as_bytes)),
+                DeclaredPeers::is_node(permissions, claimed_node.map(str::as_bytes)),
                 expected,
                 "{claimed_node:?}"
             );
@@ -212,7 +212,7 @@ mod tests {
         let allows = |prefixes: &[&str], node: &str| {
             let prefixes = prefixes.iter().map(|&prefix| prefix.into()).collect();
             let user = User { node: Some("eu-edge".into()), prefixes, ..user("link") };
-            let peer = peers().trusted(&Permissions::of(&user), None).unwrap().unwrap();
+            let peer = peers().identify_peer(&Permissions::from_user(&user), None).unwrap().unwrap();
             peer.permissions().allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
         };
 
@@ -223,10 +223,10 @@ mod tests {
 
     #[test]
     fn a_node_may_bring_batches_of_the_origins_behind_its_link() {
-        let peer = peers().trusted(&node_user("eu-edge"), None).unwrap().unwrap();
-        assert!(peer.stands_before("eu-edge") && peer.stands_before("dmz-web"));
+        let peer = peers().identify_peer(&node_permissions("eu-edge"), None).unwrap().unwrap();
+        assert!(peer.may_relay_origin("eu-edge") && peer.may_relay_origin("dmz-web"));
         for origin in ["us-east", "", "dmz-web2", "dmz"] {
-            assert!(!peer.stands_before(origin));
+            assert!(!peer.may_relay_origin(origin));
         }
     }
 }

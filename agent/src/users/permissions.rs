@@ -2,41 +2,44 @@
 
 use std::sync::Arc;
 
-use line::{Checked, Reason, Revision};
+use line::{LineRevision, RejectionReason, ValidatedLines};
 use topology::model::User;
 
 /// A session's permissions, from CONNECT until it closes. Cheap to clone, and contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permissions(
     /// `None` if the agent has no users. Every client then has full access, but no login identifies it as a node.
-    Option<Arc<Granted>>,
+    Option<Arc<UserGrants>>,
 );
 
 /// A user's permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Granted {
+struct UserGrants {
     /// The user, with the passcode and certificate removed.
     user: User,
     /// Self-metric prefixes, which a node may use regardless of its user's `prefixes`.
-    own_metrics: Vec<String>,
+    self_metric_prefixes: Vec<String>,
 }
 
 impl Permissions {
     /// Returns the permissions that every client has when the agent has no users.
-    pub fn of_everybody() -> Self {
+    pub fn unrestricted() -> Self {
         Self(None)
     }
 
     /// Returns the permissions of `user`.
-    pub fn of(user: &User) -> Self {
+    pub fn from_user(user: &User) -> Self {
         let user = User { passcode: None, certificate: None, ..user.clone() };
-        Self(Some(Arc::new(Granted { user, own_metrics: Vec::new() })))
+        Self(Some(Arc::new(UserGrants { user, self_metric_prefixes: Vec::new() })))
     }
 
     /// Additionally allows a node's self-metrics, whose names start with `prefixes`.
-    pub fn with_own_metrics(&self, prefixes: impl Iterator<Item = String>) -> Self {
+    pub fn with_self_metrics(&self, prefixes: impl Iterator<Item = String>) -> Self {
         let Some(grants) = &self.0 else { return self.clone() };
-        Self(Some(Arc::new(Granted { user: grants.user.clone(), own_metrics: prefixes.collect() })))
+        Self(Some(Arc::new(UserGrants {
+            user: grants.user.clone(),
+            self_metric_prefixes: prefixes.collect(),
+        })))
     }
 
     /// The login of the user, or `None` if the agent has no users.
@@ -64,22 +67,22 @@ impl Permissions {
     /// Whether a metric may have this name. A prefix is compared byte by byte as it is written, so
     /// `dmz.web` also allows `dmz.website`, and `dmz.web.` does not.
     pub fn allows_name(&self, name: &[u8]) -> bool {
-        let Some(prefixes) = self.prefixes() else { return true };
-        has_prefix(name, prefixes) || self.is_own_metric(name)
+        let Some(prefixes) = self.allowed_prefixes() else { return true };
+        has_prefix(name, prefixes) || self.is_self_metric(name)
     }
 
-    fn is_own_metric(&self, name: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|grants| has_prefix(name, &grants.own_metrics))
+    fn is_self_metric(&self, name: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|grants| has_prefix(name, &grants.self_metric_prefixes))
     }
 
     /// Whether the user's prefixes allow none of these LF-terminated lines. The node's self-metrics are ignored,
     /// because they are always allowed.
-    pub fn allows_none(&self, lines: &[u8]) -> bool {
-        let Some(prefixes) = self.prefixes() else { return false };
+    pub fn forbids_all_lines(&self, lines: &[u8]) -> bool {
+        let Some(prefixes) = self.allowed_prefixes() else { return false };
 
         let mut has_forbidden_name = false;
-        for name in lines.split(|&byte| byte == b'\n').filter_map(name) {
-            if self.is_own_metric(name) {
+        for name in lines.split(|&byte| byte == b'\n').filter_map(metric_name) {
+            if self.is_self_metric(name) {
                 continue;
             }
             if has_prefix(name, prefixes) {
@@ -91,7 +94,7 @@ impl Permissions {
     }
 
     /// Rejects the `lines` whose names are not allowed, starting at `first_index`.
-    pub fn refuse_names(&self, lines: &mut Checked, first_index: u32) {
+    pub fn reject_forbidden_names(&self, lines: &mut ValidatedLines, first_index: u32) {
         if !self.has_prefixes() {
             return;
         }
@@ -99,19 +102,19 @@ impl Permissions {
         let mut revisions = Vec::new();
         for (index, name) in lines.names().enumerate().skip(first_index as usize) {
             if !self.allows_name(name) {
-                revisions.push((index, Revision::Refused(Reason::NotAllowed)));
+                revisions.push((index, LineRevision::Reject(RejectionReason::NotAllowed)));
             }
         }
-        lines.revise(revisions);
+        lines.apply_revisions(revisions);
     }
 
     /// Whether only some names are allowed.
     pub(crate) fn has_prefixes(&self) -> bool {
-        self.prefixes().is_some()
+        self.allowed_prefixes().is_some()
     }
 
     /// The allowed prefixes, or `None` if any name is allowed.
-    pub(crate) fn prefixes(&self) -> Option<&[String]> {
+    pub(crate) fn allowed_prefixes(&self) -> Option<&[String]> {
         let prefixes = &self.0.as_ref()?.user.prefixes;
         if prefixes.is_empty() { None } else { Some(prefixes) }
     }
@@ -122,7 +125,7 @@ fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
 }
 
 /// Returns the metric name, which is the first whitespace-separated field. Returns `None` for a blank line.
-fn name(line: &[u8]) -> Option<&[u8]> {
+fn metric_name(line: &[u8]) -> Option<&[u8]> {
     line.split(|&byte| matches!(byte, b' ' | b'\t')).find(|field| !field.is_empty())
 }
 
@@ -131,8 +134,8 @@ mod tests {
     use super::*;
     use crate::users::tests::user;
 
-    fn web() -> Permissions {
-        Permissions::of(&User {
+    fn web_permissions() -> Permissions {
+        Permissions::from_user(&User {
             send: vec!["/queue/graphite".into()],
             prefixes: vec!["dmz.web.".into(), "dmz.w\u{e4}b".into()],
             ..user("web")
@@ -141,16 +144,16 @@ mod tests {
 
     #[test]
     fn without_users_everybody_has_all_permissions_except_those_of_a_node() {
-        let permissions = Permissions::of_everybody();
+        let permissions = Permissions::unrestricted();
         assert!(permissions.may_send("/queue/a") && permissions.may_subscribe("/queue/a"));
         assert!(permissions.allows_name(b"a.b"));
-        assert!(!permissions.allows_none(b"a.b 1 1700000002\n"));
+        assert!(!permissions.forbids_all_lines(b"a.b 1 1700000002\n"));
         assert_eq!((permissions.login(), permissions.node()), (None, None));
     }
 
     #[test]
     fn permissions_apply_only_for_the_named_queues() {
-        let permissions = web();
+        let permissions = web_permissions();
         assert!(permissions.may_send("/queue/graphite"));
         for queue in ["/queue/graphite2", "/queue/", "", "/queue/GRAPHITE"] {
             assert!(!permissions.may_send(queue), "{queue}");
@@ -160,7 +163,8 @@ mod tests {
             "permission to send does not include permission to subscribe"
         );
 
-        let reader = Permissions::of(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
+        let reader =
+            Permissions::from_user(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
         assert!(reader.may_subscribe("/queue/graphite") && !reader.may_subscribe("/queue/other"));
         assert!(
             !reader.may_send("/queue/graphite"),
@@ -170,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_prefix_is_compared_byte_by_byte() {
-        let check = |name: &[u8], expected| assert_eq!(web().allows_name(name), expected, "{name:?}");
+        let check =
+            |name: &[u8], expected| assert_eq!(web_permissions().allows_name(name), expected, "{name:?}");
         check(b"dmz.web.cpu", true);
         check(b"dmz.web.", true);
         check(b"dmz.web", false);
@@ -181,16 +186,16 @@ mod tests {
         check(b"dmz.w\xc3\xa4b", true);
         check(b"dmz.w\xc3", false);
 
-        let unrestricted_user = Permissions::of(&user("any"));
+        let unrestricted_user = Permissions::from_user(&user("any"));
         assert!(unrestricted_user.allows_name(b"a") && unrestricted_user.allows_name(b""));
     }
 
     /// A node merges its self-metrics with other batches. They must not make the other lines count as allowed.
     #[test]
     fn self_metrics_do_not_affect_the_check_of_the_other_lines() {
-        let node = web().with_own_metrics(std::iter::once("carbon.packetboat.edge.".to_owned()));
+        let node = web_permissions().with_self_metrics(std::iter::once("carbon.packetboat.edge.".to_owned()));
         let check = |lines: &[u8], expected| {
-            assert_eq!(node.allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
+            assert_eq!(node.forbids_all_lines(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
 
         check(b"carbon.packetboat.edge.backlog 1 1700000002\neu.a 1 1700000002\n", true);
@@ -199,13 +204,18 @@ mod tests {
         check(b"eu.a 1 1700000002\n", true);
         check(b"\n", false);
         assert!(node.allows_name(b"carbon.packetboat.edge.backlog"));
-        assert!(!Permissions::of(&user("any")).allows_none(b"eu.a 1 1700000002\n"));
+        assert!(!Permissions::from_user(&user("any")).forbids_all_lines(b"eu.a 1 1700000002\n"));
     }
 
     #[test]
     fn the_name_of_a_line_is_its_first_field() {
         let check = |lines: &[u8], expected| {
-            assert_eq!(web().allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
+            assert_eq!(
+                web_permissions().forbids_all_lines(lines),
+                expected,
+                "{:?}",
+                String::from_utf8_lossy(lines)
+            );
         };
 
         check(b"", false);

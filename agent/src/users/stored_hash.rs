@@ -7,12 +7,12 @@ use argon2::password_hash::phc::Output;
 use argon2::{
     ARGON2ID_IDENT, Algorithm, Argon2, Params, PasswordHash, PasswordHasher, PasswordVerifier, Version,
 };
-use topology::model::PASSCODE_COSTS_MAX;
+use topology::model::MAX_PASSCODE_COSTS;
 
 /// Minimum hash output length. A shorter output could match by chance, or is a mistake.
-const OUTPUT_BYTES_MIN: usize = 16;
+const MIN_HASH_OUTPUT_BYTES: usize = 16;
 /// The cost of a new hash: 19 MiB, 2 passes and 1 lane, as OWASP recommends.
-const NEW: HashCost = HashCost { memory_kib: 19 * 1024, passes: 2, lanes: 1 };
+const DEFAULT_HASH_COST: HashCost = HashCost { memory_kib: 19 * 1024, passes: 2, lanes: 1 };
 const SALT_BYTES: usize = 16;
 
 /// The cost parameters of argon2.
@@ -29,18 +29,18 @@ pub(super) struct StoredHash(PasswordHash);
 
 /// The reason a string is not a usable hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum HashFault {
+pub enum ParseHashError {
     /// The text is not an argon2id hash, or a part of it is missing.
     #[error(
         "is not a complete argon2id hash, $argon2id$v=19$m=19456,t=2,p=1$SALT$HASH: \
          paste the line that `packetboat passcode` prints"
     )]
-    Form,
+    Malformed,
     /// A cost parameter exceeds its limit.
     #[error(
         "specifies {parameter}={value}, but the maximum is {max}: generate a hash with `packetboat passcode`"
     )]
-    Cost {
+    CostTooHigh {
         /// The name of the parameter in the hash.
         parameter: &'static str,
         /// Its value.
@@ -52,7 +52,7 @@ pub enum HashFault {
 
 /// An error while hashing a passcode.
 #[derive(Debug, thiserror::Error)]
-pub enum MakeError {
+pub enum HashPasscodeError {
     /// The system's random number generator failed.
     #[error("cannot generate a salt")]
     Random(#[from] getrandom::Error),
@@ -63,22 +63,22 @@ pub enum MakeError {
 
 impl StoredHash {
     /// Parses a PHC string.
-    pub(super) fn parse(text: &str) -> Result<Self, HashFault> {
-        let hash = PasswordHash::new(text).map_err(|_| HashFault::Form)?;
-        let params = Params::try_from(&hash).map_err(|_| HashFault::Form)?;
+    pub(super) fn parse(text: &str) -> Result<Self, ParseHashError> {
+        let hash = PasswordHash::new(text).map_err(|_| ParseHashError::Malformed)?;
+        let params = Params::try_from(&hash).map_err(|_| ParseHashError::Malformed)?;
 
         let has_valid_version = hash.version.is_none_or(|version| Version::try_from(version).is_ok());
-        let has_valid_output = hash.hash.is_some_and(|output| output.len() >= OUTPUT_BYTES_MIN);
+        let has_valid_output = hash.hash.is_some_and(|output| output.len() >= MIN_HASH_OUTPUT_BYTES);
         let is_complete =
             hash.algorithm == ARGON2ID_IDENT && has_valid_version && hash.salt.is_some() && has_valid_output;
         if !is_complete {
-            return Err(HashFault::Form);
+            return Err(ParseHashError::Malformed);
         }
 
         let costs = [("m", params.m_cost()), ("t", params.t_cost()), ("p", params.p_cost())];
-        for ((parameter, value), max) in costs.into_iter().zip(PASSCODE_COSTS_MAX) {
+        for ((parameter, value), max) in costs.into_iter().zip(MAX_PASSCODE_COSTS) {
             if value > max {
-                return Err(HashFault::Cost { parameter, value, max });
+                return Err(ParseHashError::CostTooHigh { parameter, value, max });
             }
         }
 
@@ -87,12 +87,12 @@ impl StoredHash {
 
     /// Whether `passcode` matches. This takes tens of milliseconds and as much memory as the hash specifies. The
     /// comparison is constant-time.
-    pub(super) fn fits(&self, passcode: &[u8]) -> bool {
+    pub(super) fn verify_passcode(&self, passcode: &[u8]) -> bool {
         Argon2::default().verify_password(passcode, &self.0).is_ok()
     }
 
     /// Returns a dummy hash with the same cost that matches no known passcode, by inverting every output bit.
-    pub(super) fn stand_in(&self) -> Self {
+    pub(super) fn to_dummy_hash(&self) -> Self {
         let mut dummy = self.0.clone();
         if let Some(output) = self.0.hash {
             let inverted_bytes: Vec<u8> = output.as_bytes().iter().map(|byte| !byte).collect();
@@ -102,25 +102,25 @@ impl StoredHash {
     }
 
     /// Returns the PHC string, which the salt makes unique to each generated hash.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_phc_string(&self) -> String {
         self.0.to_string()
     }
 }
 
 /// Hashes a new passcode. Returns one PHC line, which takes 19 MiB and about 20 ms to check.
-pub(crate) fn hash_passcode(passcode: &[u8]) -> Result<String, MakeError> {
-    make_at_cost(passcode, NEW)
+pub(crate) fn hash_passcode(passcode: &[u8]) -> Result<String, HashPasscodeError> {
+    hash_with_cost(passcode, DEFAULT_HASH_COST)
 }
 
 /// Hashes a passcode with a random salt.
-fn make_at_cost(passcode: &[u8], cost: HashCost) -> Result<String, MakeError> {
+fn hash_with_cost(passcode: &[u8], cost: HashCost) -> Result<String, HashPasscodeError> {
     let mut salt = [0; SALT_BYTES];
     getrandom::fill(&mut salt)?;
 
     let params = Params::new(cost.memory_kib, cost.passes, cost.lanes, None)
-        .map_err(|error| MakeError::Hash(error.into()))?;
+        .map_err(|error| HashPasscodeError::Hash(error.into()))?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    let hash = argon2.hash_password_with_salt(passcode, &salt).map_err(MakeError::Hash)?;
+    let hash = argon2.hash_password_with_salt(passcode, &salt).map_err(HashPasscodeError::Hash)?;
     Ok(hash.to_string())
 }
 
@@ -136,15 +136,15 @@ pub(crate) mod tests {
 
     /// A hash that is quick to check.
     pub(crate) fn quick_hash(passcode: &str) -> String {
-        make_at_cost(passcode.as_bytes(), HashCost { memory_kib: 8, passes: 1, lanes: 1 }).unwrap()
+        hash_with_cost(passcode.as_bytes(), HashCost { memory_kib: 8, passes: 1, lanes: 1 }).unwrap()
     }
 
     #[test]
     fn only_the_exact_passcode_matches_its_hash() {
         let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
-        assert!(hash.fits(b"correct horse"));
+        assert!(hash.verify_passcode(b"correct horse"));
         for wrong in [&b""[..], b"correct hors", b"correct horse ", b"Correct horse", &[0xff; 5000]] {
-            assert!(!hash.fits(wrong));
+            assert!(!hash.verify_passcode(wrong));
         }
     }
 
@@ -153,22 +153,22 @@ pub(crate) mod tests {
         // echo -n password | argon2 somesalt -id -m 16 -t 2 -p 1 -e (from argon2's own test vectors).
         let reference =
             "$argon2id$v=19$m=65536,t=2,p=1$c29tZXNhbHQ$CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
-        assert!(StoredHash::parse(reference).unwrap().fits(b"password"));
+        assert!(StoredHash::parse(reference).unwrap().verify_passcode(b"password"));
     }
 
     #[test]
     fn a_new_hash_has_the_cost_that_owasp_recommends() {
         let text = hash_passcode(b"correct horse").unwrap();
         assert!(text.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{text}");
-        assert!(StoredHash::parse(&text).unwrap().fits(b"correct horse"));
+        assert!(StoredHash::parse(&text).unwrap().verify_passcode(b"correct horse"));
         assert_ne!(hash_passcode(b"correct horse").unwrap(), text, "each hash has its own salt");
     }
 
     #[test]
-    fn a_stand_in_hash_costs_as_much_and_matches_no_passcode() {
+    fn a_dummy_hash_costs_as_much_and_matches_no_passcode() {
         let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
-        let dummy = hash.stand_in();
-        assert!(!dummy.fits(b"correct horse"));
+        let dummy = hash.to_dummy_hash();
+        assert!(!dummy.verify_passcode(b"correct horse"));
 
         let shape = |hash: &StoredHash| {
             let PasswordHash { algorithm, version, params, salt, hash } = hash.0.clone();
@@ -177,7 +177,7 @@ pub(crate) mod tests {
         };
         assert_eq!(shape(&dummy), shape(&hash));
         assert_ne!(dummy, hash);
-        assert!(StoredHash::parse(&dummy.text()).is_ok());
+        assert!(StoredHash::parse(&dummy.to_phc_string()).is_ok());
     }
 
     #[test]
@@ -185,7 +185,7 @@ pub(crate) mod tests {
         const SALT: &str = "c29tZXNhbHQ";
         const HASH: &str = "CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
         let phc_string = |params: &str| format!("$argon2id$v=19${params}${SALT}${HASH}");
-        let check = |text: &str, expected: HashFault| {
+        let check = |text: &str, expected: ParseHashError| {
             let error = StoredHash::parse(text).unwrap_err();
             assert!(!error.to_string().contains(HASH), "{error}");
             assert_eq!(error, expected, "{text}");
@@ -205,15 +205,21 @@ pub(crate) mod tests {
             &phc_string("m=x,t=1,p=1"),
             &format!("{} ", phc_string("m=8,t=1,p=1")),
         ] {
-            check(text, HashFault::Form);
+            check(text, ParseHashError::Malformed);
         }
 
         check(
             &phc_string("m=4194304,t=1,p=1"),
-            HashFault::Cost { parameter: "m", value: 4_194_304, max: 65_536 },
+            ParseHashError::CostTooHigh { parameter: "m", value: 4_194_304, max: 65_536 },
         );
-        check(&phc_string("m=65536,t=11,p=1"), HashFault::Cost { parameter: "t", value: 11, max: 10 });
-        check(&phc_string("m=1024,t=1,p=17"), HashFault::Cost { parameter: "p", value: 17, max: 16 });
+        check(
+            &phc_string("m=65536,t=11,p=1"),
+            ParseHashError::CostTooHigh { parameter: "t", value: 11, max: 10 },
+        );
+        check(
+            &phc_string("m=1024,t=1,p=17"),
+            ParseHashError::CostTooHigh { parameter: "p", value: 17, max: 16 },
+        );
     }
 
     #[test]

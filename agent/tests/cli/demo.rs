@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 #[test]
-fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_verdict() {
+fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_outcome() {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_packetboat"));
     let demo = demo.args(["demo", "--seconds", "3", "--rate", "2000"]).env_remove("PACKETBOAT_LOG");
 

@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 use argon2::{Argon2, PasswordVerifier};
 
-fn passcode(input: &[u8]) -> io::Result<Output> {
+fn run_passcode_command(input: &[u8]) -> io::Result<Output> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
     command.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
@@ -18,7 +18,7 @@ fn passcode(input: &[u8]) -> io::Result<Output> {
 
 #[test]
 fn the_command_prints_only_the_hash() {
-    let Output { status, stdout, stderr } = passcode(b"correct horse\nanother line\n").unwrap();
+    let Output { status, stdout, stderr } = run_passcode_command(b"correct horse\nanother line\n").unwrap();
 
     let stdout = String::from_utf8(stdout).unwrap();
     assert!(status.success() && stderr.is_empty(), "{}", String::from_utf8_lossy(&stderr));
@@ -37,7 +37,7 @@ fn an_invalid_passcode_is_reported_in_one_line() {
         (b"secret\n", "has fewer than 8 characters"),
         (b"sec\x07ret code\n", "contains control characters"),
     ] {
-        let Output { status, stdout, stderr } = passcode(input).unwrap();
+        let Output { status, stdout, stderr } = run_passcode_command(input).unwrap();
 
         let stderr = String::from_utf8(stderr).unwrap();
         assert_eq!((status.code(), stdout.len()), (Some(1), 0), "{stderr}");

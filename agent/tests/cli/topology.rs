@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/examples");
+const EXAMPLES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/examples");
 
 /// Runs `packetboat topology` with these arguments and this standard input. Returns the exit code, standard output
 /// and standard error.
-fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
+fn run_topology_command(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
-    command.arg("topology").args(arguments).current_dir(EXAMPLES);
+    command.arg("topology").args(arguments).current_dir(EXAMPLES_DIR);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
     let mut child = command.spawn().unwrap();
@@ -22,13 +22,13 @@ fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
 }
 
 #[track_caller]
-fn check(arguments: &[&str], input: &str, expected: &str) {
-    assert_eq!(topology(arguments, input), (Some(0), expected.to_owned(), String::new()));
+fn assert_output(arguments: &[&str], input: &str, expected: &str) {
+    assert_eq!(run_topology_command(arguments, input), (Some(0), expected.to_owned(), String::new()));
 }
 
 #[test]
 fn a_route_has_one_line_for_each_hop() {
-    check(
+    assert_output(
         &["route", "world.cpu", "--from", "ap-south", "-t", "world.yaml"],
         "",
         "world.cpu reaches the database
@@ -42,7 +42,7 @@ fn a_route_has_one_line_for_each_hop() {
 
 #[test]
 fn a_route_shows_where_a_metric_is_stuck() {
-    let (code, stdout, _) = topology(&["route", "cpu", "-t", "smallest.yaml"], "");
+    let (code, stdout, _) = run_topology_command(&["route", "cpu", "-t", "smallest.yaml"], "");
     let last_line =
         "WAITS    in /queue/graphite of eu: no link forwards it, and no node in this topology consumes it\n";
     assert!(code == Some(0) && stdout.ends_with(last_line), "{stdout}");
@@ -50,7 +50,7 @@ fn a_route_shows_where_a_metric_is_stuck() {
 
 #[test]
 fn names_on_standard_input_get_one_result_per_line() {
-    check(
+    assert_output(
         &["route", "-", "--from", "us-east-1", "-t", "world.yaml"],
         "world.cpu 1 1700000000\n\nus.cpu\na\u{7}b\n",
         "world.cpu\tarrives\tgraphite.eu.example.net:2003\tus-east-1/world\n\
@@ -62,7 +62,8 @@ fn names_on_standard_input_get_one_result_per_line() {
 #[test]
 fn an_invalid_name_queue_or_agent_is_an_error_with_a_remedy() {
     let error = |arguments: &[&str]| {
-        let (code, _, error) = topology(&[&["route", "-t", "world.yaml"], arguments].concat(), "");
+        let (code, _, error) =
+            run_topology_command(&[&["route", "-t", "world.yaml"], arguments].concat(), "");
         (code.unwrap(), error)
     };
 
@@ -86,7 +87,7 @@ fn a_plan_lists_the_effects_of_a_change() {
         file.display().to_string()
     });
 
-    check(
+    assert_output(
         &["plan", &old, &new],
         "",
         "reroute  edge  metrics: now to us, previously to eu
@@ -94,19 +95,19 @@ reroute  edge  the backlog of `eu` moves to `us`
 reload   edge  systemctl reload packetboat@edge
 ",
     );
-    check(&["plan", &old, &old], "", "no node is affected\n");
+    assert_output(&["plan", &old, &old], "", "no node is affected\n");
 }
 
 #[test]
 fn flows_are_a_table_or_csv() {
-    check(
+    assert_output(
         &["flows", "-t", "direct.yaml"],
         "",
         "FROM  TO                    PORT      FOR
 edge  graphite.example.net  2003/tcp  edge -> Graphite (link graphite)
 ",
     );
-    check(
+    assert_output(
         &["flows", "-t", "direct.yaml", "--format", "csv"],
         "",
         "from,from_host,to,to_host,port,protocol,purpose
@@ -116,7 +117,7 @@ edge,,Graphite,graphite.example.net,2003,tcp,link graphite
 }
 
 /// A mesh in which Prometheus can reach only `eu` without help.
-const SCRAPED: &str = "mesh: m
+const SCRAPE_TOPOLOGY: &str = "mesh: m
 agents:
   eu: { host: eu, region: west, open: true, listen: { stomp: 0.0.0.0:1, http: 0.0.0.0:2 }, collect: dmz }
   dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1, http: 127.0.0.1:2 } }
@@ -124,8 +125,9 @@ consumers:
   c: { from: eu, graphite: [g], open: true, listen: { http: 0.0.0.0:3 } }";
 
 /// Runs `targets`. Returns the exit code, each target as `node url`, and standard error.
-fn targets(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
-    let (code, list, notes) = topology(&[&["targets", "-t", "/dev/stdin"], arguments].concat(), SCRAPED);
+fn run_targets_command(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
+    let (code, list, notes) =
+        run_topology_command(&[&["targets", "-t", "/dev/stdin"], arguments].concat(), SCRAPE_TOPOLOGY);
     let list: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap_or_default();
     let targets = list.iter().map(|group| {
         let parts =
@@ -141,10 +143,10 @@ fn targets_reports_which_nodes_prometheus_cannot_reach() {
     let notes = "skipped `dmz`: it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its \
                  host. The metrics of `eu` show its backlog and whether it is reporting\n\
                  skipped `c`: it has no `host`; add one, or use --url\n";
-    assert_eq!(targets(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
+    assert_eq!(run_targets_command(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
 
     let (_, list, notes) =
-        targets(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
+        run_targets_command(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
     assert_eq!(list, ["dmz http://127.0.0.1:2", "c http://c1:3", "c https://c2:4"], "{notes}");
 
     for (arguments, code, error) in [
@@ -153,7 +155,7 @@ fn targets_reports_which_nodes_prometheus_cannot_reach() {
         (["--url", "c=c1:0"], 2, "`0` is not a valid port"),
         (["--except", "eu"], 1, "no node is reachable"),
     ] {
-        let (exit_code, list, stderr) = targets(&arguments);
+        let (exit_code, list, stderr) = run_targets_command(&arguments);
         assert_eq!(exit_code, Some(code), "{stderr}");
         assert!(list.is_empty(), "{list:?}");
         assert!(stderr.contains(error), "{stderr}");
@@ -167,10 +169,10 @@ fn targets_replaces_its_file_atomically() {
     std::fs::write(&file, "old").unwrap();
     let reader = std::fs::File::open(&file).unwrap();
 
-    assert_eq!(targets(&["-o", file.to_str().unwrap(), "--except", "eu"]).0, Some(1));
+    assert_eq!(run_targets_command(&["-o", file.to_str().unwrap(), "--except", "eu"]).0, Some(1));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
 
-    assert_eq!(targets(&["-o", file.to_str().unwrap()]).0, Some(0));
+    assert_eq!(run_targets_command(&["-o", file.to_str().unwrap()]).0, Some(0));
     assert!(std::fs::read_to_string(&file).unwrap().contains("eu:2"));
     assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
@@ -181,7 +183,8 @@ fn init_replaces_only_the_packaged_example_without_force() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("my topology.yaml");
     let read = |suffix: &str| std::fs::read_to_string(format!("{}{suffix}", file.display())).unwrap();
-    let init = |flags: &[&str]| topology(&[&["init", "-o", file.to_str().unwrap()], flags].concat(), "");
+    let init =
+        |flags: &[&str]| run_topology_command(&[&["init", "-o", file.to_str().unwrap()], flags].concat(), "");
     let packaged_example = include_str!("../../../deploy/topology.yaml");
     std::fs::write(&file, packaged_example).unwrap();
 
@@ -196,7 +199,9 @@ fn init_replaces_only_the_packaged_example_without_force() {
         "{stdout}"
     );
     assert!(
-        topology(&["check", file.to_str().unwrap()], "").1.ends_with("1 brokers, 1 agents, 1 consumers\n")
+        run_topology_command(&["check", file.to_str().unwrap()], "")
+            .1
+            .ends_with("1 brokers, 1 agents, 1 consumers\n")
     );
 
     let first_topology = read("");
@@ -218,13 +223,13 @@ fn init_names_the_flag_that_is_missing_or_does_not_fit() {
         (&["--to", "g", "--consumer", "g"], "remove --consumer"),
         (&["--to", "stomp://mq", "--agent", "mq"], "`mq`"),
     ] {
-        let (code, text, error) = topology(&[&["init", "-o", "-"], flags].concat(), "");
+        let (code, text, error) = run_topology_command(&[&["init", "-o", "-"], flags].concat(), "");
         assert!(code == Some(1) && text.is_empty() && error.contains(remedy), "{flags:?}: {error}");
     }
 }
 
 #[test]
 fn the_kubernetes_topology_is_valid() {
-    let (code, _, error) = topology(&["check", "../../deploy/kubernetes/topology.yaml"], "");
+    let (code, _, error) = run_topology_command(&["check", "../../deploy/kubernetes/topology.yaml"], "");
     assert_eq!(code, Some(0), "{error}");
 }

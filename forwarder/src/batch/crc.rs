@@ -23,11 +23,11 @@ mod tests {
     fn crc32c_agrees_with_a_bitwise_computation_at_any_length() {
         let bytes: Vec<u8> = (0..5000u32).map(|index| (index * 31 % 251) as u8).collect();
         for length in [0, 1, 7, 63, 64, 255, 256, 1023, 4097, 5000] {
-            assert_eq!(crc32c(&bytes[..length]), bit_by_bit(&bytes[..length]), "{length}");
+            assert_eq!(crc32c(&bytes[..length]), bitwise_crc32c(&bytes[..length]), "{length}");
         }
     }
 
-    fn bit_by_bit(bytes: &[u8]) -> u32 {
+    fn bitwise_crc32c(bytes: &[u8]) -> u32 {
         const REVERSED_POLYNOMIAL: u32 = 0x82f6_3b78;
 
         let mut crc = u32::MAX;

@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::Epoch;
-use crate::batch::{Batch, Encoding};
-use crate::remote_write::LeftOut;
+use crate::batch::{Batch, BatchEncoding};
+use crate::remote_write::OmittedDataCounts;
 
 /// A send sequence number, which identifies one SEND to a broker. A resent batch gets a new number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +37,7 @@ pub struct Lease {
     key: LeaseKey,
     batch: Batch,
     /// The remote write data that was omitted because the next hop accepts only lines.
-    pub(crate) left_out: LeftOut,
+    pub(crate) omitted: OmittedDataCounts,
     /// Whether the batch was set aside before, so that the next hop is likely to reject it again.
     pub is_retry: bool,
     owner: Option<Arc<dyn LeaseOwner>>,
@@ -46,7 +46,7 @@ pub struct Lease {
 impl Lease {
     /// Leases `batch`. `owner` is notified if the lease is dropped.
     pub fn new(key: LeaseKey, batch: Batch, owner: Arc<dyn LeaseOwner>) -> Self {
-        Self { key, batch, left_out: LeftOut::default(), is_retry: false, owner: Some(owner) }
+        Self { key, batch, omitted: OmittedDataCounts::default(), is_retry: false, owner: Some(owner) }
     }
 
     /// The leased batch.
@@ -55,19 +55,19 @@ impl Lease {
     }
 
     /// Frees the cached decoded lines once the batch is sent. They are not needed while the receipt is outstanding.
-    pub(crate) fn forget_plain(&mut self) {
-        self.batch.forget_plain();
+    pub(crate) fn drop_plain_content(&mut self) {
+        self.batch.drop_plain_content();
     }
 
     /// Reduces the leased batch to `content`, because the next hop has accepted the rest.
-    pub(crate) fn leave(&mut self, content: Vec<u8>) {
-        self.batch.replace(content, false);
+    pub(crate) fn reduce_to(&mut self, content: Vec<u8>) {
+        self.batch.replace_content(content, false);
     }
 
     /// Converts a request chunk to lines, preserving its metric count. A request chunk that cannot be decoded is left
     /// unchanged.
-    pub(crate) fn make_lines(&mut self) {
-        if self.batch.encoding != Encoding::Request {
+    pub(crate) fn convert_to_lines(&mut self) {
+        if self.batch.encoding != BatchEncoding::Request {
             return;
         }
 
@@ -75,9 +75,9 @@ impl Lease {
         let Ok(omissions) = self.batch.append_lines(&mut lines) else { return };
 
         let metric_count = self.batch.parts[0].lines;
-        self.batch.replace(lines, false);
+        self.batch.replace_content(lines, false);
         self.batch.parts[0].lines = metric_count;
-        self.left_out = omissions;
+        self.omitted = omissions;
     }
 
     /// The key that identifies the lease to its source.
@@ -118,7 +118,7 @@ pub struct Receipt {
 
 impl Receipt {
     /// Call this only where the next hop's confirmation of exactly this lease was read.
-    pub(crate) fn of(lease: &Lease) -> Self {
+    pub(crate) fn for_lease(lease: &Lease) -> Self {
         Self { key: lease.key(), send_seq: None }
     }
 

@@ -8,18 +8,18 @@ use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
 use topology::model::Endpoint;
 use topology::redact::Untrusted;
-use topology::text::Visible;
+use topology::text::EscapedBytes;
 
 use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, header};
-use crate::duration::Rounded;
-use crate::tls::TlsOnce;
+use crate::duration::RoundedDuration;
+use crate::tls::LazyTlsCredentials;
 
 /// The maximum response size.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Why a GET request failed.
 #[derive(Debug, thiserror::Error)]
-pub enum GetError {
+pub enum HttpGetError {
     /// The exchange failed.
     #[error(transparent)]
     Http(#[from] HttpError),
@@ -28,19 +28,19 @@ pub enum GetError {
     Status(StatusCode, String),
     /// The server responded with a redirect.
     #[error("redirected to {}; use that address", Untrusted(.0))]
-    Moved(String),
+    Redirected(String),
     /// The response exceeds the size limit: it is endless, or comes from the wrong endpoint.
     #[error("the response is larger than {} MiB", .0 >> 20)]
     TooLong(usize),
     /// A header contains characters that HTTP does not allow.
     #[error("invalid value for header `{0}`")]
-    Header(&'static str),
+    InvalidHeader(&'static str),
     /// The response is not UTF-8.
     #[error("the response is not UTF-8 text")]
-    NoText,
+    NotUtf8,
     /// The request timed out.
     #[error("no response within {0}")]
-    Silent(Rounded),
+    Timeout(RoundedDuration),
 }
 
 /// Formats the server's reason, if any, to follow an HTTP status.
@@ -49,137 +49,150 @@ pub(crate) fn format_reason(reason: &str) -> String {
 }
 
 /// Returns the response body of `GET url` if the status is 2xx.
-pub async fn get(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<String, GetError> {
-    let response = Page::open(url, &[], limit, tls).await?;
-    response.text(ANSWER_BYTES_MAX, Duration::ZERO).await
+pub async fn get_text(url: &Uri, limit: Duration, tls: &LazyTlsCredentials) -> Result<String, HttpGetError> {
+    let response = StreamingResponse::get(url, &[], limit, tls).await?;
+    response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await
 }
 
 /// A streamed response body. Memory use is independent of its size.
-pub struct Page {
+pub struct StreamingResponse {
     connection: HttpConnection,
     body: Incoming,
-    bytes: usize,
+    received_bytes: usize,
     /// The part of the `limit` that the server has not used yet.
-    left: Duration,
-    limit: Duration,
+    remaining_time: Duration,
+    timeout: Duration,
 }
 
-impl Page {
+impl StreamingResponse {
     /// Sends `GET url` with `headers`, and checks for a 2xx status. `limit` is the timeout for the whole response,
-    /// excluding the time between calls to [`Page::next`].
-    pub async fn open(
+    /// excluding the time between calls to [`StreamingResponse::next_chunk`].
+    pub async fn get(
         url: &Uri,
         headers: &[(&'static str, String)],
         limit: Duration,
-        tls: &TlsOnce,
-    ) -> Result<Self, GetError> {
-        Self::open_if(|status| status.is_success(), url, headers, limit, tls).await
+        tls: &LazyTlsCredentials,
+    ) -> Result<Self, HttpGetError> {
+        Self::get_with_status_check(|status| status.is_success(), url, headers, limit, tls).await
     }
 
-    /// Like [`Page::open`], but `is_acceptable` decides whether a status is acceptable.
-    pub async fn open_if(
+    /// Like [`StreamingResponse::get`], but `is_acceptable` decides whether a status is acceptable.
+    pub async fn get_with_status_check(
         is_acceptable: fn(StatusCode) -> bool,
         url: &Uri,
         headers: &[(&'static str, String)],
         limit: Duration,
-        tls: &TlsOnce,
-    ) -> Result<Self, GetError> {
+        tls: &LazyTlsCredentials,
+    ) -> Result<Self, HttpGetError> {
         let deadline = Instant::now() + limit;
         let (connection, body) =
-            match timeout_at(deadline, ask(is_acceptable, url, headers, limit, tls)).await {
+            match timeout_at(deadline, send_get_request(is_acceptable, url, headers, limit, tls)).await {
                 Ok(response) => response?,
-                Err(_) => return Err(GetError::Silent(Rounded(limit))),
+                Err(_) => return Err(HttpGetError::Timeout(RoundedDuration(limit))),
             };
 
-        if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
-            return Err(GetError::TooLong(ANSWER_BYTES_MAX));
+        if body.size_hint().lower() > MAX_RESPONSE_BYTES as u64 {
+            return Err(HttpGetError::TooLong(MAX_RESPONSE_BYTES));
         }
-        Ok(Self { connection, body, bytes: 0, left: deadline - Instant::now(), limit })
+        Ok(Self {
+            connection,
+            body,
+            received_bytes: 0,
+            remaining_time: deadline - Instant::now(),
+            timeout: limit,
+        })
     }
 
     /// The number of remaining bytes, if the server sent a content length.
-    pub fn length(&self) -> Option<u64> {
+    pub fn remaining_bytes(&self) -> Option<u64> {
         self.body.size_hint().exact()
     }
 
     /// Reads the rest of the body, up to `max_bytes`. Each byte extends the timeout by `time_per_byte`.
-    pub async fn text(mut self, max_bytes: usize, time_per_byte: Duration) -> Result<String, GetError> {
+    pub async fn read_to_string(
+        mut self,
+        max_bytes: usize,
+        time_per_byte: Duration,
+    ) -> Result<String, HttpGetError> {
         let mut text = Vec::new();
-        while let Some(chunk) = self.next().await? {
+        while let Some(chunk) = self.next_chunk().await? {
             if text.len() + chunk.len() > max_bytes {
-                return Err(GetError::TooLong(max_bytes));
+                return Err(HttpGetError::TooLong(max_bytes));
             }
-            self.left += time_per_byte * u32::try_from(chunk.len()).unwrap_or(u32::MAX);
+            self.remaining_time += time_per_byte * u32::try_from(chunk.len()).unwrap_or(u32::MAX);
             text.extend_from_slice(&chunk);
         }
 
-        String::from_utf8(text).map_err(|_| GetError::NoText)
+        String::from_utf8(text).map_err(|_| HttpGetError::NotUtf8)
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, GetError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpGetError> {
         let read_frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
-        let deadline = Instant::now() + self.left;
-        let outcome = timeout_at(deadline, self.connection.drive(read_frame)).await;
-        self.left = deadline - Instant::now();
+        let deadline = Instant::now() + self.remaining_time;
+        let outcome = timeout_at(deadline, self.connection.drive_until(read_frame)).await;
+        self.remaining_time = deadline - Instant::now();
 
-        let Ok(result) = outcome else { return Err(GetError::Silent(Rounded(self.limit))) };
+        let Ok(result) = outcome else { return Err(HttpGetError::Timeout(RoundedDuration(self.timeout))) };
         let Some(frame) = result? else { return Ok(None) };
 
         let chunk = frame.into_data().unwrap_or_default();
-        self.bytes += chunk.len();
-        if self.bytes > ANSWER_BYTES_MAX {
-            return Err(GetError::TooLong(ANSWER_BYTES_MAX));
+        self.received_bytes += chunk.len();
+        if self.received_bytes > MAX_RESPONSE_BYTES {
+            return Err(HttpGetError::TooLong(MAX_RESPONSE_BYTES));
         }
         Ok(Some(chunk))
     }
 }
 
 /// The host and the port of `url`.
-pub fn endpoint(url: &Uri) -> Endpoint {
+pub fn endpoint_from_url(url: &Uri) -> Endpoint {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let default_port = if is_tls(url) { 443 } else { 80 };
+    let default_port = if is_https(url) { 443 } else { 80 };
     Endpoint { host, port: url.port_u16().unwrap_or(default_port) }
 }
 
-fn is_tls(url: &Uri) -> bool {
+fn is_https(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-async fn ask(
+async fn send_get_request(
     is_acceptable: fn(StatusCode) -> bool,
     url: &Uri,
     headers: &[(&'static str, String)],
     limit: Duration,
-    tls: &TlsOnce,
-) -> Result<(HttpConnection, Incoming), GetError> {
-    let tls = if is_tls(url) { Some(tls) } else { None };
-    let (mut connection, _) = HttpConnection::open(&endpoint(url), None, tls, limit).await?;
+    tls: &LazyTlsCredentials,
+) -> Result<(HttpConnection, Incoming), HttpGetError> {
+    let tls = if is_https(url) { Some(tls) } else { None };
+    let (mut connection, _) = HttpConnection::open(&endpoint_from_url(url), None, tls, limit).await?;
 
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     for (name, value) in headers {
-        let value = value.parse().map_err(|_| GetError::Header(name))?;
+        let value = value.parse().map_err(|_| HttpGetError::InvalidHeader(name))?;
         request.headers_mut().insert(*name, value);
     }
 
-    let response = connection.send(request).await?;
+    let response = connection.send_request(request).await?;
     if response.status().is_redirection()
         && let Some(location) = response.headers().get(header::LOCATION)
     {
         // The query string of a login page may contain a token.
         let location = location.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
-        return Err(GetError::Moved(Visible(location).to_string()));
+        return Err(HttpGetError::Redirected(EscapedBytes(location).to_string()));
     }
     if !is_acceptable(response.status()) {
-        return Err(GetError::Status(response.status(), reason(&mut connection, response).await));
+        return Err(HttpGetError::Status(
+            response.status(),
+            read_error_reason(&mut connection, response).await,
+        ));
     }
 
     Ok((connection, response.into_body()))
 }
 
 /// The first line of a plain text 400 response. It explains the error, such as a probe for an unknown module.
-async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
+async fn read_error_reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
     const MAX_REASON_BYTES: usize = 100;
 
     let content_type = response.headers().get(header::CONTENT_TYPE);
@@ -189,13 +202,13 @@ async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming
     }
 
     let read_frame = async { Ok(response.frame().await.transpose()?) };
-    let text = match connection.drive(read_frame).await {
+    let text = match connection.drive_until(read_frame).await {
         Ok(Some(frame)) => frame.into_data().unwrap_or_default(),
         Ok(None) | Err(_) => Bytes::new(),
     };
 
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
-    Visible(&line[..line.len().min(MAX_REASON_BYTES)]).to_string()
+    EscapedBytes(&line[..line.len().min(MAX_REASON_BYTES)]).to_string()
 }
 
 #[cfg(test)]
@@ -217,8 +230,8 @@ mod tests {
             client
         };
 
-        let tls = TlsOnce::default();
-        let (response, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
+        let tls = LazyTlsCredentials::default();
+        let (response, _client) = tokio::join!(get_text(&url, Duration::from_secs(60), &tls), server);
 
         assert_eq!(
             response.unwrap_err().to_string(),
@@ -239,15 +252,15 @@ mod tests {
         };
 
         let limit = Duration::from_secs(60);
-        let tls = TlsOnce::default();
-        let (page, mut client) = tokio::join!(Page::open(&url, &[], limit, &tls), server);
+        let tls = LazyTlsCredentials::default();
+        let (page, mut client) = tokio::join!(StreamingResponse::get(&url, &[], limit, &tls), server);
         let mut page = page.unwrap();
 
         tokio::time::pause();
         tokio::time::advance(2 * limit).await;
         tokio::time::resume();
 
-        let (chunk, _) = tokio::join!(page.next(), client.write_all(b"a"));
+        let (chunk, _) = tokio::join!(page.next_chunk(), client.write_all(b"a"));
         assert_eq!(chunk.unwrap().unwrap(), "a");
     }
 }

@@ -1,7 +1,7 @@
 //! Connects, runs the pump, and reconnects when a session closes. Retries indefinitely.
 //!
-//! [`keep_pumping`] runs an agent's link. Its source is the spool, which is always available, so only the upstream
-//! needs a connection. [`keep_fetching`] runs a consumer. It opens the Graphite pool first and subscribes once the pool
+//! [`pump_with_reconnect`] runs an agent's link. Its source is the spool, which is always available, so only the upstream
+//! needs a connection. [`consume_with_reconnect`] runs a consumer. It opens the Graphite pool first and subscribes once the pool
 //! is connected. The subscription then outlives the pool, because some brokers drop a message after too many
 //! redeliveries.
 
@@ -13,76 +13,76 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::duration::Rounded;
-use crate::fault::Fault;
-use crate::pump::{Blame, End, LinkWatch, Retry, pump};
-use crate::sink::{Sink, SinkEnd};
-use crate::source::{Source, SourceEnd};
+use crate::duration::RoundedDuration;
+use crate::link_error::ClassifyLinkError;
+use crate::pump::{LinkWatch, PoisonDetector, PumpExit, ReconnectBackoff, pump};
+use crate::sink::{Sink, SinkError};
+use crate::source::{Source, SourceError};
 
 /// How long the driver of a dropped source may take to send its last confirmations. The driver has its own shorter
 /// timeout, so this only guards against a hung driver.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If no sink accepts anything for this long, the messages are handed over to other consumers.
-const HAND_OVER_AFTER: Duration = Duration::from_secs(30);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between handovers starts at one minute and doubles up to this limit. Otherwise a sink that occasionally
 /// accepts a few messages would push the rest over the broker's redelivery limit.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(3600);
+const MAX_HANDOVER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Opens one end of a link: a session with a broker, or a pool of connections to Graphite.
 pub trait Connect: Send {
     /// The opened session or pool.
     type Session: Send;
     /// The connection error. It includes the address, and is displayed with its causes.
-    type Error: Fault + Send;
+    type Error: ClassifyLinkError + Send;
 
     /// Tries each address once. The attempt needs a timeout: if it hangs, the link is shown as down without a reason.
     /// Cancel-safe.
     fn connect(&mut self) -> impl Future<Output = Result<Self::Session, Self::Error>> + Send;
 
     /// Called if the last session was sent batches but confirmed none or timed out. Another endpoint may accept them.
-    fn stopped_confirming(&mut self) {}
+    fn on_stopped_confirming(&mut self) {}
 
     /// Called if the last session confirmed batches before it closed.
-    fn worked(&mut self) {}
+    fn on_delivery(&mut self) {}
 
     /// Completes once [`Connect::connect`] would open a session preferable to the last one. The caller then closes the
     /// old session gracefully. By default this never completes. Cancel-safe.
-    fn better(&mut self) -> impl Future<Output = ()> + Send {
+    fn wait_for_preferred_endpoint(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 }
 
 /// A connector with its retry delays.
-struct Reconnect<C> {
-    connect: C,
-    retry: Retry,
+struct Reconnector<C> {
+    connector: C,
+    backoff: ReconnectBackoff,
     /// Whether the last attempt or session failed, so that the next attempt has to wait.
-    failed: bool,
+    has_failed: bool,
 }
 
-impl<C: Connect> Reconnect<C> {
-    fn new(connect: C, retry: Retry) -> Self {
-        Self { connect, retry, failed: false }
+impl<C: Connect> Reconnector<C> {
+    fn new(connect: C, retry: ReconnectBackoff) -> Self {
+        Self { connector: connect, backoff: retry, has_failed: false }
     }
 
     /// Retries until a connection succeeds, backing off after each failure. Cancel-safe.
-    async fn session(&mut self, watch: &LinkWatch) -> C::Session {
+    async fn connect_with_backoff(&mut self, watch: &LinkWatch) -> C::Session {
         loop {
-            if self.failed {
-                let delay = self.retry.delay();
-                tracing::debug!(link = watch.name(), backoff = %Rounded(delay), "waiting before the next connection attempt");
+            if self.has_failed {
+                let delay = self.backoff.next_delay();
+                tracing::debug!(link = watch.name(), backoff = %RoundedDuration(delay), "waiting before the next connection attempt");
                 sleep(delay).await;
             }
 
-            match self.connect.connect().await {
+            match self.connector.connect().await {
                 Ok(session) => {
-                    self.failed = false;
-                    self.retry.stands();
+                    self.has_failed = false;
+                    self.backoff.on_connected();
                     return session;
                 }
                 Err(error) => {
-                    self.failed = true;
-                    watch.failed(&error, false);
+                    self.has_failed = true;
+                    watch.on_failure(&error, false);
                 }
             }
         }
@@ -91,55 +91,55 @@ impl<C: Connect> Reconnect<C> {
 
 /// Pumps `source` into the sink that `connect` opens, and reconnects whenever the sink fails. Returns when `stop` is
 /// cancelled or the source is closed. An error means that the source itself failed.
-pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
+pub async fn pump_with_reconnect<S: Source, C: Connect<Session: Sink>>(
     source: &mut S,
     connect: C,
-    retry: Retry,
-    mut poison_detector: Blame,
+    retry: ReconnectBackoff,
+    mut poison_detector: PoisonDetector,
     watch: &LinkWatch,
     stop: &CancellationToken,
-) -> Result<(), SourceEnd> {
-    let mut upstream = Reconnect::new(connect, retry);
+) -> Result<(), SourceError> {
+    let mut upstream = Reconnector::new(connect, retry);
 
-    while let Some(mut sink) = stop.run_until_cancelled(upstream.session(watch)).await {
-        watch.stands(poison_detector.is_refused());
+    while let Some(mut sink) = stop.run_until_cancelled(upstream.connect_with_backoff(watch)).await {
+        watch.on_connected(poison_detector.is_every_batch_rejected());
 
         let stop_session = stop.child_token();
         let end = {
             let pumping = pump(source, &mut sink, &mut poison_detector, watch, &stop_session);
-            leaving_for_better(pumping, &mut upstream.connect, &stop_session).await
+            run_with_failback(pumping, &mut upstream.connector, &stop_session).await
         };
         if poison_detector.has_confirmed() {
-            upstream.retry.confirmed();
+            upstream.backoff.on_delivery();
         }
 
         match end {
-            End::Stopped if !stop.is_cancelled() => {
+            PumpExit::Stopped if !stop.is_cancelled() => {
                 tracing::debug!(link = watch.name(), "switching to a preferred endpoint");
                 sink.close().await;
             }
-            End::Stopped | End::Source(SourceEnd::Closed) => {
+            PumpExit::Stopped | PumpExit::Source(SourceError::Closed) => {
                 sink.close().await;
                 break;
             }
-            End::Source(error) => {
-                watch.failed(&error, false);
+            PumpExit::Source(error) => {
+                watch.on_failure(&error, false);
                 return Err(error);
             }
-            End::Sink(_) => {
-                upstream.failed = true;
-                if poison_detector.took_no_more() {
+            PumpExit::Sink(_) => {
+                upstream.has_failed = true;
+                if poison_detector.has_upstream_stopped_accepting() {
                     tracing::debug!(link = watch.name(), "the endpoint has stopped confirming batches");
-                    upstream.connect.stopped_confirming();
+                    upstream.connector.on_stopped_confirming();
                 } else if poison_detector.has_confirmed() {
-                    upstream.connect.worked();
+                    upstream.connector.on_delivery();
                 }
-                watch.failed(&end, poison_detector.is_refused());
+                watch.on_failure(&end, poison_detector.is_every_batch_rejected());
             }
         }
     }
 
-    watch.stopped();
+    watch.on_stopped();
     Ok(())
 }
 
@@ -153,47 +153,47 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
 /// If the sink fails, the subscription keeps its messages for the next sink. After 30 s it hands them over to other
 /// consumers. If the subscription is lost, the sink gets a grace period to finish its writes, so that their redelivery
 /// can be skipped. The sink is then dropped, because its leases must not be confirmed in the next session.
-pub async fn keep_fetching<O, C, S, F>(
+pub async fn consume_with_reconnect<O, C, S, F>(
     open_sink: O,
-    sink_retry: Retry,
+    sink_retry: ReconnectBackoff,
     subscribe: C,
-    subscribe_retry: Retry,
+    subscribe_retry: ReconnectBackoff,
     watch: &LinkWatch,
     stop: &CancellationToken,
 ) where
     O: Connect<Session: Sink>,
     C: Connect<Session = (S, F)>,
     S: Source,
-    F: Future<Output: Into<SourceEnd>> + Send,
+    F: Future<Output: Into<SourceError>> + Send,
 {
-    let mut sinks = Sinks {
-        reconnect: Reconnect::new(open_sink, sink_retry),
+    let mut sinks = SinkSupervisor {
+        reconnector: Reconnector::new(open_sink, sink_retry),
         watch,
         handed_over_at: None,
-        stay: HAND_OVER_AFTER,
+        handover_interval: HANDOVER_TIMEOUT,
     };
-    let mut sources = Reconnect::new(subscribe, subscribe_retry);
+    let mut sources = Reconnector::new(subscribe, subscribe_retry);
 
-    while let Some(mut sink) = stop.run_until_cancelled(sinks.reconnect.session(watch)).await {
+    while let Some(mut sink) = stop.run_until_cancelled(sinks.reconnector.connect_with_backoff(watch)).await {
         let subscribe_result = tokio::select! {
             biased;
-            subscription = sources.session(watch) => Ok(subscription),
-            end = ended(&mut sink) => Err(End::Sink(end)),
-            () = stop.cancelled() => Err(End::Stopped),
+            subscription = sources.connect_with_backoff(watch) => Ok(subscription),
+            end = wait_for_sink_failure(&mut sink) => Err(PumpExit::Sink(end)),
+            () = stop.cancelled() => Err(PumpExit::Stopped),
         };
 
         let end = match subscribe_result {
             Ok((source, driver)) => {
-                let mut poison_detector = Blame::new(false);
+                let mut poison_detector = PoisonDetector::new(false);
                 let stop_session = stop.child_token();
-                let pumping = sinks.pump(source, sink, &mut poison_detector, &stop_session);
-                let consuming = consume(pumping, driver, watch, &stop_session);
-                let end = leaving_for_better(consuming, &mut sources.connect, &stop_session).await;
+                let pumping = sinks.pump_subscription(source, sink, &mut poison_detector, &stop_session);
+                let consuming = run_with_subscription_driver(pumping, driver, watch, &stop_session);
+                let end = run_with_failback(consuming, &mut sources.connector, &stop_session).await;
 
                 if poison_detector.has_confirmed() {
-                    sinks.reconnect.retry.confirmed();
-                    sources.retry.confirmed();
-                    sources.connect.worked();
+                    sinks.reconnector.backoff.on_delivery();
+                    sources.backoff.on_delivery();
+                    sources.connector.on_delivery();
                 }
                 end
             }
@@ -201,20 +201,20 @@ pub async fn keep_fetching<O, C, S, F>(
         };
 
         match end {
-            End::Stopped if stop.is_cancelled() => break,
-            End::Stopped | End::Source(SourceEnd::Closed) => continue,
-            End::Source(_) => sources.failed = true,
-            End::Sink(_) => sinks.reconnect.failed = true,
+            PumpExit::Stopped if stop.is_cancelled() => break,
+            PumpExit::Stopped | PumpExit::Source(SourceError::Closed) => continue,
+            PumpExit::Source(_) => sources.has_failed = true,
+            PumpExit::Sink(_) => sinks.reconnector.has_failed = true,
         }
-        watch.failed(&end, false);
+        watch.on_failure(&end, false);
     }
 
-    watch.stopped();
+    watch.on_stopped();
 }
 
 /// Runs `session` to completion. If a preferred session becomes available, cancels `stop_session` to close this one
 /// gracefully.
-async fn leaving_for_better<T, C: Connect>(
+async fn run_with_failback<T, C: Connect>(
     session: impl Future<Output = T>,
     connect: &mut C,
     stop_session: &CancellationToken,
@@ -223,30 +223,30 @@ async fn leaving_for_better<T, C: Connect>(
     tokio::select! {
         biased;
         output = &mut session => return output,
-        () = connect.better() => stop_session.cancel(),
+        () = connect.wait_for_preferred_endpoint() => stop_session.cancel(),
     }
     session.await
 }
 
 /// The successive sinks of one consumer.
-struct Sinks<'a, O> {
-    reconnect: Reconnect<O>,
+struct SinkSupervisor<'a, O> {
+    reconnector: Reconnector<O>,
     watch: &'a LinkWatch,
     /// When messages were last handed over to other consumers because no sink accepted them.
     handed_over_at: Option<Instant>,
     /// The minimum interval between that handover and the next.
-    stay: Duration,
+    handover_interval: Duration,
 }
 
-impl<O: Connect<Session: Sink>> Sinks<'_, O> {
+impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
     /// Pumps one subscription into `sink`, reopening the sink whenever it fails. Returns why the subscription closed.
-    async fn pump<S: Source>(
+    async fn pump_subscription<S: Source>(
         &mut self,
         mut source: S,
         mut sink: O::Session,
-        poison_detector: &mut Blame,
+        poison_detector: &mut PoisonDetector,
         stop: &CancellationToken,
-    ) -> End {
+    ) -> PumpExit {
         let subscribed_at = Instant::now();
         let mut stuck_since = None;
 
@@ -254,44 +254,44 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
             // After a handover, the subscription has no session and only probes the sink.
             let has_session = self.handed_over_at.is_none_or(|handover_at| handover_at < subscribed_at);
             if has_session {
-                self.watch.stands(poison_detector.is_refused());
+                self.watch.on_connected(poison_detector.is_every_batch_rejected());
             }
 
             let stop_session = stop.child_token();
             let pumping = pump(&mut source, &mut sink, poison_detector, self.watch, &stop_session);
-            let end = leaving_for_better(pumping, &mut self.reconnect.connect, &stop_session).await;
+            let end = run_with_failback(pumping, &mut self.reconnector.connector, &stop_session).await;
 
             // Dropping the sink returns its leases to the subscription.
             drop(sink);
-            if !matches!(end, End::Sink(_)) {
+            if !matches!(end, PumpExit::Sink(_)) {
                 return end;
             }
 
             if poison_detector.has_confirmed() {
-                self.reconnect.retry.confirmed();
+                self.reconnector.backoff.on_delivery();
                 stuck_since = None;
             }
-            self.reconnect.failed = true;
-            self.watch.failed(&end, poison_detector.is_refused());
+            self.reconnector.has_failed = true;
+            self.watch.on_failure(&end, poison_detector.is_every_batch_rejected());
 
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
             let source_to_hand_over = if has_session { Some(&mut source) } else { None };
-            match stop.run_until_cancelled(self.next(source_to_hand_over, stuck_since)).await {
+            match stop.run_until_cancelled(self.reopen_sink(source_to_hand_over, stuck_since)).await {
                 Some(next_sink) => sink = next_sink,
-                None => return End::Stopped,
+                None => return PumpExit::Stopped,
             }
         }
     }
 
     /// Opens the next sink, and hands over the messages of `source` if that takes too long. No sink has accepted
     /// anything since `stuck_since`. `source` is `None` if its messages were already handed over.
-    async fn next<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
-        let mut handover_at = stuck_since + HAND_OVER_AFTER;
+    async fn reopen_sink<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
+        let mut handover_at = stuck_since + HANDOVER_TIMEOUT;
         if let Some(last_handover_at) = self.handed_over_at {
-            handover_at = handover_at.max(last_handover_at + self.stay);
+            handover_at = handover_at.max(last_handover_at + self.handover_interval);
         }
 
-        let mut connecting = pin!(self.reconnect.session(self.watch));
+        let mut connecting = pin!(self.reconnector.connect_with_backoff(self.watch));
         let Some(source) = source else { return connecting.await };
         tokio::select! {
             biased;
@@ -300,21 +300,21 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
         }
 
         tracing::debug!(link = self.watch.name(), "handing the messages over to other consumers");
-        source.hand_over();
+        source.hand_over_batches();
         self.handed_over_at = Some(Instant::now());
-        self.stay = HAND_OVER_EVERY.min(self.stay * 2);
+        self.handover_interval = MAX_HANDOVER_INTERVAL.min(self.handover_interval * 2);
         connecting.await
     }
 }
 
 /// Runs a subscription's driver concurrently with `pumping`, which drops the subscription when it completes. Cancelling
 /// `stop_session` stops `pumping`.
-async fn consume(
-    pumping: impl Future<Output = End>,
-    driver: impl Future<Output: Into<SourceEnd>> + Send,
+async fn run_with_subscription_driver(
+    pumping: impl Future<Output = PumpExit>,
+    driver: impl Future<Output: Into<SourceError>> + Send,
     watch: &LinkWatch,
     stop_session: &CancellationToken,
-) -> End {
+) -> PumpExit {
     let mut pumping = pin!(pumping);
     let mut driver = pin!(driver);
     let end = tokio::select! {
@@ -324,7 +324,7 @@ async fn consume(
             // Let the sink finish its writes, so that their redelivery can be skipped.
             stop_session.cancel();
             pumping.await;
-            return End::Source(error);
+            return PumpExit::Source(error);
         }
     };
 
@@ -335,9 +335,9 @@ async fn consume(
 }
 
 /// Waits for an idle sink to close.
-async fn ended<K: Sink>(sink: &mut K) -> SinkEnd {
+async fn wait_for_sink_failure<K: Sink>(sink: &mut K) -> SinkError {
     loop {
-        if let Err(end) = sink.event().await {
+        if let Err(end) = sink.next_event().await {
             return end;
         }
     }

@@ -12,28 +12,28 @@ use backoff::{ExponentialBackoff, ExponentialBackoffBuilder};
 use tokio::time::Instant;
 
 /// The interval of the first delay.
-const FIRST_INTERVAL: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest delay.
-const DELAY_MAX: Duration = Duration::from_secs(30);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 /// A session without traffic counts as stable after this long. This exceeds the receipt deadline, so an upstream that
 /// receives batches but never confirms them does not count as stable.
-const STABLE_AFTER: Duration = Duration::from_secs(120);
+const MIN_STABLE_SESSION_DURATION: Duration = Duration::from_secs(120);
 
 /// The reconnect backoff of one link.
 #[derive(Debug)]
-pub struct Retry {
+pub struct ReconnectBackoff {
     backoff: ExponentialBackoff,
-    delay_max: Duration,
-    stands_since: Option<Instant>,
+    max_delay: Duration,
+    connected_at: Option<Instant>,
 }
 
-impl Default for Retry {
+impl Default for ReconnectBackoff {
     fn default() -> Self {
-        Self::new(FIRST_INTERVAL, DELAY_MAX)
+        Self::new(INITIAL_BACKOFF_INTERVAL, MAX_RECONNECT_DELAY)
     }
 }
 
-impl Retry {
+impl ReconnectBackoff {
     /// Creates a backoff whose interval grows from `initial_interval` to `max_delay`.
     pub fn new(initial_interval: Duration, max_delay: Duration) -> Self {
         let backoff = ExponentialBackoffBuilder::new()
@@ -43,35 +43,35 @@ impl Retry {
             .with_multiplier(2.0)
             .with_max_elapsed_time(None)
             .build();
-        Self { backoff, delay_max: max_delay, stands_since: None }
+        Self { backoff, max_delay, connected_at: None }
     }
 
     /// Records that a session was established. This does not reset the backoff, because an upstream may keep accepting
     /// and closing connections.
-    pub fn stands(&mut self) {
-        self.stands_since = Some(Instant::now());
+    pub fn on_connected(&mut self) {
+        self.connected_at = Some(Instant::now());
     }
 
     /// Resets the backoff, because the session delivered a batch.
-    pub fn confirmed(&mut self) {
+    pub fn on_delivery(&mut self) {
         self.backoff.reset();
     }
 
     /// Returns the delay before the next attempt, which never exceeds the maximum. Resets the backoff first if the last
     /// session was stable.
-    pub fn delay(&mut self) -> Duration {
-        let connected_at = self.stands_since.take();
-        let was_stable = connected_at.is_some_and(|time| time.elapsed() >= STABLE_AFTER);
+    pub fn next_delay(&mut self) -> Duration {
+        let connected_at = self.connected_at.take();
+        let was_stable = connected_at.is_some_and(|time| time.elapsed() >= MIN_STABLE_SESSION_DURATION);
         if was_stable {
             self.backoff.reset();
         }
 
         // There is always a delay, because the elapsed time has no limit. The crate's floating-point rounding
         // may exceed the interval, so the maximum is enforced here.
-        let interval = self.backoff.next_backoff().unwrap_or(self.delay_max);
+        let interval = self.backoff.next_backoff().unwrap_or(self.max_delay);
 
         // Apply jitter here, because the simulation needs a seedable generator and the crate has none.
-        interval.min(self.delay_max).mul_f64(fastrand::f64())
+        interval.min(self.max_delay).mul_f64(fastrand::f64())
     }
 }
 
@@ -83,84 +83,90 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn over_a_day_the_retry_never_gives_up_and_never_exceeds_its_cap() {
-        let mut retry = Retry::default();
+        let mut retry = ReconnectBackoff::default();
         let start = Instant::now();
         let mut delays = Vec::new();
 
         while start.elapsed() < DAY {
-            let delay = retry.delay();
-            assert!(delay <= DELAY_MAX, "{delay:?}");
+            let delay = retry.next_delay();
+            assert!(delay <= MAX_RECONNECT_DELAY, "{delay:?}");
             delays.push(delay);
             tokio::time::advance(delay).await;
         }
 
         // A policy that gives up would return the maximum for ever, and the mean would be 30 s.
         let mean = start.elapsed() / u32::try_from(delays.len()).expect("count");
-        assert!(mean > DELAY_MAX * 4 / 10 && mean < DELAY_MAX * 6 / 10, "{mean:?}");
+        assert!(mean > MAX_RECONNECT_DELAY * 4 / 10 && mean < MAX_RECONNECT_DELAY * 6 / 10, "{mean:?}");
 
         let last_delays = &delays[delays.len() - 500..];
-        assert!(last_delays.iter().any(|delay| *delay < DELAY_MAX / 10));
-        assert!(last_delays.iter().any(|delay| *delay > DELAY_MAX * 9 / 10));
+        assert!(last_delays.iter().any(|delay| *delay < MAX_RECONNECT_DELAY / 10));
+        assert!(last_delays.iter().any(|delay| *delay > MAX_RECONNECT_DELAY * 9 / 10));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_interval_doubles_from_the_first_to_the_cap() {
         for _ in 0..200 {
-            let mut retry = Retry::default();
+            let mut retry = ReconnectBackoff::default();
             for attempt in 0..10 {
-                let interval = FIRST_INTERVAL * (1 << attempt);
-                assert!(retry.delay() <= interval.min(DELAY_MAX) + Duration::from_nanos(1));
+                let interval = INITIAL_BACKOFF_INTERVAL * (1 << attempt);
+                assert!(retry.next_delay() <= interval.min(MAX_RECONNECT_DELAY) + Duration::from_nanos(1));
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cap_below_the_first_interval_holds() {
-        let mut retry = Retry::new(FIRST_INTERVAL, Duration::from_millis(10));
-        assert!((0..1000).all(|_| retry.delay() <= Duration::from_millis(10)));
+        let mut retry = ReconnectBackoff::new(INITIAL_BACKOFF_INTERVAL, Duration::from_millis(10));
+        assert!((0..1000).all(|_| retry.next_delay() <= Duration::from_millis(10)));
     }
 
     /// The longest first delay after `session`, over many links that had reached the maximum.
-    async fn longest_after(session: impl AsyncFn(&mut Retry)) -> Duration {
+    async fn longest_delay_after(session: impl AsyncFn(&mut ReconnectBackoff)) -> Duration {
         let mut longest = Duration::ZERO;
         for _ in 0..100 {
-            let mut retry = Retry::default();
-            let longest_before = (0..10).map(|_| retry.delay()).max();
-            assert!(longest_before > Some(FIRST_INTERVAL));
+            let mut retry = ReconnectBackoff::default();
+            let longest_before = (0..10).map(|_| retry.next_delay()).max();
+            assert!(longest_before > Some(INITIAL_BACKOFF_INTERVAL));
 
             session(&mut retry).await;
-            longest = longest.max(retry.delay());
+            longest = longest.max(retry.next_delay());
         }
         longest
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stable_or_confirming_session_resets_the_delay() {
-        let stay_connected = async |retry: &mut Retry, time| {
-            retry.stands();
+        let stay_connected = async |retry: &mut ReconnectBackoff, time| {
+            retry.on_connected();
             tokio::time::advance(time).await;
         };
-        let max_first_delay = FIRST_INTERVAL + Duration::from_nanos(1);
+        let max_first_delay = INITIAL_BACKOFF_INTERVAL + Duration::from_nanos(1);
         let millisecond = Duration::from_millis(1);
 
         assert!(
-            longest_after(async |retry| stay_connected(retry, STABLE_AFTER).await).await <= max_first_delay
+            longest_delay_after(async |retry| stay_connected(retry, MIN_STABLE_SESSION_DURATION).await).await
+                <= max_first_delay
         );
         assert!(
-            longest_after(async |retry| stay_connected(retry, STABLE_AFTER - millisecond).await).await
+            longest_delay_after(async |retry| stay_connected(
+                retry,
+                MIN_STABLE_SESSION_DURATION - millisecond
+            )
+            .await)
+            .await
                 > max_first_delay
         );
 
-        let deliver_batch = async |retry: &mut Retry| {
-            retry.stands();
-            retry.confirmed();
+        let deliver_batch = async |retry: &mut ReconnectBackoff| {
+            retry.on_connected();
+            retry.on_delivery();
         };
-        assert!(longest_after(deliver_batch).await <= max_first_delay);
+        assert!(longest_delay_after(deliver_batch).await <= max_first_delay);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_wait_between_attempts_does_not_reset_the_backoff() {
-        let wait_a_day = async |_: &mut Retry| tokio::time::advance(DAY).await;
-        assert!(longest_after(wait_a_day).await > FIRST_INTERVAL * 2);
+        let wait_a_day = async |_: &mut ReconnectBackoff| tokio::time::advance(DAY).await;
+        assert!(longest_delay_after(wait_a_day).await > INITIAL_BACKOFF_INTERVAL * 2);
     }
 }

@@ -5,58 +5,61 @@ use proptest::prelude::*;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::model::*;
+use super::mocks::*;
 use super::*;
 use crate::batch::LeaseKey;
-use crate::pump::{Retry, keep_pumping};
+use crate::pump::{ReconnectBackoff, pump_with_reconnect};
 
 /// Longer than any of these tests should take in virtual time.
-const LIMIT: Duration = Duration::from_secs(24 * 3600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Follows its script, and then confirms every batch.
-struct Script(VecDeque<Act>);
+struct ScriptedUpstream(VecDeque<UpstreamAction>);
 
-impl Judge for Script {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        let needs_batch = !matches!(self.0.front(), Some(Act::End(_) | Act::Pause(_) | Act::Away(..)));
+impl UpstreamBehavior for ScriptedUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+        let needs_batch = !matches!(
+            self.0.front(),
+            Some(UpstreamAction::Fail(_) | UpstreamAction::Pause(_) | UpstreamAction::Outage(..))
+        );
         if needs_batch && in_flight.is_empty() {
             return None;
         }
-        Some(self.0.pop_front().unwrap_or(Act::Confirm(0)))
+        Some(self.0.pop_front().unwrap_or(UpstreamAction::Confirm(0)))
     }
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn any_actions() -> impl Strategy<Value = Vec<UpstreamAction>> {
     let any = any::<usize>();
     let act = prop_oneof![
-        8 => any.prop_map(Act::Confirm),
-        1 => any.prop_map(Act::TakeAndClose),
-        1 => any.prop_map(Act::Refuse),
-        1 => any.prop_map(Act::Suspect),
-        2 => any.prop_map(Act::Lose),
-        1 => Just(Act::End(SinkEnd::Error("no".into(), FaultKind::Other))),
-        1 => Just(Act::End(SinkEnd::Closed("end of stream".into()))),
-        1 => Just(Act::End(SinkEnd::Silent(Duration::from_secs(60)))),
-        2 => (0_u64..5000).prop_map(|ms| Act::Pause(Duration::from_millis(ms))),
-        1 => (any, 0_u64..5000).prop_map(|(losses, ms)| Act::Away(losses, Duration::from_millis(ms))),
+        8 => any.prop_map(UpstreamAction::Confirm),
+        1 => any.prop_map(UpstreamAction::AcceptAndClose),
+        1 => any.prop_map(UpstreamAction::Reject),
+        1 => any.prop_map(UpstreamAction::LoseAsSuspect),
+        2 => any.prop_map(UpstreamAction::Lose),
+        1 => Just(UpstreamAction::Fail(SinkError::Upstream("no".into(), LinkErrorKind::Other))),
+        1 => Just(UpstreamAction::Fail(SinkError::Closed("end of stream".into()))),
+        1 => Just(UpstreamAction::Fail(SinkError::Timeout(Duration::from_secs(60)))),
+        2 => (0_u64..5000).prop_map(|ms| UpstreamAction::Pause(Duration::from_millis(ms))),
+        1 => (any, 0_u64..5000).prop_map(|(losses, ms)| UpstreamAction::Outage(losses, Duration::from_millis(ms))),
     ];
     prop::collection::vec(act, 0..200)
 }
 
-fn in_runtime<T>(test: impl Future<Output = T>) -> T {
+fn run_in_virtual_time<T>(test: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("runtime");
-    runtime.block_on(async { timeout(LIMIT, test).await.expect("the test hangs") })
+    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") })
 }
 
 /// Runs a link until every batch is confirmed or set aside, or until `stop` is cancelled.
-async fn run_link(model: &Model, upstream: &Upstream, stop: &CancellationToken) -> LinkWatch {
+async fn run_link(model: &MockSource, upstream: &MockUpstream, stop: &CancellationToken) -> LinkWatch {
     let mut source = model.clone();
-    let watch = watch();
-    let retry = Retry::default();
-    let detector = Blame::new(false);
+    let watch = new_link_watch();
+    let retry = ReconnectBackoff::default();
+    let detector = PoisonDetector::new(false);
 
-    let result = keep_pumping(&mut source, upstream.clone(), retry, detector, &watch, stop).await;
+    let result = pump_with_reconnect(&mut source, upstream.clone(), retry, detector, &watch, stop).await;
     result.expect("the model is never lost");
     watch
 }
@@ -64,14 +67,14 @@ async fn run_link(model: &Model, upstream: &Upstream, stop: &CancellationToken) 
 proptest! {
     #[test]
     fn no_upstream_causes_a_loss_or_a_confirmation_without_a_receipt(
-        acts in acts(),
+        acts in any_actions(),
         count in 0_usize..60,
         window in 1_usize..10,
         stops_ms in prop::collection::vec(0_u64..10_000, 0..4),
     ) {
-        in_runtime(async {
-            let model = Model::with(count as u64);
-            let upstream = Upstream::new(&model, window, Script(acts.into()));
+        run_in_virtual_time(async {
+            let model = MockSource::with_batches(count as u64);
+            let upstream = MockUpstream::new(&model, window, ScriptedUpstream(acts.into()));
 
             for stop_ms in stops_ms {
                 let stop = CancellationToken::new();
@@ -81,14 +84,14 @@ proptest! {
                 };
                 tokio::join!(run_link(&model, &upstream, &stop), stopping);
 
-                model.batches().check(count);
+                model.batches().assert_each_in_one_state(count);
                 assert!(model.batches().leased.is_empty(), "a stopped link keeps no lease");
             }
 
             run_link(&model, &upstream, &CancellationToken::new()).await;
 
             let batches = model.batches();
-            batches.check(count);
+            batches.assert_each_in_one_state(count);
             assert_eq!(batches.confirmed.len() + batches.set_aside.len(), count);
         });
     }
@@ -98,16 +101,16 @@ proptest! {
         pauses in prop::collection::vec(0_u64..100, 0..60),
         window in 1_usize..10,
     ) {
-        in_runtime(async {
-            let model = Model::with(60);
-            let act = |ms| [Act::Pause(Duration::from_millis(ms)), Act::Confirm(0)];
-            let script = Script(pauses.into_iter().flat_map(act).collect());
-            let upstream = Upstream::new(&model, window, script);
+        run_in_virtual_time(async {
+            let model = MockSource::with_batches(60);
+            let act = |ms| [UpstreamAction::Pause(Duration::from_millis(ms)), UpstreamAction::Confirm(0)];
+            let script = ScriptedUpstream(pauses.into_iter().flat_map(act).collect());
+            let upstream = MockUpstream::new(&model, window, script);
 
             run_link(&model, &upstream, &CancellationToken::new()).await;
 
             let in_order: Vec<_> = (0..60).map(LeaseKey).collect();
-            assert_eq!(model.batches().taken, in_order);
+            assert_eq!(model.batches().accepted, in_order);
             assert_eq!(model.batches().confirmed, in_order);
         });
     }
@@ -124,9 +127,9 @@ proptest! {
         count in 1_u64..60,
         window in 1_usize..20,
     ) {
-        in_runtime(async {
-            let model = Model::with(count);
-            let upstream = Upstream::new(&model, window, Full::new(capacities.into()));
+        run_in_virtual_time(async {
+            let model = MockSource::with_batches(count);
+            let upstream = MockUpstream::new(&model, window, IntermittentlyFullQueue::new(capacities.into()));
 
             run_link(&model, &upstream, &CancellationToken::new()).await;
 
@@ -143,15 +146,15 @@ proptest! {
         window in 1_usize..20,
         closes in any::<bool>(),
     ) {
-        in_runtime(async {
+        run_in_virtual_time(async {
             let poison: BTreeSet<_> = poison.into_iter().map(LeaseKey).collect();
-            let model = Model::with(160);
-            let upstream = Upstream::new(&model, window, Poison { poison: poison.clone(), closes });
+            let model = MockSource::with_batches(160);
+            let upstream = MockUpstream::new(&model, window, FailsOnPoisonBatch { poison: poison.clone(), closes });
             let mut source = model.clone();
-            let watch = watch();
+            let watch = new_link_watch();
             let stop = CancellationToken::new();
 
-            let link = keep_pumping(&mut source, upstream, Retry::default(), Blame::new(false), &watch, &stop);
+            let link = pump_with_reconnect(&mut source, upstream, ReconnectBackoff::default(), PoisonDetector::new(false), &watch, &stop);
             let healthy_batches_delivered = async {
                 while model.batches().confirmed.len() + poison.len() < 160 {
                     sleep(Duration::from_secs(1)).await;
@@ -163,7 +166,7 @@ proptest! {
             }
 
             let batches = model.batches();
-            batches.check(160);
+            batches.assert_each_in_one_state(160);
             assert_eq!(batches.set_aside, []);
             assert!(batches.confirmed.iter().all(|key| !poison.contains(key)));
         });
@@ -171,73 +174,79 @@ proptest! {
 }
 
 /// Confirms batches in order, and closes the session when it reaches a poison batch.
-struct Poison {
+struct FailsOnPoisonBatch {
     poison: BTreeSet<LeaseKey>,
     closes: bool,
 }
 
-impl Judge for Poison {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for FailsOnPoisonBatch {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let next = in_flight.first()?;
         if !self.poison.contains(next) {
-            return Some(Act::Confirm(0));
+            return Some(UpstreamAction::Confirm(0));
         }
 
         let end = if self.closes {
-            SinkEnd::Closed("end of stream".into())
+            SinkError::Closed("end of stream".into())
         } else {
-            SinkEnd::Error("malformed".into(), FaultKind::Other)
+            SinkError::Upstream("malformed".into(), LinkErrorKind::Other)
         };
-        Some(Act::End(end))
+        Some(UpstreamAction::Fail(end))
     }
 }
 
 /// A queue that is intermittently full. Each list entry is the number of batches that one session accepts before it
 /// closes. Once the list is exhausted, every batch is accepted.
-struct Full {
+struct IntermittentlyFullQueue {
     session_capacities: VecDeque<usize>,
     remaining_capacity: usize,
 }
 
-impl Full {
+impl IntermittentlyFullQueue {
     fn new(session_capacities: VecDeque<usize>) -> Self {
         Self { session_capacities, remaining_capacity: 0 }
     }
 }
 
-impl Judge for Full {
-    fn dialled(&mut self) -> bool {
+impl UpstreamBehavior for IntermittentlyFullQueue {
+    fn on_connect_attempt(&mut self) -> bool {
         self.remaining_capacity = self.session_capacities.pop_front().unwrap_or(usize::MAX);
         true
     }
 
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         if self.remaining_capacity == 0 {
-            return Some(Act::End(SinkEnd::Closed("end of stream".into())));
+            return Some(UpstreamAction::Fail(SinkError::Closed("end of stream".into())));
         }
 
         self.remaining_capacity -= 1;
-        Some(Act::Confirm(0))
+        Some(UpstreamAction::Confirm(0))
     }
 }
 
 #[test]
 fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
-    in_runtime(async {
-        let model = Model::with(200);
+    run_in_virtual_time(async {
+        let model = MockSource::with_batches(200);
         let stop = CancellationToken::new();
-        let full = Full::new(vec![0; 100_000].into());
-        let upstream = Upstream::new(&model, 50, full);
+        let full = IntermittentlyFullQueue::new(vec![0; 100_000].into());
+        let upstream = MockUpstream::new(&model, 50, full);
         let mut source = model.clone();
-        let watch = watch();
+        let watch = new_link_watch();
 
-        let link =
-            keep_pumping(&mut source, upstream.clone(), Retry::default(), Blame::new(false), &watch, &stop);
-        let half_a_day = tokio::time::sleep(LIMIT / 2);
+        let link = pump_with_reconnect(
+            &mut source,
+            upstream.clone(),
+            ReconnectBackoff::default(),
+            PoisonDetector::new(false),
+            &watch,
+            &stop,
+        );
+        let half_a_day = tokio::time::sleep(TEST_TIMEOUT / 2);
         tokio::select! {
             _ = link => panic!("the link gave up"),
             () = half_a_day => {}
@@ -253,27 +262,27 @@ fn if_every_batch_is_lost_none_is_set_aside_and_the_link_is_refused() {
         assert!(status.reconnects > 2000 && status.reconnects < 4000, "{status:?}");
 
         let batches = model.batches();
-        batches.check(200);
+        batches.assert_each_in_one_state(200);
         assert_eq!(batches.confirmed.len(), 0);
         assert_eq!(batches.set_aside.len(), 0);
     });
 }
 
 /// Explicitly rejects each batch below this number.
-struct RefusesBelow(u64);
+struct RejectsKeysBelow(u64);
 
-impl Judge for RefusesBelow {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for RejectsKeysBelow {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let is_rejected = *in_flight.first()? < LeaseKey(self.0);
-        Some(if is_rejected { Act::Refuse(0) } else { Act::Confirm(0) })
+        Some(if is_rejected { UpstreamAction::Reject(0) } else { UpstreamAction::Confirm(0) })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_valid_batch_behind_a_thousand_rejected_ones_needs_no_new_session() {
-    let model = Model::with(1001);
+    let model = MockSource::with_batches(1001);
     let start = Instant::now();
-    let upstream = Upstream::new(&model, 20, RefusesBelow(1000));
+    let upstream = MockUpstream::new(&model, 20, RejectsKeysBelow(1000));
 
     let watch = run_link(&model, &upstream, &CancellationToken::new()).await;
 
@@ -288,17 +297,24 @@ async fn a_valid_batch_behind_a_thousand_rejected_ones_needs_no_new_session() {
 /// set-aside batches.
 #[tokio::test(start_paused = true)]
 async fn if_every_batch_is_explicitly_rejected_the_link_stops_setting_batches_aside() {
-    let model = Model::with(5000);
+    let model = MockSource::with_batches(5000);
     let stop = CancellationToken::new();
-    let upstream = Upstream::new(&model, 20, RefusesBelow(u64::MAX));
+    let upstream = MockUpstream::new(&model, 20, RejectsKeysBelow(u64::MAX));
     let mut source = model.clone();
-    let watch = watch();
+    let watch = new_link_watch();
 
-    let link = keep_pumping(&mut source, upstream, Retry::default(), Blame::new(false), &watch, &stop);
+    let link = pump_with_reconnect(
+        &mut source,
+        upstream,
+        ReconnectBackoff::default(),
+        PoisonDetector::new(false),
+        &watch,
+        &stop,
+    );
     assert!(timeout(Duration::from_secs(3600), link).await.is_err());
 
     let batches = model.batches();
-    batches.check(5000);
+    batches.assert_each_in_one_state(5000);
     assert_eq!(batches.set_aside.len(), 1024);
     assert_eq!(watch.status().state, crate::pump::LinkState::Refused);
 }
@@ -306,14 +322,14 @@ async fn if_every_batch_is_explicitly_rejected_the_link_stops_setting_batches_as
 #[test]
 fn a_queue_that_is_full_now_and_then_loses_no_batch() {
     for pattern in [&[0_usize][..], &[1], &[2], &[5], &[0, 1], &[1, 1, 0], &[1, 2, 0, 4], &[3, 1]] {
-        in_runtime(async {
-            let model = Model::with(100);
+        run_in_virtual_time(async {
+            let model = MockSource::with_batches(100);
             let capacities = pattern.iter().copied().cycle().take(200).collect();
-            let upstream = Upstream::new(&model, 20, Full::new(capacities));
+            let upstream = MockUpstream::new(&model, 20, IntermittentlyFullQueue::new(capacities));
 
             run_link(&model, &upstream, &CancellationToken::new()).await;
 
-            model.batches().check(100);
+            model.batches().assert_each_in_one_state(100);
             assert_eq!(model.batches().confirmed.len(), 100, "{pattern:?}");
         });
     }
@@ -321,67 +337,68 @@ fn a_queue_that_is_full_now_and_then_loses_no_batch() {
 
 #[test]
 fn after_a_poison_batch_the_window_grows_to_its_full_size() {
-    in_runtime(async {
-        let model = Model::with(2000);
-        let behavior = Widest { poison: Some(LeaseKey(3)), widest_late: 0 };
+    run_in_virtual_time(async {
+        let model = MockSource::with_batches(2000);
+        let behavior = PeakInFlightRecorder { poison: Some(LeaseKey(3)), peak_in_flight: 0 };
         let behavior = std::sync::Arc::new(parking_lot::Mutex::new(behavior));
-        let upstream = Upstream { model: model.clone(), window: 30, judge: behavior.clone() };
+        let upstream = MockUpstream { model: model.clone(), window: 30, behavior: behavior.clone() };
 
         run_link(&model, &upstream, &CancellationToken::new()).await;
 
         assert_eq!(model.batches().confirmed.len(), 2000);
-        assert_eq!(behavior.lock().widest_late, 30);
+        assert_eq!(behavior.lock().peak_in_flight, 30);
     });
 }
 
 /// Closes the session on one poison batch. After batch 1000 it confirms everything and records the peak number of
 /// batches in flight.
-struct Widest {
+struct PeakInFlightRecorder {
     poison: Option<LeaseKey>,
-    widest_late: usize,
+    peak_in_flight: usize,
 }
 
-impl Judge for Widest {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for PeakInFlightRecorder {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let next = *in_flight.first()?;
         if next > LeaseKey(1000) {
-            self.widest_late = self.widest_late.max(in_flight.len());
+            self.peak_in_flight = self.peak_in_flight.max(in_flight.len());
             self.poison = None;
         }
 
         if self.poison == Some(next) {
-            return Some(Act::End(SinkEnd::Error("malformed".into(), FaultKind::Other)));
+            return Some(UpstreamAction::Fail(SinkError::Upstream("malformed".into(), LinkErrorKind::Other)));
         }
-        Some(Act::Confirm(0))
+        Some(UpstreamAction::Confirm(0))
     }
 }
 
 /// Confirms each batch only after `delay`.
-struct Slow {
+struct ConfirmsAfterDelay {
     delay: Duration,
     is_pausing: bool,
 }
 
-impl Judge for Slow {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for ConfirmsAfterDelay {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.is_pausing = !self.is_pausing;
-        Some(if self.is_pausing { Act::Pause(self.delay) } else { Act::Confirm(0) })
+        Some(if self.is_pausing { UpstreamAction::Pause(self.delay) } else { UpstreamAction::Confirm(0) })
     }
 }
 
 /// Runs one session and stops it when its window is full.
-async fn stopped_session(model: &Model, response_delay: Duration) -> (End, Duration) {
-    let upstream = Upstream::new(model, 5, Slow { delay: response_delay, is_pausing: false });
+async fn run_and_stop_session(model: &MockSource, response_delay: Duration) -> (PumpExit, Duration) {
+    let upstream =
+        MockUpstream::new(model, 5, ConfirmsAfterDelay { delay: response_delay, is_pausing: false });
     let mut source = model.clone();
-    let mut sink = upstream.session();
+    let mut sink = upstream.open_session();
     let stop = CancellationToken::new();
     let start = Instant::now();
-    let mut detector = Blame::new(false);
-    let watch = watch();
+    let mut detector = PoisonDetector::new(false);
+    let watch = new_link_watch();
     let stopping = async {
         sleep(Duration::from_millis(1)).await;
         stop.cancel();
@@ -395,82 +412,82 @@ async fn stopped_session(model: &Model, response_delay: Duration) -> (End, Durat
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_pump_leases_no_more_and_waits_for_batches_in_flight() {
-    let model = Model::with(20);
-    let (end, _) = stopped_session(&model, Duration::from_secs(1)).await;
+    let model = MockSource::with_batches(20);
+    let (end, _) = run_and_stop_session(&model, Duration::from_secs(1)).await;
 
-    assert!(matches!(end, End::Stopped), "{end:?}");
+    assert!(matches!(end, PumpExit::Stopped), "{end:?}");
     let in_flight: Vec<_> = (0..5).map(LeaseKey).collect();
     assert_eq!(model.batches().confirmed, in_flight);
-    assert_eq!(model.batches().waiting.len(), 15);
+    assert_eq!(model.batches().queued.len(), 15);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_pump_does_not_wait_for_ever() {
-    let model = Model::with(20);
-    let (end, elapsed) = stopped_session(&model, LIMIT).await;
+    let model = MockSource::with_batches(20);
+    let (end, elapsed) = run_and_stop_session(&model, TEST_TIMEOUT).await;
 
-    assert!(matches!(end, End::Stopped), "{end:?}");
-    assert!(elapsed < GRACE * 2);
-    assert_eq!(model.batches().waiting.len(), 20);
+    assert!(matches!(end, PumpExit::Stopped), "{end:?}");
+    assert!(elapsed < STOP_GRACE_PERIOD * 2);
+    assert_eq!(model.batches().queued.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_closed_source_ends_the_pump_once_all_batches_are_confirmed() {
-    let model = Model::with(20);
-    let upstream = Upstream::new(&model, 5, Script(VecDeque::new()));
+    let model = MockSource::with_batches(20);
+    let upstream = MockUpstream::new(&model, 5, ScriptedUpstream(VecDeque::new()));
     let mut source = model.clone();
-    let mut sink = upstream.session();
-    let mut detector = Blame::new(false);
+    let mut sink = upstream.open_session();
+    let mut detector = PoisonDetector::new(false);
     let stop = CancellationToken::new();
 
-    let end = pump(&mut source, &mut sink, &mut detector, &watch(), &stop).await;
+    let end = pump(&mut source, &mut sink, &mut detector, &new_link_watch(), &stop).await;
 
-    assert!(matches!(end, End::Source(SourceEnd::Closed)), "{end:?}");
+    assert!(matches!(end, PumpExit::Source(SourceError::Closed)), "{end:?}");
     assert_eq!(model.batches().confirmed.len(), 20);
 }
 
 /// Reports no event before receipts are requested.
 #[derive(Default)]
-struct WaitsForHurry {
+struct DeferredReceiptSink {
     in_flight: VecDeque<Lease>,
     has_receipt_request: bool,
 }
 
-impl Sink for WaitsForHurry {
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
+impl Sink for DeferredReceiptSink {
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         self.in_flight.push_back(lease);
         Ok(())
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         if !self.has_receipt_request {
             return std::future::pending().await;
         }
 
         match self.in_flight.pop_front() {
-            Some(lease) => Ok(Event::Refused(lease, "seen".into())),
+            Some(lease) => Ok(SinkEvent::Rejected(lease, "seen".into())),
             None => std::future::pending().await,
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.in_flight.len() < 5
     }
 
-    fn hurry(&mut self) {
+    fn request_receipts(&mut self) {
         self.has_receipt_request = true;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_pump_hurries_its_sink() {
-    let model = Model::with(20);
+async fn a_stopping_pump_requests_receipts() {
+    let model = MockSource::with_batches(20);
     let stop = CancellationToken::new();
     let mut source = model.clone();
-    let mut sink = WaitsForHurry::default();
+    let mut sink = DeferredReceiptSink::default();
     let start = Instant::now();
-    let watch = watch();
-    let mut detector = Blame::new(false);
+    let watch = new_link_watch();
+    let mut detector = PoisonDetector::new(false);
 
     let pumping = pump(&mut source, &mut sink, &mut detector, &watch, &stop);
     let stopping = async {
@@ -479,64 +496,64 @@ async fn a_stopping_pump_hurries_its_sink() {
     };
     let (end, ()) = tokio::join!(pumping, stopping);
 
-    assert!(matches!(end, End::Stopped), "{end:?}");
+    assert!(matches!(end, PumpExit::Stopped), "{end:?}");
     assert_eq!(start.elapsed(), Duration::from_secs(3600));
     assert_eq!(model.batches().set_aside.len(), 5);
 }
 
 /// A sink whose `send` never returns.
-struct Blocked;
+struct BlockedSink;
 
-impl Sink for Blocked {
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
+impl Sink for BlockedSink {
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         let _held = lease;
         std::future::pending().await
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         std::future::pending().await
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         true
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_blocked_sink_does_not_delay_a_stop() {
-    let model = Model::with(20);
+    let model = MockSource::with_batches(20);
     let stop = CancellationToken::new();
-    let mut detector = Blame::new(false);
-    let watch = watch();
+    let mut detector = PoisonDetector::new(false);
+    let watch = new_link_watch();
     let mut source = model.clone();
-    let mut sink = Blocked;
+    let mut sink = BlockedSink;
 
     let pumping = pump(&mut source, &mut sink, &mut detector, &watch, &stop);
     let stopping = async {
         sleep(Duration::from_secs(30)).await;
         stop.cancel();
     };
-    let (end, ()) = tokio::join!(timeout(LIMIT, pumping), stopping);
+    let (end, ()) = tokio::join!(timeout(TEST_TIMEOUT, pumping), stopping);
 
-    assert!(matches!(end.expect("the test hangs"), End::Stopped));
-    model.batches().check(20);
-    assert_eq!(model.batches().waiting.len(), 20);
+    assert!(matches!(end.expect("the test hangs"), PumpExit::Stopped));
+    model.batches().assert_each_in_one_state(20);
+    assert_eq!(model.batches().queued.len(), 20);
 }
 
 /// Loses each batch the first time, and confirms it the second time.
-struct LosesOnce(BTreeSet<LeaseKey>);
+struct LosesEachBatchOnce(BTreeSet<LeaseKey>);
 
-impl Judge for LosesOnce {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for LosesEachBatchOnce {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let is_new = self.0.insert(*in_flight.first()?);
-        Some(if is_new { Act::Lose(0) } else { Act::Confirm(0) })
+        Some(if is_new { UpstreamAction::Lose(0) } else { UpstreamAction::Confirm(0) })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_lost_during_a_session_goes_back_to_its_source() {
-    let model = Model::with(20);
-    let upstream = Upstream::new(&model, 5, LosesOnce(BTreeSet::new()));
+    let model = MockSource::with_batches(20);
+    let upstream = MockUpstream::new(&model, 5, LosesEachBatchOnce(BTreeSet::new()));
 
     let watch = run_link(&model, &upstream, &CancellationToken::new()).await;
 

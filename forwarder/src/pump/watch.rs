@@ -3,8 +3,8 @@
 //! crate.
 
 mod lateness;
-mod speed;
 mod stall;
+mod throughput;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,36 +16,36 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
-use crate::clock::{Clock, Steady, Wall};
-use crate::duration::Rounded;
-use crate::fault::{Fault, LinkFault};
+use crate::clock::{Clock, SteadyTime, WallTime};
+use crate::duration::RoundedDuration;
+use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
-use crate::pump::flight::Flight;
-use crate::remote_write::LeftOut;
+use crate::pump::in_flight::InFlightTracker;
+use crate::remote_write::OmittedDataCounts;
 use crate::sink::FailedEndpoints;
-use lateness::Lateness;
-use speed::Speed;
+use lateness::LatenessDetector;
 use stall::StallDetector;
+use throughput::ThroughputMeter;
 
 /// A link is stalled if its next hop has not responded for this long while a batch was in flight.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// Maximum extension of [`STALLED_AFTER`] for a next hop that pauses regularly.
-const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum extension of [`STALL_TIMEOUT`] for a next hop that pauses regularly.
+const MAX_TOLERATED_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// The `stalled` and `refused` states clear once a link has had nothing to send for this long, for example because a
 /// limit dropped its backlog.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+const IDLE_RESET_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Receives a link's events. It must neither block nor call the link's [`LinkWatch`].
 pub trait LinkObserver: Send + Sync {
     /// The link went up or down. Called only on a change.
-    fn link_up(&self, up: bool);
+    fn on_up_changed(&self, up: bool);
     /// A session other than the first was established.
-    fn reconnected(&self);
+    fn on_reconnected(&self);
     /// The next hop has confirmed a batch of `lines`. `since_sent` is the time since the batch was sent.
     /// `age` is the time since its oldest line was accepted.
-    fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
+    fn on_confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
     /// The next hop confirmed a request from which these parts were omitted, because it accepts only lines.
-    fn left_out(&self, _omissions: LeftOut) {}
+    fn on_omitted(&self, _omissions: OmittedDataCounts) {}
 }
 
 /// The state of a link.
@@ -84,9 +84,9 @@ pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
     /// When this state began. For a stalled link, when confirmations stopped.
-    pub since: Wall,
+    pub since: WallTime,
     /// Whether a few batches are getting through although the link is stalled.
-    pub trickles: bool,
+    pub is_trickling: bool,
     /// Number of sent batches that are awaiting a response.
     pub in_flight_batches: usize,
     /// How long the oldest of them has been in flight.
@@ -98,7 +98,7 @@ pub struct LinkStatus {
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
     /// The cause of that error.
-    pub fault: LinkFault,
+    pub fault: LinkErrorCause,
     /// The failed addresses in a list of Graphite endpoints, each with the time since it failed.
     pub failed_endpoints: Vec<(String, Duration)>,
     /// Sessions after the first one.
@@ -110,63 +110,63 @@ pub struct LinkStatus {
     /// Batches that were set aside.
     pub set_aside_batches: u64,
     /// The number of samples omitted because they cannot be written as lines, and when that last happened.
-    pub left_out: Option<(u64, Wall)>,
+    pub omitted_samples: Option<(u64, WallTime)>,
 }
 
 /// Tracks one link. Clones track the same link.
 #[derive(Clone)]
 pub struct LinkWatch {
-    inner: Arc<Inner>,
+    inner: Arc<SharedLinkWatch>,
     /// The fresh lane determines the link state, because the backlog lane is not always connected.
     lane: Lane,
 }
 
-struct Inner {
+struct SharedLinkWatch {
     name: String,
     clock: Clock,
     observer: Arc<dyn LinkObserver>,
-    flight: Flight,
-    data: Mutex<WatchData>,
-    session_began: Notify,
+    in_flight: InFlightTracker,
+    data: Mutex<LinkWatchData>,
+    session_started: Notify,
 }
 
 #[derive(Default)]
-struct WatchData {
+struct LinkWatchData {
     status: LinkStatus,
     /// When the state began.
-    since: Steady,
+    since: SteadyTime,
     /// Whether any session has been established, so that the next one is a reconnect.
-    stood_before: bool,
+    has_connected_before: bool,
     /// Whether the fresh lane has a session.
-    stands: bool,
+    has_session: bool,
     /// When the next hop last confirmed a batch.
-    confirmed_at: Option<Steady>,
+    confirmed_at: Option<SteadyTime>,
     /// When the link became idle: connected, with nothing to send.
     idle_since: Option<Instant>,
-    detector: StallDetector,
-    lateness: Lateness,
-    speed: Speed,
+    stall_detector: StallDetector,
+    lateness: LatenessDetector,
+    throughput: ThroughputMeter,
     failed_endpoints: FailedEndpoints,
-    outage: LogThrottle,
-    stalls: LogThrottle,
-    set_asides: LogThrottle,
+    outage_log: LogThrottle,
+    stall_log: LogThrottle,
+    set_aside_log: LogThrottle,
     /// Failures of the connection that drains the backlog.
-    backlog_outage: LogThrottle,
+    backlog_outage_log: LogThrottle,
     /// The confirmed batch count of both lanes when the backlog connection last failed.
-    confirmed_at_failure: Option<u64>,
+    confirmed_batches_at_failure: Option<u64>,
 }
 
 impl LinkWatch {
     /// Creates the watch for a link that has not tried to connect yet.
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
-        let data = Mutex::new(WatchData { since: clock.steady(), ..WatchData::default() });
-        let inner = Arc::new(Inner {
+        let data = Mutex::new(LinkWatchData { since: clock.steady(), ..LinkWatchData::default() });
+        let inner = Arc::new(SharedLinkWatch {
             name: name.to_owned(),
             clock,
             observer,
-            flight: Flight::default(),
+            in_flight: InFlightTracker::default(),
             data,
-            session_began: Notify::new(),
+            session_started: Notify::new(),
         });
         Self { inner, lane: Lane::Fresh }
     }
@@ -178,8 +178,8 @@ impl LinkWatch {
 
     /// Sets when the next hop last confirmed a batch before this process started.
     /// Until a session is established, the link counts as down since then.
-    pub fn confirmed_before(self, confirmed_at: Option<Wall>) -> Self {
-        let mut data = self.data();
+    pub fn with_last_confirmation(self, confirmed_at: Option<WallTime>) -> Self {
+        let mut data = self.lock_data();
         data.confirmed_at = confirmed_at.map(|time| self.inner.clock.read().to_steady(time));
         if let Some(confirmed_at) = data.confirmed_at {
             data.since = confirmed_at;
@@ -189,22 +189,22 @@ impl LinkWatch {
     }
 
     /// Reports the link as paused since this time. The link must not run until [`Self::resume`] is called.
-    pub fn pause(&self, since: Wall) {
-        self.begin_anew(LinkState::Paused, self.inner.clock.read().to_steady(since));
+    pub fn pause(&self, since: WallTime) {
+        self.reset_state(LinkState::Paused, self.inner.clock.read().to_steady(since));
     }
 
     /// Ends a pause. The link is down until it has a session.
     pub fn resume(&self) {
-        self.begin_anew(LinkState::Down, self.inner.clock.steady());
+        self.reset_state(LinkState::Down, self.inner.clock.steady());
     }
 
     /// Clears the error state of a stopped link, but keeps its counters.
-    fn begin_anew(&self, state: LinkState, since: Steady) {
-        let mut data = self.data();
+    fn reset_state(&self, state: LinkState, since: SteadyTime) {
+        let mut data = self.lock_data();
         let status =
-            LinkStatus { state, last_error: None, fault: LinkFault::default(), ..data.status.clone() };
-        *data = WatchData { status, since, ..WatchData::default() };
-        self.inner.flight.answered();
+            LinkStatus { state, last_error: None, fault: LinkErrorCause::default(), ..data.status.clone() };
+        *data = LinkWatchData { status, since, ..LinkWatchData::default() };
+        self.inner.in_flight.reset_silence();
     }
 
     /// The link's name.
@@ -214,13 +214,13 @@ impl LinkWatch {
 
     /// Whether a session is established, even if the next hop has not accepted a batch recently.
     pub fn has_session(&self) -> bool {
-        self.data().stands
+        self.lock_data().has_session
     }
 
     /// Waits until [`Self::has_session`]. Cancel-safe.
-    pub async fn session(&self) {
+    pub async fn wait_for_session(&self) {
         // Register before checking, so that a session that starts in between is not missed.
-        let session_started = self.inner.session_began.notified();
+        let session_started = self.inner.session_started.notified();
         if !self.has_session() {
             session_started.await;
         }
@@ -228,15 +228,15 @@ impl LinkWatch {
 
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
-        let data = self.data();
+        let data = self.lock_data();
         LinkStatus {
-            trickles: data.detector.trickles(),
+            is_trickling: data.stall_detector.is_trickling(),
             since: self.inner.clock.read().to_wall(data.since),
-            in_flight_batches: self.inner.flight.len(),
-            oldest_in_flight: self.inner.flight.oldest(),
+            in_flight_batches: self.inner.in_flight.len(),
+            oldest_in_flight: self.inner.in_flight.oldest_age(),
             late_by: data.lateness.late_by(Instant::now()),
             failed_endpoints: data.failed_endpoints.list(),
-            slow_rate: data.speed.slow_rate(),
+            slow_rate: data.throughput.slow_rate(),
             ..data.status.clone()
         }
     }
@@ -244,26 +244,26 @@ impl LinkWatch {
     /// Detects the start and end of a stall. Call this about once per second. `late_lines` is the link's backlog, or 0
     /// if none of it has been waiting long.
     pub fn tick(&self, late_lines: u64) {
-        let mut data = self.data();
-        let has_session = data.stands;
-        let is_idle = self.inner.flight.is_empty();
+        let mut data = self.lock_data();
+        let has_session = data.has_session;
+        let is_idle = self.inner.in_flight.is_empty();
 
-        let is_unresponsive = has_session && !is_idle && self.is_silent();
+        let is_unresponsive = has_session && !is_idle && self.is_unresponsive();
         if is_unresponsive && data.status.state != LinkState::Refused {
-            self.fell_silent(&mut data);
+            self.on_unresponsive(&mut data);
         }
 
-        let has_backpressure = !is_idle && self.inner.flight.is_full();
+        let has_backpressure = !is_idle && self.inner.in_flight.is_any_sink_full();
         let confirmed_lines = data.status.confirmed_lines;
-        data.speed.note(has_backpressure, confirmed_lines, Instant::now());
+        data.throughput.record_sample(has_backpressure, confirmed_lines, Instant::now());
 
-        let has_recovered = data.detector.tick(late_lines, has_session && is_idle, Instant::now());
+        let has_recovered = data.stall_detector.tick(late_lines, has_session && is_idle, Instant::now());
         if has_recovered {
-            if let Some(stall) = data.stalls.recovered(Instant::now()) {
-                tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop is responding again");
+            if let Some(stall) = data.stall_log.record_recovery(Instant::now()) {
+                tracing::info!(link = self.name(), lasted = %RoundedDuration(stall.duration), "the next hop is responding again");
             }
             if has_session && data.status.state == LinkState::Stalled {
-                self.show_session(&mut data);
+                self.set_up_or_stalled(&mut data);
             }
         }
 
@@ -274,219 +274,219 @@ impl LinkWatch {
         }
     }
 
-    /// Clears the `stalled` and `refused` states once the link has had nothing to send for [`IDLE_MAX`].
-    fn on_idle_tick(&self, data: &mut WatchData) {
+    /// Clears the `stalled` and `refused` states once the link has had nothing to send for [`IDLE_RESET_TIMEOUT`].
+    fn on_idle_tick(&self, data: &mut LinkWatchData) {
         let idle_since = *data.idle_since.get_or_insert_with(Instant::now);
-        if idle_since.elapsed() < IDLE_MAX {
+        if idle_since.elapsed() < IDLE_RESET_TIMEOUT {
             return;
         }
 
         data.idle_since = None;
-        self.inner.flight.answered();
-        data.detector = StallDetector::default();
-        data.stalls.recovered(Instant::now());
-        self.show_session(data);
+        self.inner.in_flight.reset_silence();
+        data.stall_detector = StallDetector::default();
+        data.stall_log.record_recovery(Instant::now());
+        self.set_up_or_stalled(data);
     }
 
     /// Reports the failed `endpoints` of a new session.
-    pub(crate) fn show_failed(&self, endpoints: FailedEndpoints) {
+    pub(crate) fn set_failed_endpoints(&self, endpoints: FailedEndpoints) {
         if self.lane == Lane::Fresh {
-            self.data().failed_endpoints = endpoints;
+            self.lock_data().failed_endpoints = endpoints;
         }
     }
 
     /// The batches in flight, for the link's pump.
-    pub(crate) fn flight(&self) -> Flight {
-        self.inner.flight.in_lane(self.lane)
+    pub(crate) fn in_flight_tracker(&self) -> InFlightTracker {
+        self.inner.in_flight.for_lane(self.lane)
     }
 
     /// Records that a session was established. `rejects_all` means that the upstream has recently rejected everything. The
     /// link then keeps that state until a batch is confirmed.
-    pub(crate) fn stands(&self, rejects_all: bool) {
-        let mut data = self.data();
+    pub(crate) fn on_connected(&self, rejects_all: bool) {
+        let mut data = self.lock_data();
         if self.lane == Lane::Backlog {
-            data.backlog_outage.recovered(Instant::now());
+            data.backlog_outage_log.record_recovery(Instant::now());
             return;
         }
 
-        if data.stood_before {
+        if data.has_connected_before {
             data.status.reconnects += 1;
-            self.inner.observer.reconnected();
+            self.inner.observer.on_reconnected();
         }
-        data.stood_before = true;
-        data.stands = true;
-        self.inner.session_began.notify_waiters();
+        data.has_connected_before = true;
+        data.has_session = true;
+        self.inner.session_started.notify_waiters();
 
         if rejects_all {
-            self.change(&mut data, LinkState::Refused);
-        } else if self.is_silent() {
-            self.fell_silent(&mut data);
+            self.set_state(&mut data, LinkState::Refused);
+        } else if self.is_unresponsive() {
+            self.on_unresponsive(&mut data);
         } else {
-            self.show_session(&mut data);
+            self.set_up_or_stalled(&mut data);
         }
     }
 
     /// Records that a connection attempt or session failed with `error`.
-    pub(crate) fn failed(&self, error: &dyn Fault, rejects_all: bool) {
-        let mut message = describe(error);
+    pub(crate) fn on_failure(&self, error: &dyn ClassifyLinkError, rejects_all: bool) {
+        let mut message = format_error_chain(error);
         if rejects_all {
             message.insert_str(0, "every batch is rejected: ");
         }
 
-        let mut data = self.data();
-        data.status.fault = error.fault();
+        let mut data = self.lock_data();
+        data.status.fault = error.classify();
         if self.lane == Lane::Backlog {
             self.on_backlog_failure(&mut data, message, rejects_all);
             return;
         }
 
-        if let Some(outage) = data.outage.failed(Instant::now(), &message) {
+        if let Some(outage) = data.outage_log.record_failure(Instant::now(), &message) {
             let link = self.name();
             let attempts = outage.attempts;
-            let lasted = Rounded(outage.lasted);
+            let lasted = RoundedDuration(outage.duration);
             tracing::warn!(link, attempts, %lasted, error = message, "the link is down");
         }
         data.status.last_error = Some(message);
 
-        let had_session = data.stands;
-        data.stands = false;
+        let had_session = data.has_session;
+        data.has_session = false;
         if rejects_all {
-            self.change(&mut data, LinkState::Refused);
+            self.set_state(&mut data, LinkState::Refused);
             return;
         }
 
         if had_session {
-            data.detector.session_failed(self.inner.clock.steady());
+            data.stall_detector.on_session_failed(self.inner.clock.steady());
         }
-        match data.detector.stalled_since() {
+        match data.stall_detector.stalled_since() {
             // The next attempt shows whether the next hop can be reached.
-            Some(since) if had_session => self.stalled(&mut data, since),
-            _ => self.change(&mut data, LinkState::Down),
+            Some(since) if had_session => self.set_stalled(&mut data, since),
+            _ => self.set_state(&mut data, LinkState::Down),
         }
     }
 
     /// Records a failure of the backlog connection, which does not take the link down.
-    fn on_backlog_failure(&self, data: &mut WatchData, message: String, rejects_all: bool) {
-        if data.backlog_outage.failed(Instant::now(), &message).is_some() {
+    fn on_backlog_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
+        if data.backlog_outage_log.record_failure(Instant::now(), &message).is_some() {
             tracing::warn!(link = self.name(), error = message, "the backlog connection failed");
         }
         data.status.last_error = Some(message);
 
         let confirmed_batches = data.status.confirmed_batches;
-        let has_made_no_progress = data.confirmed_at_failure == Some(confirmed_batches);
-        data.confirmed_at_failure = Some(confirmed_batches);
+        let has_made_no_progress = data.confirmed_batches_at_failure == Some(confirmed_batches);
+        data.confirmed_batches_at_failure = Some(confirmed_batches);
 
         // A next hop that accepts fresh batches is not rejecting everything.
-        if rejects_all && has_made_no_progress && data.stands {
-            self.change(data, LinkState::Refused);
+        if rejects_all && has_made_no_progress && data.has_session {
+            self.set_state(data, LinkState::Refused);
         }
     }
 
     /// Records that the link was stopped on request.
-    pub(crate) fn stopped(&self) {
+    pub(crate) fn on_stopped(&self) {
         if self.lane == Lane::Backlog {
             return;
         }
-        self.change(&mut self.data(), LinkState::Down);
+        self.set_state(&mut self.lock_data(), LinkState::Down);
     }
 
     /// Records that these parts were omitted from a confirmed batch.
-    pub(crate) fn left_out(&self, omissions: LeftOut) {
-        if omissions != LeftOut::default() {
-            self.inner.observer.left_out(omissions);
+    pub(crate) fn on_omitted(&self, omissions: OmittedDataCounts) {
+        if omissions != OmittedDataCounts::default() {
+            self.inner.observer.on_omitted(omissions);
         }
 
         let omitted_samples = omissions.histograms + omissions.long_samples;
         if omitted_samples > 0 {
-            let mut data = self.data();
-            let previous_total = data.status.left_out.map_or(0, |(total, _)| total);
-            data.status.left_out = Some((previous_total + omitted_samples, self.inner.clock.now()));
+            let mut data = self.lock_data();
+            let previous_total = data.status.omitted_samples.map_or(0, |(total, _)| total);
+            data.status.omitted_samples = Some((previous_total + omitted_samples, self.inner.clock.now()));
         }
     }
 
     /// Records that the next hop confirmed a batch.
-    pub(crate) fn confirmed(&self, batch: &SentBatch, latency: Duration) {
-        let mut data = self.data();
+    pub(crate) fn on_confirmed(&self, batch: &SentBatch, latency: Duration) {
+        let mut data = self.lock_data();
         data.status.confirmed_batches += 1;
         data.status.confirmed_lines += batch.lines;
         let now = self.inner.clock.read();
         data.confirmed_at = Some(now.steady());
 
-        self.answered(&mut data);
+        self.on_response(&mut data);
         if data.status.state == LinkState::Refused {
-            self.show_session(&mut data);
+            self.set_up_or_stalled(&mut data);
         }
 
         let age = now.wall.since(batch.accepted_at);
-        data.lateness.confirmed(age, Instant::now());
-        self.inner.observer.confirmed(batch.lines, latency, age);
+        data.lateness.on_confirmed(age, Instant::now());
+        self.inner.observer.on_confirmed(batch.lines, latency, age);
     }
 
     /// Records that a batch was set aside.
-    pub(crate) fn set_aside(&self, reason: &str) {
-        let mut data = self.data();
+    pub(crate) fn on_set_aside(&self, reason: &str) {
+        let mut data = self.lock_data();
         data.status.set_aside_batches += 1;
-        self.answered(&mut data);
+        self.on_response(&mut data);
 
-        if data.set_asides.failed(Instant::now(), reason).is_some() {
+        if data.set_aside_log.record_failure(Instant::now(), reason).is_some() {
             let link = self.name();
             let batches = data.status.set_aside_batches;
             tracing::warn!(link, batches, reason, "batches were set aside");
         }
     }
 
-    fn is_silent(&self) -> bool {
-        let tolerated_pause = self.inner.flight.usual_pause().min(PAUSE_MAX);
-        self.inner.flight.silence() >= STALLED_AFTER + tolerated_pause
+    fn is_unresponsive(&self) -> bool {
+        let tolerated_pause = self.inner.in_flight.usual_pause().min(MAX_TOLERATED_PAUSE);
+        self.inner.in_flight.silence_duration() >= STALL_TIMEOUT + tolerated_pause
     }
 
-    fn fell_silent(&self, data: &mut WatchData) {
-        let silence = self.inner.flight.silence();
+    fn on_unresponsive(&self, data: &mut LinkWatchData) {
+        let silence = self.inner.in_flight.silence_duration();
         if data.status.state == LinkState::Up {
-            let should_log = data.stalls.failed(Instant::now(), "stalled").is_some();
+            let should_log = data.stall_log.record_failure(Instant::now(), "stalled").is_some();
             if should_log {
                 tracing::warn!(
                     link = self.name(),
-                    in_flight_batches = self.inner.flight.len(),
-                    silence = %Rounded(silence),
+                    in_flight_batches = self.inner.in_flight.len(),
+                    silence = %RoundedDuration(silence),
                     "the next hop is not acknowledging batches; check whether it is hung or its disk is full"
                 );
             }
         }
 
         let stalled_since = data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence);
-        data.detector.fell_silent(stalled_since);
-        self.show_session(data);
+        data.stall_detector.on_unresponsive(stalled_since);
+        self.set_up_or_stalled(data);
     }
 
-    fn stalled(&self, data: &mut WatchData, since: Steady) {
-        self.change(data, LinkState::Stalled);
+    fn set_stalled(&self, data: &mut LinkWatchData, since: SteadyTime) {
+        self.set_state(data, LinkState::Stalled);
         data.since = since;
     }
 
     /// Records that the next hop responded to a batch.
-    fn answered(&self, data: &mut WatchData) {
-        self.inner.flight.answered();
-        data.detector.answered();
+    fn on_response(&self, data: &mut LinkWatchData) {
+        self.inner.in_flight.reset_silence();
+        data.stall_detector.on_response();
     }
 
     /// Sets the state of a connected link that is not rejecting batches: up, unless it is still stalled.
-    fn show_session(&self, data: &mut WatchData) {
-        if let Some(since) = data.detector.stalled_since() {
-            self.stalled(data, since);
+    fn set_up_or_stalled(&self, data: &mut LinkWatchData) {
+        if let Some(since) = data.stall_detector.stalled_since() {
+            self.set_stalled(data, since);
             return;
         }
 
-        if let Some(outage) = data.outage.recovered(Instant::now()) {
+        if let Some(outage) = data.outage_log.record_recovery(Instant::now()) {
             let link = self.name();
             let attempts = outage.attempts;
-            let lasted = Rounded(outage.lasted);
+            let lasted = RoundedDuration(outage.duration);
             tracing::info!(link, attempts, %lasted, "the link is up again");
         }
-        self.change(data, LinkState::Up);
+        self.set_state(data, LinkState::Up);
     }
 
-    fn change(&self, data: &mut WatchData, state: LinkState) {
+    fn set_state(&self, data: &mut LinkWatchData, state: LinkState) {
         let previous_state = data.status.state;
         if previous_state == state {
             return;
@@ -498,11 +498,11 @@ impl LinkWatch {
         let was_up = previous_state == LinkState::Up;
         let is_up = state == LinkState::Up;
         if was_up != is_up {
-            self.inner.observer.link_up(is_up);
+            self.inner.observer.on_up_changed(is_up);
         }
     }
 
-    fn data(&self) -> MutexGuard<'_, WatchData> {
+    fn lock_data(&self) -> MutexGuard<'_, LinkWatchData> {
         // The data is plain numbers and strings, so a panic leaves it usable.
         self.inner.data.lock()
     }
@@ -512,17 +512,17 @@ impl LinkWatch {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentBatch {
     pub(crate) lines: u64,
-    accepted_at: Wall,
+    accepted_at: WallTime,
 }
 
 impl SentBatch {
-    pub(crate) fn of(batch: &Batch) -> Self {
-        Self { lines: batch.lines(), accepted_at: batch.accepted().first }
+    pub(crate) fn from_batch(batch: &Batch) -> Self {
+        Self { lines: batch.lines(), accepted_at: batch.accepted_period().first }
     }
 }
 
 /// Formats an error and its causes on one line.
-fn describe(error: &dyn Error) -> String {
+fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -10,7 +10,7 @@ const CUSTOM_BUCKETS_SCHEMA: i32 = -53;
 
 /// `prometheus.Histogram`. Its counts are either all integers or all floats.
 #[derive(Clone, Message)]
-pub(super) struct Histogram {
+pub(super) struct RemoteWriteHistogram {
     #[prost(uint64, tag = "1")]
     count: u64,
     #[prost(double, optional, tag = "2")]
@@ -22,13 +22,13 @@ pub(super) struct Histogram {
     #[prost(uint64, tag = "6")]
     zero_count: u64,
     #[prost(message, repeated, tag = "8")]
-    negative_spans: Vec<Span>,
+    negative_spans: Vec<BucketSpan>,
     #[prost(sint64, repeated, tag = "9")]
     negative_deltas: Vec<i64>,
     #[prost(double, repeated, tag = "10")]
     negative_counts: Vec<f64>,
     #[prost(message, repeated, tag = "11")]
-    positive_spans: Vec<Span>,
+    positive_spans: Vec<BucketSpan>,
     #[prost(sint64, repeated, tag = "12")]
     positive_deltas: Vec<i64>,
     #[prost(double, repeated, tag = "13")]
@@ -38,15 +38,15 @@ pub(super) struct Histogram {
 }
 
 #[derive(Clone, Message)]
-struct Span {
+struct BucketSpan {
     #[prost(sint32, tag = "1")]
     offset: i32,
     #[prost(uint32, tag = "2")]
     length: u32,
 }
 
-impl Histogram {
-    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
+impl RemoteWriteHistogram {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         Self::decode(bytes).ok()
     }
 
@@ -63,7 +63,11 @@ impl Histogram {
             return false;
         }
 
-        if self.float_count.is_some() { self.has_valid_floats() } else { self.has_valid_integers() }
+        if self.float_count.is_some() {
+            self.has_valid_float_counts()
+        } else {
+            self.has_valid_integer_counts()
+        }
     }
 
     fn has_valid_bounds(&self) -> bool {
@@ -80,21 +84,21 @@ impl Histogram {
     }
 
     /// Float counts need not add up, because of rounding.
-    fn has_valid_floats(&self) -> bool {
-        covers(&self.negative_spans, self.negative_counts.len())
-            && covers(&self.positive_spans, self.positive_counts.len())
+    fn has_valid_float_counts(&self) -> bool {
+        spans_cover_buckets(&self.negative_spans, self.negative_counts.len())
+            && spans_cover_buckets(&self.positive_spans, self.positive_counts.len())
             && !self.negative_counts.iter().chain(&self.positive_counts).any(|&count| count < 0.0)
     }
 
-    fn has_valid_integers(&self) -> bool {
-        let has_valid_spans = covers(&self.negative_spans, self.negative_deltas.len())
-            && covers(&self.positive_spans, self.positive_deltas.len());
+    fn has_valid_integer_counts(&self) -> bool {
+        let has_valid_spans = spans_cover_buckets(&self.negative_spans, self.negative_deltas.len())
+            && spans_cover_buckets(&self.positive_spans, self.positive_deltas.len());
         if !has_valid_spans {
             return false;
         }
 
-        let Some(subtotal) = add_buckets(self.zero_count, &self.negative_deltas) else { return false };
-        let Some(total) = add_buckets(subtotal, &self.positive_deltas) else { return false };
+        let Some(subtotal) = add_bucket_counts(self.zero_count, &self.negative_deltas) else { return false };
+        let Some(total) = add_bucket_counts(subtotal, &self.positive_deltas) else { return false };
 
         // An observation of NaN is counted, but is in no bucket.
         if self.sum.is_nan() { total <= self.count } else { total == self.count }
@@ -102,14 +106,14 @@ impl Histogram {
 }
 
 /// Whether `spans` are in order and describe this many `buckets`.
-fn covers(spans: &[Span], buckets: usize) -> bool {
+fn spans_cover_buckets(spans: &[BucketSpan], buckets: usize) -> bool {
     let is_ordered = spans.iter().skip(1).all(|span| span.offset >= 0);
     let total_length: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
     is_ordered && total_length == buckets as u64
 }
 
 /// Adds delta-encoded bucket counts to `total`. Returns `None` if a count is negative.
-fn add_buckets(mut total: u64, deltas: &[i64]) -> Option<u64> {
+fn add_bucket_counts(mut total: u64, deltas: &[i64]) -> Option<u64> {
     let mut count = 0_i64;
     for &delta in deltas {
         count = count.checked_add(delta)?;
@@ -124,24 +128,27 @@ mod tests {
 
     #[test]
     fn buckets_must_agree_with_the_spans_the_schema_and_the_count() {
-        let base = || Histogram {
+        let base = || RemoteWriteHistogram {
             count: 5,
-            positive_spans: vec![Span { offset: 0, length: 2 }],
+            positive_spans: vec![BucketSpan { offset: 0, length: 2 }],
             positive_deltas: vec![3, -1],
-            ..Histogram::default()
+            ..RemoteWriteHistogram::default()
         };
 
         assert!(base().is_valid());
-        assert!(Histogram { count: 6, sum: f64::NAN, ..base() }.is_valid());
-        assert!(Histogram { schema: -53, custom_bounds: vec![0.5], ..base() }.is_valid());
-        assert!(Histogram { float_count: Some(9.0), positive_counts: vec![1.0, 2.0], ..base() }.is_valid());
+        assert!(RemoteWriteHistogram { count: 6, sum: f64::NAN, ..base() }.is_valid());
+        assert!(RemoteWriteHistogram { schema: -53, custom_bounds: vec![0.5], ..base() }.is_valid());
+        assert!(
+            RemoteWriteHistogram { float_count: Some(9.0), positive_counts: vec![1.0, 2.0], ..base() }
+                .is_valid()
+        );
 
-        assert!(!Histogram { count: 6, ..base() }.is_valid());
-        assert!(!Histogram { count: 4, sum: f64::NAN, ..base() }.is_valid());
-        assert!(!Histogram { positive_deltas: vec![6, -7], ..base() }.is_valid());
-        assert!(!Histogram { positive_deltas: vec![5], ..base() }.is_valid());
-        assert!(!Histogram { schema: -5, ..base() }.is_valid());
-        assert!(!Histogram { schema: -53, custom_bounds: vec![2.0, 1.0], ..base() }.is_valid());
-        assert!(!Histogram { float_count: Some(5.0), ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { count: 6, ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { count: 4, sum: f64::NAN, ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { positive_deltas: vec![6, -7], ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { positive_deltas: vec![5], ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { schema: -5, ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { schema: -53, custom_bounds: vec![2.0, 1.0], ..base() }.is_valid());
+        assert!(!RemoteWriteHistogram { float_count: Some(5.0), ..base() }.is_valid());
     }
 }

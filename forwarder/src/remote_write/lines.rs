@@ -4,36 +4,45 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use topology::exporter_label;
-use topology::exporter_label::sample::{split_value, write_sample};
+use topology::exporter_label::sample::{split_non_finite_value, write_sample};
 use topology::model::{self, LabelTemplate};
 
-use super::protobuf::{put_fixed64, put_number};
+use super::protobuf::{put_fixed64_field, put_varint_field};
 use super::schema::{self, short_tag};
-use super::{Item, Label, LeftOut, Malformed, NAME, Point, Series};
-use crate::sizes::LINE_BYTES_MAX;
+use super::{
+    LabelPair, MalformedProtobufError, NAME_LABEL, OmittedDataCounts, RemoteWriteItem, RemoteWriteSeries,
+    SamplePoint,
+};
+use crate::sizes::MAX_LINE_BYTES;
 
 /// The maximum length of a line after the series name.
-const SAMPLE_BYTES_MAX: usize = 56;
-const MAX_LINE_BYTES_WITH_NEWLINE: usize = LINE_BYTES_MAX + 1;
-const NAME_TEXT: &str = "__name__";
+const MAX_SAMPLE_BYTES: usize = 56;
+const MAX_LINE_BYTES_WITH_NEWLINE: usize = MAX_LINE_BYTES + 1;
+const NAME_LABEL_STR: &str = "__name__";
 
 /// The maximum length of a line whose series name is `name_bytes` long.
-pub(super) fn line_bytes_max(name_bytes: usize) -> usize {
-    (name_bytes + SAMPLE_BYTES_MAX).min(MAX_LINE_BYTES_WITH_NEWLINE)
+pub(super) fn max_line_bytes(name_bytes: usize) -> usize {
+    (name_bytes + MAX_SAMPLE_BYTES).min(MAX_LINE_BYTES_WITH_NEWLINE)
 }
 
 /// Appends one line per float sample in `item`. Returns counts of the omitted data.
-pub(super) fn write(item: &Item<'_>, text: &mut String) -> Result<LeftOut, Malformed> {
-    let Item::Series(series) = item else { return Ok(LeftOut { metadata: 1, ..LeftOut::default() }) };
+pub(super) fn write_item_as_lines(
+    item: &RemoteWriteItem<'_>,
+    text: &mut String,
+) -> Result<OmittedDataCounts, MalformedProtobufError> {
+    let RemoteWriteItem::Series(series) = item else {
+        return Ok(OmittedDataCounts { metadata: 1, ..OmittedDataCounts::default() });
+    };
 
-    let mut omitted = LeftOut { exemplars: series.exemplars.len() as u64, ..LeftOut::default() };
+    let mut omitted =
+        OmittedDataCounts { exemplars: series.exemplars.len() as u64, ..OmittedDataCounts::default() };
     if series.metadata.is_some() {
         omitted.metadata = 1;
     }
 
-    let name = series.name().ok_or(Malformed)?;
+    let name = series.tagged_name().ok_or(MalformedProtobufError)?;
     for point in &series.points {
-        let Some(bits) = point.float else {
+        let Some(bits) = point.float_bits else {
             omitted.histograms += 1;
             continue;
         };
@@ -50,34 +59,34 @@ pub(super) fn write(item: &Item<'_>, text: &mut String) -> Result<LeftOut, Malfo
 }
 
 /// Appends an entry for each of the stored `lines`. `templates` extract labels from dotted names.
-pub(crate) fn read(
+pub(crate) fn encode_lines_as_entries(
     lines: &[u8],
     templates: &[LabelTemplate],
     entries: &mut Vec<u8>,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedProtobufError> {
     let mut bytes = Vec::new();
-    for line in str::from_utf8(lines).map_err(|_| Malformed)?.lines() {
-        let (name, value, time_ms) = fields(line).ok_or(Malformed)?;
+    for line in str::from_utf8(lines).map_err(|_| MalformedProtobufError)?.lines() {
+        let (name, value, time_ms) = parse_line(line).ok_or(MalformedProtobufError)?;
 
         bytes.clear();
         // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
-        put_fixed64(short_tag(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
-        put_number(short_tag(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
-        let point = Point { float: Some(value.to_bits()), time_ms, bytes: &bytes };
+        put_fixed64_field(short_tag(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
+        put_varint_field(short_tag(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), &mut bytes);
+        let point = SamplePoint { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
 
-        let labels = labels_of(name, templates);
-        Series::default().with_labels(&labels).write(Some(&point), &[], None, entries);
+        let labels = labels_from_series_name(name, templates);
+        RemoteWriteSeries::default().with_labels(&labels).encode_entry(Some(&point), &[], None, entries);
     }
     Ok(())
 }
 
 /// Parses a line into series name, value, and timestamp in ms since the Unix epoch.
-fn fields(line: &str) -> Option<(&str, f64, i64)> {
+fn parse_line(line: &str) -> Option<(&str, f64, i64)> {
     let (rest, timestamp) = line.rsplit_once(' ')?;
     let (name_text, value_text) = rest.rsplit_once(' ')?;
 
     // A non-finite value is stored in a tag of the name.
-    let (name, value) = match split_value(name_text) {
+    let (name, value) = match split_non_finite_value(name_text) {
         Some(name_and_value) => name_and_value,
         None => (name_text, value_text.parse().ok()?),
     };
@@ -100,20 +109,20 @@ fn parse_timestamp_ms(timestamp: &str) -> Option<i64> {
 /// label from the path gets a prefix, as in Prometheus. A tag can never override the metric name.
 ///
 /// Names received by remote write are preserved.
-pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
+pub fn labels_from_series_name(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
     let mut parts = name.split(';');
     let path = parts.next().unwrap_or_default();
-    let is_verbatim = parts.clone().any(exporter_label::is_verbatim);
-    let path = if is_verbatim { exporter_label::sample::decoded_path(path) } else { path.into() };
+    let is_verbatim = parts.clone().any(exporter_label::is_verbatim_tag);
+    let path = if is_verbatim { exporter_label::sample::decode_verbatim_path(path) } else { path.into() };
 
     let template_match =
-        if is_verbatim { None } else { templates.iter().find_map(|template| template.read(&path)) };
+        if is_verbatim { None } else { templates.iter().find_map(|template| template.extract_series(&path)) };
     let series =
-        template_match.unwrap_or_else(|| model::Series { name: path.to_string(), labels: Vec::new() });
+        template_match.unwrap_or_else(|| model::LabeledSeries { name: path.to_string(), labels: Vec::new() });
     let path_labels = series.labels.iter().map(|&(label, value)| (label.to_owned(), value.to_owned()));
 
     // As in Graphite, the last of two tags with the same name wins.
-    let tags: BTreeMap<_, _> = exporter_label::labels(parts).collect();
+    let tags: BTreeMap<_, _> = exporter_label::decode_labels(parts).collect();
     let tag_labels = tags.into_iter().map(|(tag, value)| {
         let label = label_name_for_tag(tag, is_verbatim);
         let collides = series.labels.iter().any(|(path_label, _)| *path_label == label);
@@ -121,49 +130,52 @@ pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String
         (label, value.into_owned())
     });
 
-    with_name(series.name, path_labels.chain(tag_labels))
+    build_sorted_labels(series.name, path_labels.chain(tag_labels))
 }
 
 /// A verbatim tag keeps its original name, unless that is empty or could be mistaken for the metric name.
 fn label_name_for_tag(tag: &str, is_verbatim: bool) -> Cow<'_, str> {
     if !is_verbatim {
-        return label_name(tag.into());
+        return sanitize_label_name(tag.into());
     }
 
-    let original_name = exporter_label::decoded(tag);
-    if original_name.is_empty() || exporter_label::is_like_name(&original_name) {
-        return label_name(original_name);
+    let original_name = exporter_label::percent_decode(tag);
+    if original_name.is_empty() || exporter_label::resembles_metric_name_label(&original_name) {
+        return sanitize_label_name(original_name);
     }
     original_name
 }
 
 /// Sanitizes the names in `labels` so that every database accepts them. `None` if no change is needed.
-pub(crate) fn plain_labels(labels: &[Label<'_>]) -> Option<Vec<(String, String)>> {
-    let is_plain = |&(label, value): &Label<'_>| match label {
-        NAME => exporter_label::sample::is_classic(value, b"_:"),
-        _ => exporter_label::sample::is_classic(label, b"_"),
+pub(crate) fn sanitize_labels(labels: &[LabelPair<'_>]) -> Option<Vec<(String, String)>> {
+    let is_plain = |&(label, value): &LabelPair<'_>| match label {
+        NAME_LABEL => exporter_label::sample::is_classic_prometheus_name(value, b"_:"),
+        _ => exporter_label::sample::is_classic_prometheus_name(label, b"_"),
     };
     if labels.iter().all(is_plain) {
         return None;
     }
 
-    let (_, original_name) = labels.iter().find(|(label, _)| *label == NAME)?;
+    let (_, original_name) = labels.iter().find(|(label, _)| *label == NAME_LABEL)?;
     let original_name = String::from_utf8_lossy(original_name);
-    let metric_name = LabelTemplate::whole_name().read(&original_name)?.name;
+    let metric_name = LabelTemplate::whole_name().extract_series(&original_name)?.name;
 
-    let other_labels = labels.iter().filter(|(label, _)| *label != NAME).map(|&(label, value)| {
-        let label = label_name(String::from_utf8_lossy(label));
+    let other_labels = labels.iter().filter(|(label, _)| *label != NAME_LABEL).map(|&(label, value)| {
+        let label = sanitize_label_name(String::from_utf8_lossy(label));
         (label.into_owned(), String::from_utf8_lossy(value).into_owned())
     });
-    Some(with_name(metric_name, other_labels))
+    Some(build_sorted_labels(metric_name, other_labels))
 }
 
-fn with_name(name: String, other_labels: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
+fn build_sorted_labels(
+    name: String,
+    other_labels: impl Iterator<Item = (String, String)>,
+) -> Vec<(String, String)> {
     let mut labels: Vec<_> = other_labels.filter(|(_, value)| !value.is_empty()).collect();
 
     // Prometheus drops a series without a name.
     let name = if name.is_empty() { "_".to_owned() } else { name };
-    labels.push((NAME_TEXT.to_owned(), name));
+    labels.push((NAME_LABEL_STR.to_owned(), name));
 
     labels.sort_unstable();
     // A series with a duplicate label would be rejected.
@@ -172,15 +184,15 @@ fn with_name(name: String, other_labels: impl Iterator<Item = (String, String)>)
 }
 
 /// Sanitizes a label name to letters, digits and `_`, with no leading digit. The result is never `__name__`.
-fn label_name(name: Cow<'_, str>) -> Cow<'_, str> {
+fn sanitize_label_name(name: Cow<'_, str>) -> Cow<'_, str> {
     let is_forbidden = |char: char| !char.is_ascii_alphanumeric() && char != '_';
     let name = if name.contains(is_forbidden) { name.replace(is_forbidden, "_").into() } else { name };
 
-    let is_usable = name.starts_with(|char: char| !char.is_ascii_digit()) && name != NAME_TEXT;
+    let is_usable = name.starts_with(|char: char| !char.is_ascii_digit()) && name != NAME_LABEL_STR;
     if is_usable { name } else { format!("_{name}").into() }
 }
 
-impl<'a> Series<'a> {
+impl<'a> RemoteWriteSeries<'a> {
     /// Replaces the labels of the series. `labels` must be sorted by name.
     #[must_use]
     pub fn with_labels(self, labels: &'a [(String, String)]) -> Self {

@@ -15,11 +15,11 @@ pub(super) const CONTINUATION_BIT: u8 = 0x80;
 /// The input is not a protobuf message of the expected type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the body is not a valid remote write message")]
-pub struct Malformed;
+pub struct MalformedProtobufError;
 
 /// The value of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Value<'a> {
+pub enum ProtobufValue<'a> {
     /// A variable-length integer.
     Varint(u64),
     /// Eight bytes.
@@ -32,48 +32,48 @@ pub enum Value<'a> {
 
 /// The remaining fields of a message.
 #[derive(Debug, Clone)]
-pub struct Fields<'a>(pub &'a [u8]);
+pub struct ProtobufReader<'a>(pub &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> ProtobufReader<'a> {
     /// The number and the value of the next field.
     #[inline(always)]
     #[expect(clippy::should_implement_trait, reason = "callers pass its error on with `?`")]
-    pub fn next(&mut self) -> Result<Option<(u64, Value<'a>)>, Malformed> {
+    pub fn next(&mut self) -> Result<Option<(u64, ProtobufValue<'a>)>, MalformedProtobufError> {
         if self.0.is_empty() {
             return Ok(None);
         }
 
-        let key = varint(&mut self.0)?;
+        let key = read_varint(&mut self.0)?;
         let value = match low_byte(key) & WIRE_TYPE_MASK {
-            WIRE_TYPE_VARINT => Value::Varint(varint(&mut self.0)?),
+            WIRE_TYPE_VARINT => ProtobufValue::Varint(read_varint(&mut self.0)?),
             WIRE_TYPE_FIXED64 => {
-                let bytes = self.take(8)?.try_into().map_err(|_| Malformed)?;
-                Value::Fixed64(u64::from_le_bytes(bytes))
+                let bytes = self.take_bytes(8)?.try_into().map_err(|_| MalformedProtobufError)?;
+                ProtobufValue::Fixed64(u64::from_le_bytes(bytes))
             }
             WIRE_TYPE_BYTES => {
-                let length = varint(&mut self.0)?;
-                Value::Bytes(self.take(length)?)
+                let length = read_varint(&mut self.0)?;
+                ProtobufValue::Bytes(self.take_bytes(length)?)
             }
             WIRE_TYPE_FIXED32 => {
-                self.take(4)?;
-                Value::Fixed32
+                self.take_bytes(4)?;
+                ProtobufValue::Fixed32
             }
-            _ => return Err(Malformed),
+            _ => return Err(MalformedProtobufError),
         };
         Ok(Some((key >> WIRE_TYPE_BITS, value)))
     }
 
     #[inline]
-    fn take(&mut self, length: u64) -> Result<&'a [u8], Malformed> {
-        let length = usize::try_from(length).map_err(|_| Malformed)?;
-        self.0.split_off(..length).ok_or(Malformed)
+    fn take_bytes(&mut self, length: u64) -> Result<&'a [u8], MalformedProtobufError> {
+        let length = usize::try_from(length).map_err(|_| MalformedProtobufError)?;
+        self.0.split_off(..length).ok_or(MalformedProtobufError)
     }
 }
 
-impl<'a> Value<'a> {
+impl<'a> ProtobufValue<'a> {
     /// The content of a string or nested message.
-    pub fn bytes(self) -> Result<&'a [u8], Malformed> {
-        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(Malformed) }
+    pub fn bytes(self) -> Result<&'a [u8], MalformedProtobufError> {
+        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(MalformedProtobufError) }
     }
 }
 
@@ -90,7 +90,7 @@ fn low_byte(number: u64) -> u8 {
 
 /// Consumes a varint from the start of `bytes`.
 #[inline]
-pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
+pub(crate) fn read_varint(bytes: &mut &[u8]) -> Result<u64, MalformedProtobufError> {
     // Most varints are a single byte.
     if let [byte @ ..CONTINUATION_BIT, rest @ ..] = *bytes {
         *bytes = rest;
@@ -99,13 +99,13 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
 
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
-        let byte = *bytes.split_off_first().ok_or(Malformed)?;
+        let byte = *bytes.split_off_first().ok_or(MalformedProtobufError)?;
         number |= u64::from(byte & !CONTINUATION_BIT) << shift;
         if byte < CONTINUATION_BIT {
             return Ok(number);
         }
     }
-    Err(Malformed)
+    Err(MalformedProtobufError)
 }
 
 /// Appends a varint without a key.
@@ -119,7 +119,7 @@ pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
 }
 
 /// Appends a varint field, unless it has the default value.
-pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
+pub fn put_varint_field(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
         out.push(field_key(field, WIRE_TYPE_VARINT));
         put_varint(number, out);
@@ -128,14 +128,14 @@ pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
 
 /// Appends a field of eight bytes.
 #[inline]
-pub fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
+pub fn put_fixed64_field(field: u8, bits: u64, out: &mut Vec<u8>) {
     out.push(field_key(field, WIRE_TYPE_FIXED64));
     out.extend(bits.to_le_bytes());
 }
 
 /// Appends a length-delimited field.
 #[inline(always)]
-pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
+pub fn put_bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.push(field_key(field, WIRE_TYPE_BYTES));
     put_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
@@ -143,7 +143,7 @@ pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 
 /// Appends a field with the bytes that `write` appends.
 #[inline]
-pub fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_message_field(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(field_key(field, WIRE_TYPE_BYTES));
 
     // Reserve one byte for the length. That is usually enough, so the content rarely has to be shifted.

@@ -1,67 +1,68 @@
 //! Parses one series from either protocol version, and converts it to entries.
 
-use topology::exporter_label::sample::write_series;
-use topology::exporter_label::{TagEdits, is_like_name};
+use topology::exporter_label::sample::write_series_name;
+use topology::exporter_label::{TagEdits, resembles_metric_name_label};
 
-use super::MessageError;
-use super::histogram::Histogram;
+use super::RemoteWriteParseError;
+use super::histogram::RemoteWriteHistogram;
 use super::protobuf::{
-    Fields, Malformed, Value, put_bytes, put_fixed64, put_nested, put_number, put_varint, varint,
+    MalformedProtobufError, ProtobufReader, ProtobufValue, put_bytes_field, put_fixed64_field,
+    put_message_field, put_varint, put_varint_field, read_varint,
 };
 use super::schema::{self, short_tag};
 
 /// The label that holds the name of a series.
-pub const NAME: &[u8] = b"__name__";
+pub const NAME_LABEL: &[u8] = b"__name__";
 /// The maximum total number of labels, samples and exemplars per series. This bounds memory use.
-const PARTS_MAX: usize = 1 << 18;
+const MAX_SERIES_ELEMENTS: usize = 1 << 18;
 /// The maximum number of exemplars per entry.
-const EXEMPLARS_MAX: usize = 64;
+const MAX_EXEMPLARS_PER_ENTRY: usize = 64;
 /// The approximate size of an entry without its labels and metadata texts.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The approximate size of a label without its name and value.
 const LABEL_OVERHEAD_BYTES: usize = 2;
 
 /// The name and the value of a label.
-pub type Label<'a> = (&'a [u8], &'a [u8]);
+pub type LabelPair<'a> = (&'a [u8], &'a [u8]);
 /// The symbol table of a version 2 message. `None` in version 1.
-pub(super) type Symbols<'s, 'a> = Option<&'s [&'a [u8]]>;
+pub(super) type SymbolTable<'s, 'a> = Option<&'s [&'a [u8]]>;
 
 /// Interns a string in the symbol table of a version 2 message, and returns its index. `None` in version 1.
-type Numbering<'n> = Option<&'n mut dyn FnMut(&[u8]) -> u64>;
+type SymbolInterner<'n> = Option<&'n mut dyn FnMut(&[u8]) -> u64>;
 
 /// A series with its samples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Series<'a> {
+pub struct RemoteWriteSeries<'a> {
     /// Sorted by name. Empty labels are omitted, because Prometheus treats them as absent.
-    pub labels: Vec<Label<'a>>,
+    pub labels: Vec<LabelPair<'a>>,
     /// Its floats and native histograms.
-    pub points: Vec<Point<'a>>,
-    pub(super) exemplars: Vec<Exemplar<'a>>,
-    pub(super) metadata: Option<Metadata<'a>>,
+    pub points: Vec<SamplePoint<'a>>,
+    pub(super) exemplars: Vec<SeriesExemplar<'a>>,
+    pub(super) metadata: Option<SeriesMetadata<'a>>,
     /// The start timestamp of a counter, in ms since the Unix epoch. 0 if unknown.
     pub(super) start_ms: u64,
 }
 
 /// A sample. Both versions use the same encoding, so its bytes are kept as received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Point<'a> {
+pub struct SamplePoint<'a> {
     /// The bits of its value. `None` for a native histogram.
-    pub float: Option<u64>,
+    pub float_bits: Option<u64>,
     /// In ms since the Unix epoch.
     pub time_ms: i64,
     pub(super) bytes: &'a [u8],
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Exemplar<'a> {
-    labels: Vec<Label<'a>>,
-    bits: u64,
+pub(super) struct SeriesExemplar<'a> {
+    labels: Vec<LabelPair<'a>>,
+    value_bits: u64,
     time_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Metadata<'a> {
-    kind: u64,
+pub(super) struct SeriesMetadata<'a> {
+    metric_type: u64,
     help: &'a [u8],
     unit: &'a [u8],
 }
@@ -90,21 +91,22 @@ struct SeriesElementBudget {
 }
 
 impl SeriesElementBudget {
-    fn spend_one(&mut self) -> Result<(), MessageError> {
-        self.remaining = self.remaining.checked_sub(1).ok_or(MessageError::TooLarge)?;
+    fn spend_one(&mut self) -> Result<(), RemoteWriteParseError> {
+        self.remaining = self.remaining.checked_sub(1).ok_or(RemoteWriteParseError::TooLarge)?;
         Ok(())
     }
 }
 
-impl<'a> Point<'a> {
+impl<'a> SamplePoint<'a> {
     /// Whether a database can store it. Only a native histogram can be invalid.
     pub fn is_valid(&self) -> bool {
-        self.float.is_some() || Histogram::read(self.bytes).is_some_and(|histogram| histogram.is_valid())
+        self.float_bits.is_some()
+            || RemoteWriteHistogram::parse(self.bytes).is_some_and(|histogram| histogram.is_valid())
     }
 
     /// Whether `other` has the same value. Prometheus may change the buckets of a histogram, so only its sum and count
     /// are compared.
-    pub(super) fn has_value_of(&self, other: &Point<'_>) -> bool {
+    pub(super) fn has_same_value(&self, other: &SamplePoint<'_>) -> bool {
         let Some([sum, count]) = self.sum_and_count() else { return false };
         let Some([other_sum, other_count]) = other.sum_and_count() else { return false };
 
@@ -116,21 +118,21 @@ impl<'a> Point<'a> {
 
     /// A float has its value as the sum, and a count of 0. `None` for a malformed histogram.
     fn sum_and_count(&self) -> Option<[f64; 2]> {
-        match self.float {
+        match self.float_bits {
             Some(bits) => Some([f64::from_bits(bits), 0.0]),
-            None => Some(Histogram::read(self.bytes)?.sum_and_count()),
+            None => Some(RemoteWriteHistogram::parse(self.bytes)?.sum_and_count()),
         }
     }
 
     #[inline]
-    pub(super) fn parse_float(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let mut point = Self { float: Some(0), time_ms: 0, bytes };
-        let mut fields = Fields(bytes);
+    pub(super) fn parse_float(bytes: &'a [u8]) -> Result<Self, MalformedProtobufError> {
+        let mut point = Self { float_bits: Some(0), time_ms: 0, bytes };
+        let mut fields = ProtobufReader(bytes);
         while let Some(field) = fields.next()? {
             match field {
-                (schema::SAMPLE_VALUE, Value::Fixed64(bits)) => point.float = Some(bits),
-                (schema::SAMPLE_TIMESTAMP, Value::Varint(ms)) => point.time_ms = ms.cast_signed(),
-                (schema::SAMPLE_VALUE | schema::SAMPLE_TIMESTAMP, _) => return Err(Malformed),
+                (schema::SAMPLE_VALUE, ProtobufValue::Fixed64(bits)) => point.float_bits = Some(bits),
+                (schema::SAMPLE_TIMESTAMP, ProtobufValue::Varint(ms)) => point.time_ms = ms.cast_signed(),
+                (schema::SAMPLE_VALUE | schema::SAMPLE_TIMESTAMP, _) => return Err(MalformedProtobufError),
                 _ => {}
             }
         }
@@ -138,11 +140,11 @@ impl<'a> Point<'a> {
     }
 
     #[inline]
-    pub(super) fn parse_histogram(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let mut point = Self { float: None, time_ms: 0, bytes };
-        let mut fields = Fields(bytes);
+    pub(super) fn parse_histogram(bytes: &'a [u8]) -> Result<Self, MalformedProtobufError> {
+        let mut point = Self { float_bits: None, time_ms: 0, bytes };
+        let mut fields = ProtobufReader(bytes);
         while let Some(field) = fields.next()? {
-            if let (schema::HISTOGRAM_TIMESTAMP, Value::Varint(ms)) = field {
+            if let (schema::HISTOGRAM_TIMESTAMP, ProtobufValue::Varint(ms)) = field {
                 point.time_ms = ms.cast_signed();
             }
         }
@@ -150,25 +152,28 @@ impl<'a> Point<'a> {
     }
 }
 
-impl<'a> Series<'a> {
-    pub(super) fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Self, MessageError> {
+impl<'a> RemoteWriteSeries<'a> {
+    pub(super) fn parse(
+        bytes: &'a [u8],
+        symbols: SymbolTable<'_, 'a>,
+    ) -> Result<Self, RemoteWriteParseError> {
         let field_numbers = if symbols.is_some() { V2_FIELDS } else { V1_FIELDS };
-        let mut budget = SeriesElementBudget { remaining: PARTS_MAX };
+        let mut budget = SeriesElementBudget { remaining: MAX_SERIES_ELEMENTS };
 
         let mut series = Self::default();
-        series.labels = read_labels(bytes, symbols, &mut budget, |number, value, budget| {
+        series.labels = parse_labels(bytes, symbols, &mut budget, |number, value, budget| {
             match (number, value) {
-                (schema::SERIES_SAMPLES, _) => series.points.push(Point::parse_float(value.bytes()?)?),
+                (schema::SERIES_SAMPLES, _) => series.points.push(SamplePoint::parse_float(value.bytes()?)?),
                 _ if number == field_numbers.histograms => {
-                    series.points.push(Point::parse_histogram(value.bytes()?)?);
+                    series.points.push(SamplePoint::parse_histogram(value.bytes()?)?);
                 }
                 _ if number == field_numbers.exemplars => {
-                    series.exemplars.push(Exemplar::read(value.bytes()?, symbols, budget)?);
+                    series.exemplars.push(SeriesExemplar::parse(value.bytes()?, symbols, budget)?);
                 }
-                (schema::SERIES_METADATA, Value::Bytes(bytes)) => {
-                    series.metadata = Metadata::read(bytes, symbols)?;
+                (schema::SERIES_METADATA, ProtobufValue::Bytes(bytes)) => {
+                    series.metadata = SeriesMetadata::parse(bytes, symbols)?;
                 }
-                (schema::SERIES_START_TIMESTAMP, Value::Varint(ms)) => series.start_ms = ms,
+                (schema::SERIES_START_TIMESTAMP, ProtobufValue::Varint(ms)) => series.start_ms = ms,
                 _ => {}
             }
             Ok(())
@@ -180,8 +185,8 @@ impl<'a> Series<'a> {
     }
 
     /// Sets and removes labels.
-    pub fn retag(&mut self, edits: &'a TagEdits) {
-        self.labels.retain(|(label, _)| !edits.replaces(label));
+    pub fn apply_tag_edits(&mut self, edits: &'a TagEdits) {
+        self.labels.retain(|(label, _)| !edits.replaces_label(label));
         for (label, value) in edits.labels() {
             if !value.is_empty() {
                 self.labels.push((label.as_bytes(), value.as_bytes()));
@@ -191,13 +196,13 @@ impl<'a> Series<'a> {
     }
 
     /// The number of its exemplars.
-    pub fn exemplars(&self) -> usize {
+    pub fn exemplar_count(&self) -> usize {
         self.exemplars.len()
     }
 
     /// Its name in line format, with one tag per label. `None` if every Prometheus version would reject the labels, or
     /// a database could mistake a label for the metric name.
-    pub fn name(&self) -> Option<String> {
+    pub fn tagged_name(&self) -> Option<String> {
         let has_duplicate_label = self.labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
         if has_duplicate_label {
             return None;
@@ -207,29 +212,29 @@ impl<'a> Series<'a> {
         let mut tags = Vec::new();
         for &(label, value) in &self.labels {
             let value = non_empty_str(value)?;
-            if label == NAME {
+            if label == NAME_LABEL {
                 metric_name = Some(value);
                 continue;
             }
 
             let label = non_empty_str(label)?;
-            if is_like_name(label) {
+            if resembles_metric_name_label(label) {
                 return None;
             }
             tags.push((label, value));
         }
 
         let mut tagged_name = String::with_capacity(256);
-        write_series(metric_name?, &tags, &mut tagged_name);
+        write_series_name(metric_name?, &tags, &mut tagged_name);
         Some(tagged_name)
     }
 
     /// The approximate size of its entries in bytes.
-    pub(super) fn entries_bytes(&self) -> usize {
+    pub(super) fn estimate_expanded_bytes(&self) -> usize {
         // Every entry repeats the labels and the metadata.
         let metadata_bytes = self.metadata.map_or(0, |metadata| metadata.help.len() + metadata.unit.len());
         let bytes_per_entry = estimate_label_bytes(&self.labels) + metadata_bytes + ENTRY_OVERHEAD_BYTES;
-        let entry_count = self.points.len().max(1) + self.exemplars.len() / EXEMPLARS_MAX;
+        let entry_count = self.points.len().max(1) + self.exemplars.len() / MAX_EXEMPLARS_PER_ENTRY;
 
         let exemplar_bytes: usize =
             self.exemplars.iter().map(|exemplar| estimate_label_bytes(&exemplar.labels)).sum();
@@ -237,9 +242,11 @@ impl<'a> Series<'a> {
     }
 
     /// The sample and the exemplars of each of its entries. Exemplars stay with the last sample as far as they fit.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (Option<&Point<'a>>, &[Exemplar<'a>])> {
+    pub(super) fn split_into_entries(
+        &self,
+    ) -> impl Iterator<Item = (Option<&SamplePoint<'a>>, &[SeriesExemplar<'a>])> {
         let (attached_exemplars, excess_exemplars) =
-            self.exemplars.split_at(self.exemplars.len().min(EXEMPLARS_MAX));
+            self.exemplars.split_at(self.exemplars.len().min(MAX_EXEMPLARS_PER_ENTRY));
         let earlier_points = &self.points[..self.points.len().saturating_sub(1)];
 
         let sample_entries = earlier_points.iter().map(|point| (Some(point), &[][..]));
@@ -247,7 +254,8 @@ impl<'a> Series<'a> {
             None if attached_exemplars.is_empty() => None,
             last_point => Some((last_point, attached_exemplars)),
         };
-        let exemplar_entries = excess_exemplars.chunks(EXEMPLARS_MAX).map(|exemplars| (None, exemplars));
+        let exemplar_entries =
+            excess_exemplars.chunks(MAX_EXEMPLARS_PER_ENTRY).map(|exemplars| (None, exemplars));
 
         sample_entries.chain(combined_entry).chain(exemplar_entries)
     }
@@ -258,48 +266,53 @@ impl<'a> Series<'a> {
     }
 
     /// Appends the series with one `point` at most.
-    pub(super) fn write(
+    pub(super) fn encode_entry(
         &self,
-        point: Option<&Point<'_>>,
-        exemplars: &[Exemplar<'_>],
-        mut interner: Numbering<'_>,
+        point: Option<&SamplePoint<'_>>,
+        exemplars: &[SeriesExemplar<'_>],
+        mut interner: SymbolInterner<'_>,
         out: &mut Vec<u8>,
     ) {
         let field_numbers = if interner.is_some() { V2_FIELDS } else { V1_FIELDS };
 
-        put_nested(short_tag(field_numbers.series), out, |out| {
+        put_message_field(short_tag(field_numbers.series), out, |out| {
             write_labels(&self.labels, &mut interner, out);
 
             if let Some(point) = point {
-                let number =
-                    if point.float.is_some() { schema::SERIES_SAMPLES } else { field_numbers.histograms };
-                put_bytes(short_tag(number), point.bytes, out);
+                let number = if point.float_bits.is_some() {
+                    schema::SERIES_SAMPLES
+                } else {
+                    field_numbers.histograms
+                };
+                put_bytes_field(short_tag(number), point.bytes, out);
             }
             for exemplar in exemplars {
-                put_nested(short_tag(field_numbers.exemplars), out, |out| {
+                put_message_field(short_tag(field_numbers.exemplars), out, |out| {
                     exemplar.encode(&mut interner, out)
                 });
             }
 
             if let Some(metadata) = self.metadata {
-                put_nested(short_tag(schema::SERIES_METADATA), out, |out| metadata.write(&mut interner, out));
+                put_message_field(short_tag(schema::SERIES_METADATA), out, |out| {
+                    metadata.encode(&mut interner, out)
+                });
             }
-            put_number(short_tag(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
+            put_varint_field(short_tag(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
         });
     }
 }
 
-impl<'a> Exemplar<'a> {
-    fn read(
+impl<'a> SeriesExemplar<'a> {
+    fn parse(
         bytes: &'a [u8],
-        symbols: Symbols<'_, 'a>,
+        symbols: SymbolTable<'_, 'a>,
         budget: &mut SeriesElementBudget,
-    ) -> Result<Self, MessageError> {
+    ) -> Result<Self, RemoteWriteParseError> {
         let mut exemplar = Self::default();
-        exemplar.labels = read_labels(bytes, symbols, budget, |number, value, _| {
+        exemplar.labels = parse_labels(bytes, symbols, budget, |number, value, _| {
             match (number, value) {
-                (schema::EXEMPLAR_VALUE, Value::Fixed64(bits)) => exemplar.bits = bits,
-                (schema::EXEMPLAR_TIMESTAMP, Value::Varint(ms)) => exemplar.time_ms = ms,
+                (schema::EXEMPLAR_VALUE, ProtobufValue::Fixed64(bits)) => exemplar.value_bits = bits,
+                (schema::EXEMPLAR_TIMESTAMP, ProtobufValue::Varint(ms)) => exemplar.time_ms = ms,
                 _ => {}
             }
             Ok(())
@@ -307,28 +320,28 @@ impl<'a> Exemplar<'a> {
         Ok(exemplar)
     }
 
-    fn encode(&self, interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
+    fn encode(&self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
         write_labels(&self.labels, interner, out);
-        put_fixed64(short_tag(schema::EXEMPLAR_VALUE), self.bits, out);
-        put_number(short_tag(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
+        put_fixed64_field(short_tag(schema::EXEMPLAR_VALUE), self.value_bits, out);
+        put_varint_field(short_tag(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
     }
 }
 
-impl<'a> Metadata<'a> {
+impl<'a> SeriesMetadata<'a> {
     /// Returns `None` if the metadata is empty.
-    fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Option<Self>, Malformed> {
+    fn parse(bytes: &'a [u8], symbols: SymbolTable<'_, 'a>) -> Result<Option<Self>, MalformedProtobufError> {
         let mut metadata = Self::default();
-        let mut fields = Fields(bytes);
+        let mut fields = ProtobufReader(bytes);
         while let Some((number, value)) = fields.next()? {
             match (number, value, symbols) {
-                (schema::METADATA_TYPE, Value::Varint(kind), _) => metadata.kind = kind,
-                (schema::V1_METADATA_HELP, Value::Bytes(help), None) => metadata.help = help,
-                (schema::V1_METADATA_UNIT, Value::Bytes(unit), None) => metadata.unit = unit,
-                (schema::V2_METADATA_HELP, Value::Varint(index), Some(symbols)) => {
-                    metadata.help = symbol(symbols, index)?;
+                (schema::METADATA_TYPE, ProtobufValue::Varint(kind), _) => metadata.metric_type = kind,
+                (schema::V1_METADATA_HELP, ProtobufValue::Bytes(help), None) => metadata.help = help,
+                (schema::V1_METADATA_UNIT, ProtobufValue::Bytes(unit), None) => metadata.unit = unit,
+                (schema::V2_METADATA_HELP, ProtobufValue::Varint(index), Some(symbols)) => {
+                    metadata.help = resolve_symbol(symbols, index)?;
                 }
-                (schema::V2_METADATA_UNIT, Value::Varint(index), Some(symbols)) => {
-                    metadata.unit = symbol(symbols, index)?;
+                (schema::V2_METADATA_UNIT, ProtobufValue::Varint(index), Some(symbols)) => {
+                    metadata.unit = resolve_symbol(symbols, index)?;
                 }
                 _ => {}
             }
@@ -340,22 +353,22 @@ impl<'a> Metadata<'a> {
         Ok(Some(metadata))
     }
 
-    pub(super) fn write(self, interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
-        put_number(short_tag(schema::METADATA_TYPE), self.kind, out);
+    pub(super) fn encode(self, interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
+        put_varint_field(short_tag(schema::METADATA_TYPE), self.metric_type, out);
 
         if let Some(intern) = interner {
-            put_number(short_tag(schema::V2_METADATA_HELP), intern(self.help), out);
-            put_number(short_tag(schema::V2_METADATA_UNIT), intern(self.unit), out);
+            put_varint_field(short_tag(schema::V2_METADATA_HELP), intern(self.help), out);
+            put_varint_field(short_tag(schema::V2_METADATA_UNIT), intern(self.unit), out);
         } else {
-            put_bytes(short_tag(schema::V1_METADATA_HELP), self.help, out);
-            put_bytes(short_tag(schema::V1_METADATA_UNIT), self.unit, out);
+            put_bytes_field(short_tag(schema::V1_METADATA_HELP), self.help, out);
+            put_bytes_field(short_tag(schema::V1_METADATA_UNIT), self.unit, out);
         }
     }
 }
 
 /// Collects labels. Version 2 sends them as symbols that alternate between name and value.
 struct LabelCollector<'a> {
-    labels: Vec<Label<'a>>,
+    labels: Vec<LabelPair<'a>>,
     /// A name whose value is the next symbol.
     pending_name: Option<&'a [u8]>,
 }
@@ -371,14 +384,18 @@ impl<'a> LabelCollector<'a> {
 
 /// Reads the labels of a series or an exemplar, and passes the remaining fields to `on_other_field`. Each label and
 /// field counts against `budget`.
-fn read_labels<'a>(
+fn parse_labels<'a>(
     bytes: &'a [u8],
-    symbols: Symbols<'_, 'a>,
+    symbols: SymbolTable<'_, 'a>,
     budget: &mut SeriesElementBudget,
-    mut on_other_field: impl FnMut(u64, Value<'a>, &mut SeriesElementBudget) -> Result<(), MessageError>,
-) -> Result<Vec<Label<'a>>, MessageError> {
+    mut on_other_field: impl FnMut(
+        u64,
+        ProtobufValue<'a>,
+        &mut SeriesElementBudget,
+    ) -> Result<(), RemoteWriteParseError>,
+) -> Result<Vec<LabelPair<'a>>, RemoteWriteParseError> {
     let mut collector = LabelCollector { labels: Vec::with_capacity(8), pending_name: None };
-    let mut fields = Fields(bytes);
+    let mut fields = ProtobufReader(bytes);
     while let Some((number, value)) = fields.next()? {
         budget.spend_one()?;
         if number != schema::LABELS {
@@ -387,30 +404,32 @@ fn read_labels<'a>(
         }
 
         match (symbols, value) {
-            (None, _) => collector.labels.push(read_label(value.bytes()?)?),
-            (Some(symbols), Value::Varint(index)) => collector.push_symbol(symbol(symbols, index)?),
+            (None, _) => collector.labels.push(parse_label(value.bytes()?)?),
+            (Some(symbols), ProtobufValue::Varint(index)) => {
+                collector.push_symbol(resolve_symbol(symbols, index)?)
+            }
             (Some(symbols), _) => {
                 let mut packed_indices = value.bytes()?;
                 while !packed_indices.is_empty() {
                     budget.spend_one()?;
-                    let index = varint(&mut packed_indices)?;
-                    collector.push_symbol(symbol(symbols, index)?);
+                    let index = read_varint(&mut packed_indices)?;
+                    collector.push_symbol(resolve_symbol(symbols, index)?);
                 }
             }
         }
     }
 
     if collector.pending_name.is_some() {
-        return Err(Malformed.into());
+        return Err(MalformedProtobufError.into());
     }
     Ok(collector.labels)
 }
 
-fn read_label(bytes: &[u8]) -> Result<Label<'_>, Malformed> {
+fn parse_label(bytes: &[u8]) -> Result<LabelPair<'_>, MalformedProtobufError> {
     let mut name: &[u8] = &[];
     let mut value: &[u8] = &[];
 
-    let mut fields = Fields(bytes);
+    let mut fields = ProtobufReader(bytes);
     while let Some((number, content)) = fields.next()? {
         match number {
             schema::V1_LABEL_NAME => name = content.bytes()?,
@@ -421,23 +440,23 @@ fn read_label(bytes: &[u8]) -> Result<Label<'_>, Malformed> {
     Ok((name, value))
 }
 
-fn symbol<'a>(symbols: &[&'a [u8]], index: u64) -> Result<&'a [u8], Malformed> {
-    let index = usize::try_from(index).map_err(|_| Malformed)?;
-    symbols.get(index).copied().ok_or(Malformed)
+fn resolve_symbol<'a>(symbols: &[&'a [u8]], index: u64) -> Result<&'a [u8], MalformedProtobufError> {
+    let index = usize::try_from(index).map_err(|_| MalformedProtobufError)?;
+    symbols.get(index).copied().ok_or(MalformedProtobufError)
 }
 
 fn non_empty_str(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.is_empty())
 }
 
-fn estimate_label_bytes(labels: &[Label<'_>]) -> usize {
+fn estimate_label_bytes(labels: &[LabelPair<'_>]) -> usize {
     labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_OVERHEAD_BYTES).sum()
 }
 
-pub(super) fn write_labels(labels: &[Label<'_>], interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
+pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
     if let Some(intern) = interner {
         // Version 2 has one packed list of symbol indices.
-        put_nested(short_tag(schema::LABELS), out, |out| {
+        put_message_field(short_tag(schema::LABELS), out, |out| {
             for (name, value) in labels {
                 put_varint(intern(name), out);
                 put_varint(intern(value), out);
@@ -447,9 +466,9 @@ pub(super) fn write_labels(labels: &[Label<'_>], interner: &mut Numbering<'_>, o
     }
 
     for (name, value) in labels {
-        put_nested(short_tag(schema::LABELS), out, |out| {
-            put_bytes(short_tag(schema::V1_LABEL_NAME), name, out);
-            put_bytes(short_tag(schema::V1_LABEL_VALUE), value, out);
+        put_message_field(short_tag(schema::LABELS), out, |out| {
+            put_bytes_field(short_tag(schema::V1_LABEL_NAME), name, out);
+            put_bytes_field(short_tag(schema::V1_LABEL_VALUE), value, out);
         });
     }
 }

@@ -3,141 +3,180 @@
 use proptest::prelude::*;
 use topology::model::LabelTemplate;
 
-use super::protobuf::{put_bytes, put_fixed64, put_number};
+use super::protobuf::{put_bytes_field, put_fixed64_field, put_varint_field};
 use super::*;
-use crate::sizes::BATCH_RAW_BYTES_MAX;
+use crate::sizes::MAX_BATCH_RAW_BYTES;
 
 const TIME_MS: i64 = 1_700_000_000_001;
 
-fn field(number: u8, content: &[u8]) -> Vec<u8> {
+fn bytes_field(number: u8, content: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put_bytes(number, content, &mut bytes);
+    put_bytes_field(number, content, &mut bytes);
     bytes
 }
 
-fn sample(value: f64, time_ms: i64) -> Vec<u8> {
+fn sample_field(value: f64, time_ms: i64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put_fixed64(1, value.to_bits(), &mut bytes);
-    put_number(2, time_ms.cast_unsigned(), &mut bytes);
-    field(2, &bytes)
+    put_fixed64_field(1, value.to_bits(), &mut bytes);
+    put_varint_field(2, time_ms.cast_unsigned(), &mut bytes);
+    bytes_field(2, &bytes)
 }
 
-fn histogram(number: u8, time_ms: i64) -> Vec<u8> {
+fn histogram_field(number: u8, time_ms: i64) -> Vec<u8> {
     let mut bytes = vec![8, 7];
-    put_number(15, time_ms.cast_unsigned(), &mut bytes);
-    field(number, &bytes)
+    put_varint_field(15, time_ms.cast_unsigned(), &mut bytes);
+    bytes_field(number, &bytes)
 }
 
-fn label_fields(labels: &[Label<'_>]) -> Vec<u8> {
-    labels.iter().flat_map(|(name, value)| field(1, &[field(1, name), field(2, value)].concat())).collect()
+fn label_fields(labels: &[LabelPair<'_>]) -> Vec<u8> {
+    labels
+        .iter()
+        .flat_map(|(name, value)| bytes_field(1, &[bytes_field(1, name), bytes_field(2, value)].concat()))
+        .collect()
 }
 
 /// A version 1 message with one series, whose remaining fields are `rest`.
-fn series(labels: &[Label<'_>], rest: &[u8]) -> Vec<u8> {
-    field(1, &[&label_fields(labels), rest].concat())
+fn series_message(labels: &[LabelPair<'_>], rest: &[u8]) -> Vec<u8> {
+    bytes_field(1, &[&label_fields(labels), rest].concat())
 }
 
-fn items(message: &[u8], version: Version) -> Result<Vec<Item<'_>>, MessageError> {
-    let mut message = Message::new(message, version)?;
+fn parse_items(
+    message: &[u8],
+    version: RemoteWriteVersion,
+) -> Result<Vec<RemoteWriteItem<'_>>, RemoteWriteParseError> {
+    let mut message = RemoteWriteParser::new(message, version)?;
     std::iter::from_fn(|| message.next_item().transpose()).collect()
 }
 
-fn cut(message: &[u8], version: Version) -> Result<Vec<Piece>, MessageError> {
-    let mut cutter = Cutter::new(&Sender { is_version_2: version == Version::Two, ..Sender::default() });
-    for item in items(message, version)? {
+fn split_into_chunks(
+    message: &[u8],
+    version: RemoteWriteVersion,
+) -> Result<Vec<RemoteWriteChunk>, RemoteWriteParseError> {
+    let mut cutter = RemoteWriteChunker::new(&RemoteWriteSenderInfo {
+        is_version_2: version == RemoteWriteVersion::V2,
+        ..RemoteWriteSenderInfo::default()
+    });
+    for item in parse_items(message, version)? {
         match item {
-            Item::Series(series) => {
-                if let Some(name) = series.name() {
-                    cutter.add(&series, name.len());
+            RemoteWriteItem::Series(series) => {
+                if let Some(name) = series.tagged_name() {
+                    cutter.add_series(&series, name.len());
                 }
             }
-            Item::Family { bytes, .. } => cutter.add_family(bytes),
+            RemoteWriteItem::FamilyMetadata { bytes, .. } => cutter.add_family_metadata(bytes),
         }
     }
 
-    cutter.close();
-    Ok(cutter.take())
+    cutter.complete_chunk();
+    Ok(cutter.take_completed_chunks())
 }
 
 /// The message that a database gets for a chunk.
-fn written(chunk: &[u8], version: Version, has_plain_names: bool) -> Vec<u8> {
-    let (sender, message) = Sender::of(chunk).unwrap();
-    let mut writer = Writer::new(&sender, version, has_plain_names);
-    for entry in entries(message).unwrap() {
-        writer.add(entry.bytes).unwrap();
+fn encode_for_database(chunk: &[u8], version: RemoteWriteVersion, has_plain_names: bool) -> Vec<u8> {
+    let (sender, message) = RemoteWriteSenderInfo::split_from_chunk(chunk).unwrap();
+    let mut writer = RemoteWriteEncoder::new(&sender, version, has_plain_names);
+    for entry in parse_entries(message).unwrap() {
+        writer.add_entry(entry.bytes).unwrap();
     }
     snap::raw::Decoder::new().decompress_vec(&writer.finish()).unwrap()
 }
 
 /// A chunk with a native histogram and a float, in separate series.
-pub(crate) fn piece(sender: &Sender) -> Vec<u8> {
-    let message =
-        [series(&[(NAME, b"h")], &histogram(4, TIME_MS)), series(&[(NAME, b"f")], &sample(1.5, TIME_MS))];
-    [sender.head(), message.concat()].concat()
+pub(crate) fn example_chunk(sender: &RemoteWriteSenderInfo) -> Vec<u8> {
+    let message = [
+        series_message(&[(NAME_LABEL, b"h")], &histogram_field(4, TIME_MS)),
+        series_message(&[(NAME_LABEL, b"f")], &sample_field(1.5, TIME_MS)),
+    ];
+    [sender.chunk_prefix(), message.concat()].concat()
 }
 
 /// One series in both versions: two floats, a histogram, an exemplar and metadata.
-fn both_versions() -> [Vec<u8>; 2] {
-    let samples = [sample(1.5, TIME_MS), sample(1e300, TIME_MS + 999)].concat();
+fn message_in_both_versions() -> [Vec<u8>; 2] {
+    let samples = [sample_field(1.5, TIME_MS), sample_field(1e300, TIME_MS + 999)].concat();
 
-    let labels: [Label<'_>; 4] = [(b"b", b"2"), (b"empty", b""), (NAME, b"up"), (b"A", b"2")];
-    let rest = [samples.clone(), field(3, &label_fields(&[(b"b", b"up")])), histogram(4, TIME_MS + 2000)];
-    let family = [field(2, b"up"), vec![8, 1], field(4, b"A"), field(5, b"")].concat();
-    let v1 = [series(&labels, &rest.concat()), field(3, &family)].concat();
+    let labels: [LabelPair<'_>; 4] = [(b"b", b"2"), (b"empty", b""), (NAME_LABEL, b"up"), (b"A", b"2")];
+    let rest = [
+        samples.clone(),
+        bytes_field(3, &label_fields(&[(b"b", b"up")])),
+        histogram_field(4, TIME_MS + 2000),
+    ];
+    let family = [bytes_field(2, b"up"), vec![8, 1], bytes_field(4, b"A"), bytes_field(5, b"")].concat();
+    let v1 = [series_message(&labels, &rest.concat()), bytes_field(3, &family)].concat();
 
-    let rest =
-        [samples, field(4, &field(1, &[4, 2])), histogram(3, TIME_MS + 2000), field(5, &[8, 1, 24, 3])];
-    let symbols = ["", "__name__", "up", "A", "b", "2", "empty"].map(|symbol| field(4, symbol.as_bytes()));
-    let v2 = [field(5, &[field(1, &[4, 5, 6, 0, 1, 2, 3, 5]), rest.concat()].concat()), symbols.concat()];
+    let rest = [
+        samples,
+        bytes_field(4, &bytes_field(1, &[4, 2])),
+        histogram_field(3, TIME_MS + 2000),
+        bytes_field(5, &[8, 1, 24, 3]),
+    ];
+    let symbols =
+        ["", "__name__", "up", "A", "b", "2", "empty"].map(|symbol| bytes_field(4, symbol.as_bytes()));
+    let v2 = [
+        bytes_field(5, &[bytes_field(1, &[4, 5, 6, 0, 1, 2, 3, 5]), rest.concat()].concat()),
+        symbols.concat(),
+    ];
 
     [v1, v2.concat()]
 }
 
 #[test]
 fn both_versions_give_the_same_lines() {
-    let [v1, v2] = both_versions();
-    for (bytes, version, other_version, metadata) in
-        [(v1, Version::One, Version::Two, 1), (v2, Version::Two, Version::One, 3)]
-    {
-        let [chunk] = &cut(&bytes, version).unwrap()[..] else { panic!() };
-        let (lines, omitted) = to_lines(&chunk.content).unwrap();
+    let [v1, v2] = message_in_both_versions();
+    for (bytes, version, other_version, metadata) in [
+        (v1, RemoteWriteVersion::V1, RemoteWriteVersion::V2, 1),
+        (v2, RemoteWriteVersion::V2, RemoteWriteVersion::V1, 3),
+    ] {
+        let [chunk] = &split_into_chunks(&bytes, version).unwrap()[..] else { panic!() };
+        let (lines, omitted) = chunk_to_lines(&chunk.content).unwrap();
 
         assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
-        assert_eq!(omitted, LeftOut { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
-        assert_eq!(chunk.metrics(), 3);
-        assert_eq!(chunk.timestamps(), Some((1_700_000_000, 1_700_000_002)));
-        assert_eq!(cut(&bytes, other_version), Err(MessageError::OtherVersion));
+        assert_eq!(omitted, OmittedDataCounts { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
+        assert_eq!(chunk.metric_count(), 3);
+        assert_eq!(chunk.time_range_seconds(), Some((1_700_000_000, 1_700_000_002)));
+        assert_eq!(split_into_chunks(&bytes, other_version), Err(RemoteWriteParseError::VersionMismatch));
     }
 }
 
 #[test]
 fn a_database_gets_everything_in_either_version() {
-    let [v1_message, v2_message] = both_versions();
-    let to_chunk = |bytes: &[u8], version| cut(bytes, version).unwrap().remove(0).content;
-    let v1_chunk = to_chunk(&v1_message, Version::One);
-    let v2_chunk = to_chunk(&v2_message, Version::Two);
+    let [v1_message, v2_message] = message_in_both_versions();
+    let to_chunk = |bytes: &[u8], version| split_into_chunks(bytes, version).unwrap().remove(0).content;
+    let v1_chunk = to_chunk(&v1_message, RemoteWriteVersion::V1);
+    let v2_chunk = to_chunk(&v2_message, RemoteWriteVersion::V2);
 
-    assert_eq!(to_chunk(&written(&v1_chunk, Version::One, false), Version::One), v1_chunk);
-    assert_eq!(to_chunk(&written(&v2_chunk, Version::Two, false), Version::Two), v2_chunk);
-    assert_eq!(to_chunk(&written(&v2_chunk, Version::One, false), Version::One), v1_chunk);
+    assert_eq!(
+        to_chunk(&encode_for_database(&v1_chunk, RemoteWriteVersion::V1, false), RemoteWriteVersion::V1),
+        v1_chunk
+    );
+    assert_eq!(
+        to_chunk(&encode_for_database(&v2_chunk, RemoteWriteVersion::V2, false), RemoteWriteVersion::V2),
+        v2_chunk
+    );
+    assert_eq!(
+        to_chunk(&encode_for_database(&v2_chunk, RemoteWriteVersion::V1, false), RemoteWriteVersion::V1),
+        v1_chunk
+    );
 }
 
 #[test]
-fn a_piece_and_its_lines_both_fit_into_a_batch() {
+fn a_chunk_and_its_lines_both_fit_into_a_batch() {
     // A space expands to four bytes in a line.
     for (value, samples) in [(&[b'x'; 5][..], 2500), (&[b' '; 500], 100), (&[b'x'; 9000], 30)] {
-        let message = series(&[(NAME, b"a"), (b"b", value)], &sample(-f64::MAX, TIME_MS).repeat(samples));
+        let message = series_message(
+            &[(NAME_LABEL, b"a"), (b"b", value)],
+            &sample_field(-f64::MAX, TIME_MS).repeat(samples),
+        );
 
-        let chunks = cut(&message, Version::One).unwrap();
+        let chunks = split_into_chunks(&message, RemoteWriteVersion::V1).unwrap();
 
-        assert_eq!(chunks.iter().map(Piece::metrics).sum::<u32>() as usize, samples);
+        assert_eq!(chunks.iter().map(RemoteWriteChunk::metric_count).sum::<u32>() as usize, samples);
         for chunk in chunks {
-            let (lines, _) = to_lines(&chunk.content).unwrap();
-            assert!(chunk.content.len() <= BATCH_RAW_BYTES_MAX);
-            assert!(lines.len() <= BATCH_RAW_BYTES_MAX);
+            let (lines, _) = chunk_to_lines(&chunk.content).unwrap();
+            assert!(chunk.content.len() <= MAX_BATCH_RAW_BYTES);
+            assert!(lines.len() <= MAX_BATCH_RAW_BYTES);
 
-            let (_, chunk_message) = Sender::of(&chunk.content).unwrap();
-            assert_eq!(cut(chunk_message, Version::One).unwrap(), [chunk]);
+            let (_, chunk_message) = RemoteWriteSenderInfo::split_from_chunk(&chunk.content).unwrap();
+            assert_eq!(split_into_chunks(chunk_message, RemoteWriteVersion::V1).unwrap(), [chunk]);
         }
     }
 }
@@ -145,42 +184,48 @@ fn a_piece_and_its_lines_both_fit_into_a_batch() {
 #[test]
 fn a_small_message_may_not_stand_for_too_many_entries() {
     let assert_too_large =
-        |bytes: &[u8], version| assert_eq!(items(bytes, version), Err(MessageError::TooLarge));
-    assert_too_large(&series(&[(NAME, &[b'x'; 4000])], &field(2, b"").repeat(40_000)), Version::One);
+        |bytes: &[u8], version| assert_eq!(parse_items(bytes, version), Err(RemoteWriteParseError::TooLarge));
     assert_too_large(
-        &[field(4, &[b'x'; 4000]), field(5, &field(1, &[0, 0])).repeat(40_000)].concat(),
-        Version::Two,
+        &series_message(&[(NAME_LABEL, &[b'x'; 4000])], &bytes_field(2, b"").repeat(40_000)),
+        RemoteWriteVersion::V1,
     );
-    assert_too_large(&field(4, b"").repeat((1 << 19) + 1), Version::Two);
-    assert_too_large(&[field(4, b""), field(5, &field(1, &vec![0; 1 << 19]))].concat(), Version::Two);
+    assert_too_large(
+        &[bytes_field(4, &[b'x'; 4000]), bytes_field(5, &bytes_field(1, &[0, 0])).repeat(40_000)].concat(),
+        RemoteWriteVersion::V2,
+    );
+    assert_too_large(&bytes_field(4, b"").repeat((1 << 19) + 1), RemoteWriteVersion::V2);
+    assert_too_large(
+        &[bytes_field(4, b""), bytes_field(5, &bytes_field(1, &vec![0; 1 << 19]))].concat(),
+        RemoteWriteVersion::V2,
+    );
 }
 
 #[test]
 fn labels_must_be_pairs_of_known_symbols() {
     for labels in [&[0][..], &[0, 1]] {
-        let bytes = [field(4, b""), field(5, &field(1, labels))].concat();
-        assert_eq!(items(&bytes, Version::Two), Err(Malformed.into()));
+        let bytes = [bytes_field(4, b""), bytes_field(5, &bytes_field(1, labels))].concat();
+        assert_eq!(parse_items(&bytes, RemoteWriteVersion::V2), Err(MalformedProtobufError.into()));
     }
 }
 
 #[test]
 fn a_series_that_no_prometheus_accepts_has_no_name() {
-    let invalid_labels: [&[Label<'_>]; 6] = [
-        &[(NAME, b"a"), ("ä~name..".as_bytes(), b"b")],
+    let invalid_labels: [&[LabelPair<'_>]; 6] = [
+        &[(NAME_LABEL, b"a"), ("ä~name..".as_bytes(), b"b")],
         &[(b"a", b"b")],
-        &[(NAME, b"a"), (NAME, b"b")],
-        &[(NAME, b"a"), (b"b", b"1"), (b"b", b"2")],
-        &[(NAME, b"a"), (b"", b"1")],
-        &[(NAME, b"a"), (b"b", b"\xff")],
+        &[(NAME_LABEL, b"a"), (NAME_LABEL, b"b")],
+        &[(NAME_LABEL, b"a"), (b"b", b"1"), (b"b", b"2")],
+        &[(NAME_LABEL, b"a"), (b"", b"1")],
+        &[(NAME_LABEL, b"a"), (b"b", b"\xff")],
     ];
     for labels in invalid_labels {
         assert!(
-            matches!(Item::of_entry(&series(labels, b"")), Ok(Item::Series(series)) if series.name().is_none())
+            matches!(RemoteWriteItem::from_entry(&series_message(labels, b"")), Ok(RemoteWriteItem::Series(series)) if series.tagged_name().is_none())
         );
     }
 }
 
-fn shown(labels: &[(String, String)]) -> String {
+fn format_labels(labels: &[(String, String)]) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
@@ -194,15 +239,21 @@ fn tags_become_labels_and_a_dotted_name_stays() {
         ("web_hits;--name--=billing", "___name__=billing __name__=web_hits"),
         ("web_%73ecret;packetboat%verbatim=|1", "__name__=web_%73ecret"),
     ] {
-        assert_eq!(shown(&labels_of(name, &[])), expected);
+        assert_eq!(format_labels(&labels_from_series_name(name, &[])), expected);
     }
-    assert_eq!(shown(&labels_of("a.b", &[LabelTemplate::whole_name()])), "__name__=a_b");
+    assert_eq!(
+        format_labels(&labels_from_series_name("a.b", &[LabelTemplate::whole_name()])),
+        "__name__=a_b"
+    );
 }
 
 #[test]
 fn a_database_that_accepts_only_plain_names_gets_them() {
-    let labels: [Label<'_>; 3] = [(b"--name--", b"a"), (NAME, b"a.b c"), (b"d.e f", b"g h")];
-    assert_eq!(shown(&lines::plain_labels(&labels).unwrap()), "___name__=a __name__=a_b_c d_e_f=g h");
+    let labels: [LabelPair<'_>; 3] = [(b"--name--", b"a"), (NAME_LABEL, b"a.b c"), (b"d.e f", b"g h")];
+    assert_eq!(
+        format_labels(&lines::sanitize_labels(&labels).unwrap()),
+        "___name__=a __name__=a_b_c d_e_f=g h"
+    );
 }
 
 #[test]
@@ -210,22 +261,23 @@ fn a_line_is_a_sample() {
     for (line, time_ms) in
         [("a -.5 1700000000", 0), ("a -5e-1 1700000000.25", 250), ("a -0.5 1700000000.1239", 123)]
     {
-        let expected = series(&[(NAME, b"a")], &sample(-0.5, 1_700_000_000_000 + time_ms));
+        let expected =
+            series_message(&[(NAME_LABEL, b"a")], &sample_field(-0.5, 1_700_000_000_000 + time_ms));
         assert_eq!(
-            from_lines(&Sender::default(), line.as_bytes()),
-            Ok([Sender::default().head(), expected].concat())
+            chunk_from_lines(&RemoteWriteSenderInfo::default(), line.as_bytes()),
+            Ok([RemoteWriteSenderInfo::default().chunk_prefix(), expected].concat())
         );
     }
-    assert_eq!(from_lines(&Sender::default(), b"a 1"), Err(Malformed));
+    assert_eq!(chunk_from_lines(&RemoteWriteSenderInfo::default(), b"a 1"), Err(MalformedProtobufError));
 }
 
 proptest! {
     /// Prometheus silently drops a series with invalid labels.
     #[test]
     fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
-        let labels = labels_of(&name, &[]);
+        let labels = labels_from_series_name(&name, &[]);
         prop_assert!(labels.windows(2).all(|pair| pair[0].0 < pair[1].0), "{:?}", labels);
-        let is_valid = |label: &str| !label.is_empty() && topology::exporter_label::sample::is_classic(label.as_bytes(), b"_");
+        let is_valid = |label: &str| !label.is_empty() && topology::exporter_label::sample::is_classic_prometheus_name(label.as_bytes(), b"_");
         prop_assert!(labels.iter().all(|(label, value)| is_valid(label) && !value.is_empty()), "{:?}", labels);
         let path = name.split(';').next().filter(|path| !path.is_empty()).unwrap_or("_");
         prop_assert!(labels.contains(&("__name__".to_owned(), path.to_owned())));
@@ -237,33 +289,33 @@ proptest! {
         tags in prop::collection::btree_map("(?s).{1,5}|(exported_){0,2}name|[a;=%]{1,2}", "(?s).{1,5}|[|=~a; %]{1,5}", 0..5),
         bits in prop_oneof![any::<u64>(), any::<u64>().prop_map(|bits| bits | 0x7ff << 52), Just(1 << 63), Just(0x7ff << 52)],
     ) {
-        let labels = tags.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).chain([(NAME, name.as_bytes())]);
+        let labels = tags.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).chain([(NAME_LABEL, name.as_bytes())]);
         let labels: Vec<_> = labels.collect();
-        let message = series(&labels, &sample(f64::from_bits(bits), TIME_MS));
+        let message = series_message(&labels, &sample_field(f64::from_bits(bits), TIME_MS));
 
-        let chunk = cut(&message, Version::One).unwrap().remove(0).content;
-        prop_assert_eq!(from_lines(&Sender::default(), &to_lines(&chunk).unwrap().0), Ok(chunk));
+        let chunk = split_into_chunks(&message, RemoteWriteVersion::V1).unwrap().remove(0).content;
+        prop_assert_eq!(chunk_from_lines(&RemoteWriteSenderInfo::default(), &chunk_to_lines(&chunk).unwrap().0), Ok(chunk));
     }
 
     #[test]
     fn a_corrupt_message_gives_an_error_or_valid_chunks(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
-        for (mut bytes, version) in both_versions().into_iter().zip([Version::One, Version::Two]) {
+        for (mut bytes, version) in message_in_both_versions().into_iter().zip([RemoteWriteVersion::V1, RemoteWriteVersion::V2]) {
             for (position, byte) in &changes {
                 let position = position % bytes.len();
                 bytes[position] = *byte;
             }
 
-            for chunk in cut(&bytes, version).unwrap_or_default() {
-                prop_assert_eq!(Piece::read(&chunk.content).map(|summary| summary.metrics()), Ok(chunk.metrics()));
-                to_lines(&chunk.content).unwrap();
-                written(&chunk.content, version, true);
+            for chunk in split_into_chunks(&bytes, version).unwrap_or_default() {
+                prop_assert_eq!(RemoteWriteChunk::parse_summary(&chunk.content).map(|summary| summary.metric_count()), Ok(chunk.metric_count()));
+                chunk_to_lines(&chunk.content).unwrap();
+                encode_for_database(&chunk.content, version, true);
             }
         }
     }
 }
 
 #[test]
-fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
+fn a_copied_series_gives_the_same_chunk_as_a_parsed_series() {
     const TEXTS: &str =
         "a,a2,a_b,b,c,d,e,id,A,,name,exported_name,__name__,--name--,1,a:b,a.b,~a,a b,a;,a%,|a=,ü";
     let long_text = "x".repeat(300);
@@ -274,30 +326,36 @@ fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
     let mut copied_count = 0;
     for number in 0..50_000 {
         let mut text = || rng.choice(&texts).unwrap().as_bytes();
-        let mut labels = vec![(NAME, text())];
+        let mut labels = vec![(NAME_LABEL, text())];
         for _ in 0..number % 4 {
             labels.push((text(), text()));
         }
-        let mut message = series(&labels, &sample(1.5, TIME_MS).repeat(rng.choice([0, 1, 1, 2]).unwrap()));
+        let mut message =
+            series_message(&labels, &sample_field(1.5, TIME_MS).repeat(rng.choice([0, 1, 1, 2]).unwrap()));
         if rng.bool() {
             let position = rng.usize(2..message.len());
             message[position] = rng.u8(..);
         }
 
-        let mut cutter = Cutter::new(&Sender::default());
-        let copy = |verbatim: Verbatim<'_>, unread_bytes| {
-            let Ok(Item::Series(series)) = Item::of_entry(&message) else { panic!() };
+        let mut cutter = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
+        let copy = |verbatim: VerbatimSeries<'_>, unread_bytes| {
+            let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(&message) else { panic!() };
             let mut key = Vec::new();
             series.write_key(&mut key);
             assert_eq!(verbatim.key, key);
-            assert_eq!(verbatim.name_bytes, series.name().unwrap().len());
+            assert_eq!(verbatim.name_bytes, series.tagged_name().unwrap().len());
             cutter.add_verbatim(verbatim, unread_bytes);
             verbatim.time_ms >= 0
         };
 
-        if Message::new(&message, Version::One).unwrap().copy_while(copy) == 1 {
-            cutter.close();
-            assert_eq!(cutter.take(), cut(&message, Version::One).unwrap(), "{}", message.escape_ascii());
+        if RemoteWriteParser::new(&message, RemoteWriteVersion::V1).unwrap().copy_verbatim_while(copy) == 1 {
+            cutter.complete_chunk();
+            assert_eq!(
+                cutter.take_completed_chunks(),
+                split_into_chunks(&message, RemoteWriteVersion::V1).unwrap(),
+                "{}",
+                message.escape_ascii()
+            );
             copied_count += 1;
         }
     }
@@ -315,10 +373,10 @@ fn the_series_of_common_exporters_are_copied() {
         ("job:requests:rate5m", "site", "Zürich"),
         ("DCGM_FI_DEV_GPU_TEMP", "gpu", "0"),
     ] {
-        let labels = [(NAME, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
-        let bytes = series(&labels, &sample(1.5, TIME_MS));
+        let labels = [(NAME_LABEL, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
+        let bytes = series_message(&labels, &sample_field(1.5, TIME_MS));
 
-        let mut message = Message::new(&bytes, Version::One).unwrap();
-        assert_eq!(message.copy_while(|_, _| true), 1, "{name}");
+        let mut message = RemoteWriteParser::new(&bytes, RemoteWriteVersion::V1).unwrap();
+        assert_eq!(message.copy_verbatim_while(|_, _| true), 1, "{name}");
     }
 }

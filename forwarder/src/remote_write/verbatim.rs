@@ -3,13 +3,13 @@
 //! Nearly all version 1.0 series qualify: they have sorted labels with classic names, and one float sample. Parsing and
 //! re-encoding them would produce the same bytes and take several times as long.
 
-use topology::exporter_label::sample::is_classic;
+use topology::exporter_label::sample::is_classic_prometheus_name;
 use topology::exporter_label::{TagEdits, write_tag};
 
-use super::NAME;
+use super::NAME_LABEL;
 use super::protobuf::{
-    CONTINUATION_BIT, Fields, WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key, put_nested,
-    varint,
+    CONTINUATION_BIT, ProtobufReader, WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key,
+    put_message_field, read_varint,
 };
 use super::schema::{self, short_tag};
 use super::series::write_labels;
@@ -28,45 +28,45 @@ const METADATA_HELP_KEY: u8 = field_key(short_tag(schema::V1_METADATA_HELP), WIR
 const METADATA_UNIT_KEY: u8 = field_key(short_tag(schema::V1_METADATA_UNIT), WIRE_TYPE_BYTES);
 const START_TIMESTAMP_KEY: u8 = field_key(short_tag(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
 
-const IN_A_NAME: u8 = 1;
-const IN_A_VALUE: u8 = 2;
+const SAFE_IN_NAME: u8 = 1;
+const SAFE_IN_VALUE: u8 = 2;
 /// For each byte, a bitmask of the contexts in a line where it needs no escaping.
-const PLACES: [u8; 256] = {
+const SAFE_CONTEXTS: [u8; 256] = {
     let mut contexts = [0; 256];
     let mut byte = b'!';
     while byte <= b'~' {
         contexts[byte as usize] = match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => IN_A_NAME | IN_A_VALUE,
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => SAFE_IN_NAME | SAFE_IN_VALUE,
             b';' | b'~' => 0,
-            _ => IN_A_VALUE,
+            _ => SAFE_IN_VALUE,
         };
         byte += 1;
     }
     contexts
 };
 /// A series up to this size is within all limits, even with the tags that rules may add.
-const BYTES_MAX: usize = 4096;
+const MAX_VERBATIM_SERIES_BYTES: usize = 4096;
 /// Graphite reserves the tag `name`. A `name` label maps to this tag, unless another label already uses it.
-const TAG_FOR_NAME: &str = "exported_name";
+const EXPORTED_NAME_TAG: &str = "exported_name";
 
 /// A valid series with one float.
 #[derive(Debug, Clone, Copy)]
-pub struct Verbatim<'a> {
+pub struct VerbatimSeries<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
     /// See [`super::Series::write_key`].
     pub key: &'a [u8],
     /// The rest of the field, after the key.
     sample: &'a [u8],
-    /// The length of its [name](super::Series::name).
+    /// The length of its [name](super::Series::tagged_name).
     pub(super) name_bytes: usize,
     /// In ms since the Unix epoch.
     pub time_ms: i64,
 }
 
-impl<'a> Verbatim<'a> {
+impl<'a> VerbatimSeries<'a> {
     /// Reads the next of the message's `fields`, if it is a series that can be copied.
-    pub(super) fn read(fields: &mut Fields<'a>) -> Option<Self> {
+    pub(super) fn parse_next(fields: &mut ProtobufReader<'a>) -> Option<Self> {
         // The length must be in its shortest form.
         if !matches!(
             fields.0,
@@ -83,18 +83,18 @@ impl<'a> Verbatim<'a> {
         let mut rest = content;
         let name_bytes = take_canonical_labels(&mut rest)?;
         let (key, sample) = content.split_at(content.len() - rest.len());
-        let time_ms = time_of(take_short(SAMPLE_KEY, &mut rest)?)?;
+        let time_ms = parse_sample_timestamp(take_short_field(SAMPLE_KEY, &mut rest)?)?;
 
-        let has_other_fields = !rest.is_empty() && !is_metadata_and_start(rest);
-        if has_other_fields || field.len() > BYTES_MAX {
+        let has_other_fields = !rest.is_empty() && !is_metadata_and_start_timestamp(rest);
+        if has_other_fields || field.len() > MAX_VERBATIM_SERIES_BYTES {
             return None;
         }
         Some(Self { field, key, sample, name_bytes, time_ms })
     }
 
-    /// Like [`super::Series::retag`]. The result is written to `buffer`.
+    /// Like [`super::Series::apply_tag_edits`]. The result is written to `buffer`.
     #[inline]
-    pub fn retagged(self, edits: &TagEdits, buffer: &'a mut Vec<u8>) -> Self {
+    pub fn with_tag_edits(self, edits: &TagEdits, buffer: &'a mut Vec<u8>) -> Self {
         if edits.is_empty() {
             return self;
         }
@@ -102,7 +102,7 @@ impl<'a> Verbatim<'a> {
         let mut name_bytes = self.name_bytes;
         let mut key_bytes = 0;
         buffer.clear();
-        put_nested(short_tag(schema::V1_REQUEST_SERIES), buffer, |out| {
+        put_message_field(short_tag(schema::V1_REQUEST_SERIES), buffer, |out| {
             let start = out.len();
             let mut rest = self.key;
 
@@ -113,7 +113,7 @@ impl<'a> Verbatim<'a> {
                 out.extend_from_slice(take_labels_before(&mut rest, label));
 
                 if let Some(old_value) = take_label_if(&mut rest, |name| name == label) {
-                    name_bytes -= tag_bytes(label, old_value).unwrap_or(0);
+                    name_bytes -= escaped_tag_length(label, old_value).unwrap_or(0);
                 }
                 if !value.is_empty() {
                     write_labels(&[(label, value)], &mut None, out);
@@ -137,7 +137,7 @@ impl<'a> Verbatim<'a> {
 #[inline]
 fn take_canonical_labels(rest: &mut &[u8]) -> Option<usize> {
     let (first_label, metric_name) = take_label(rest)?;
-    if first_label != NAME || !is_metric(metric_name) {
+    if first_label != NAME_LABEL || !is_classic_metric_name(metric_name) {
         return None;
     }
 
@@ -146,12 +146,12 @@ fn take_canonical_labels(rest: &mut &[u8]) -> Option<usize> {
     let mut has_exported_name = false;
     while rest.first() == Some(&LABEL_KEY) {
         let (label, value) = take_label(rest)?;
-        if !is_name(label) || value.is_empty() {
+        if !is_simple_name(label) || value.is_empty() {
             return None;
         }
 
         // These two labels would map to the same tag.
-        has_exported_name |= label == TAG_FOR_NAME.as_bytes();
+        has_exported_name |= label == EXPORTED_NAME_TAG.as_bytes();
         if has_exported_name && label == b"name" {
             return None;
         }
@@ -162,7 +162,7 @@ fn take_canonical_labels(rest: &mut &[u8]) -> Option<usize> {
         }
 
         previous_label = label;
-        name_bytes += tag_bytes(label, value)?;
+        name_bytes += escaped_tag_length(label, value)?;
     }
     Some(name_bytes)
 }
@@ -190,14 +190,14 @@ fn take_label_if<'a>(rest: &mut &'a [u8], is_wanted: impl Fn(&[u8]) -> bool) -> 
 
 /// The number of bytes that a label adds to the tagged series name. `None` if its value is not UTF-8.
 #[inline]
-fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
-    if label != b"name" && fits(value, IN_A_VALUE) {
+fn escaped_tag_length(label: &[u8], value: &[u8]) -> Option<usize> {
+    if label != b"name" && needs_no_escaping(value, SAFE_IN_VALUE) {
         return Some(label.len() + value.len() + ";=".len());
     }
 
     let label = str::from_utf8(label).ok()?;
     let value = str::from_utf8(value).ok()?;
-    let tag = if label == "name" { TAG_FOR_NAME } else { label };
+    let tag = if label == "name" { EXPORTED_NAME_TAG } else { label };
 
     let mut escaped_tag = String::with_capacity(256);
     write_tag(tag, (label, value), true, &mut escaped_tag);
@@ -205,12 +205,12 @@ fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
 }
 
 /// Whether `rest` consists of metadata and an optional start timestamp, as [`super::Series`] writes them.
-fn is_metadata_and_start(mut rest: &[u8]) -> bool {
-    let Some(mut metadata) = take_long(METADATA_KEY, &mut rest) else { return false };
+fn is_metadata_and_start_timestamp(mut rest: &[u8]) -> bool {
+    let Some(mut metadata) = take_long_field(METADATA_KEY, &mut rest) else { return false };
     let Some([METADATA_TYPE_KEY, 1..CONTINUATION_BIT]) = metadata.split_off(..2) else { return false };
 
-    let help = take_long(METADATA_HELP_KEY, &mut metadata);
-    let unit = take_short(METADATA_UNIT_KEY, &mut metadata);
+    let help = take_long_field(METADATA_HELP_KEY, &mut metadata);
+    let unit = take_short_field(METADATA_UNIT_KEY, &mut metadata);
     if help.is_none() || unit.is_none() || !metadata.is_empty() {
         return false;
     }
@@ -225,13 +225,13 @@ fn is_metadata_and_start(mut rest: &[u8]) -> bool {
     }
 }
 
-/// Like [`take_short`], but also accepts a two-byte length.
+/// Like [`take_short_field`], but also accepts a two-byte length.
 #[inline]
-fn take_long<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_long_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     const HEADER_BYTES: usize = 3;
 
     let &[key, low @ CONTINUATION_BIT..=u8::MAX, high @ 1..CONTINUATION_BIT, ..] = *rest else {
-        return take_short(expected_key, rest);
+        return take_short_field(expected_key, rest);
     };
     let length = usize::from(low & !CONTINUATION_BIT) + (usize::from(high) << 7);
 
@@ -241,46 +241,46 @@ fn take_long<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// The timestamp of a sample that contains only a float and a timestamp, in that order. A zero float may be omitted.
 #[inline]
-fn time_of(sample: &[u8]) -> Option<i64> {
+fn parse_sample_timestamp(sample: &[u8]) -> Option<i64> {
     let mut rest = match sample {
         [SAMPLE_VALUE_KEY, _, _, _, _, _, _, _, _, SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,
         [SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,
         _ => return None,
     };
 
-    let time_ms = varint(&mut rest).ok()?;
+    let time_ms = read_varint(&mut rest).ok()?;
     if rest.is_empty() { Some(time_ms.cast_signed()) } else { None }
 }
 
 #[inline]
 fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut fields = take_long(LABEL_KEY, rest)?;
-    let name = take_short(LABEL_NAME_KEY, &mut fields)?;
-    let value = take_long(LABEL_VALUE_KEY, &mut fields)?;
+    let mut fields = take_long_field(LABEL_KEY, rest)?;
+    let name = take_short_field(LABEL_NAME_KEY, &mut fields)?;
+    let value = take_long_field(LABEL_VALUE_KEY, &mut fields)?;
     if fields.is_empty() { Some((name, value)) } else { None }
 }
 
 /// Consumes a field and returns its content, if it has `expected_key` and a one-byte length.
 #[inline]
-fn take_short<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_short_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[key, length @ ..CONTINUATION_BIT] = rest.split_off(..2)? else { return None };
     let content = rest.split_off(..usize::from(length))?;
     if key == expected_key { Some(content) } else { None }
 }
 
-fn is_metric(text: &[u8]) -> bool {
-    is_name(text) || (!text.is_empty() && is_classic(text, b"_:"))
+fn is_classic_metric_name(text: &[u8]) -> bool {
+    is_simple_name(text) || (!text.is_empty() && is_classic_prometheus_name(text, b"_:"))
 }
 
-fn is_name(text: &[u8]) -> bool {
-    matches!(text, [b'a'..=b'z', ..]) && fits(text, IN_A_NAME)
+fn is_simple_name(text: &[u8]) -> bool {
+    matches!(text, [b'a'..=b'z', ..]) && needs_no_escaping(text, SAFE_IN_NAME)
 }
 
 /// Whether `text` needs no escaping in `context`.
-fn fits(text: &[u8], context: u8) -> bool {
+fn needs_no_escaping(text: &[u8], context: u8) -> bool {
     let mut safe_contexts = context;
     for &byte in text {
-        safe_contexts &= PLACES[usize::from(byte)];
+        safe_contexts &= SAFE_CONTEXTS[usize::from(byte)];
     }
     safe_contexts != 0
 }

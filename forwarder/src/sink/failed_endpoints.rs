@@ -13,11 +13,11 @@ use topology::model::Endpoint;
 pub struct FailedEndpoints(Arc<Mutex<HashMap<Endpoint, Instant>>>);
 
 impl FailedEndpoints {
-    pub(super) fn failed(&self, endpoint: &Endpoint, now: Instant) {
+    pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
         self.0.lock().entry(endpoint.clone()).or_insert(now);
     }
 
-    pub(super) fn recovered(&self, endpoint: &Endpoint) {
+    pub(super) fn record_recovery(&self, endpoint: &Endpoint) {
         self.0.lock().remove(endpoint);
     }
 

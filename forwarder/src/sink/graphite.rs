@@ -14,19 +14,19 @@
 //! kind of receipt proves that whisper has written the lines.
 //!
 //! `pool` is a state machine without I/O that makes all decisions, and `fin` classifies each FIN. This file runs the
-//! pool's actions on the sockets of a [`Network`]. There is no background task, so the pump must poll [`Sink::event`]
+//! pool's actions on the sockets of a [`SocketConnector`]. There is no background task, so the pump must poll [`Sink::next_event`]
 //! continuously.
 
 mod connection;
+mod endpoint;
+mod fin;
 mod hung;
 mod line;
 mod long_names;
 mod pool;
 mod queue;
-mod receiver;
 mod server_event;
 mod socket;
-mod verdict;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -38,82 +38,82 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
-use topology::model::{Endpoint, GraphiteUpstream, Pacing};
+use topology::model::{Endpoint, GraphiteUpstream, LinkPacing};
 
-use self::connection::{Action, ConnectionId};
+use self::connection::{PoolConnectionId, SocketAction};
 pub use self::hung::HungEndpoints;
-use self::pool::Pool;
+use self::pool::GraphitePool;
 pub use self::server_event::{ServerEvent, ServerObserver};
-use self::socket::Wire;
-pub use self::socket::{Dialling, Network, Socket, Tcp};
+use self::socket::SocketDriver;
+pub use self::socket::{ConnectFuture, GraphiteSocket, SocketConnector, TcpSocketConnector};
 use crate::batch::Lease;
-use crate::dial::Progress;
-use crate::sink::{Event, FailedEndpoints, Sink, SinkEnd};
+use crate::connect::SendProgressCallback;
+use crate::sink::{FailedEndpoints, Sink, SinkError, SinkEvent};
 
 /// How long the sink sleeps if the pool has no deadline.
 const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The Graphite destination for one lane of a link. It tracks each endpoint's throughput, so reuse it across sessions.
 #[derive(Clone)]
-pub struct Graphite {
-    pool: Arc<Mutex<Pool>>,
-    network: Arc<dyn Network>,
+pub struct GraphiteDestination {
+    pool: Arc<Mutex<GraphitePool>>,
+    network: Arc<dyn SocketConnector>,
     observer: Option<Arc<dyn ServerObserver>>,
 }
 
-impl Graphite {
+impl GraphiteDestination {
     /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
     /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
     /// because other receivers can store them. Pass the same `hung_endpoints` to all lanes of a link.
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
-        pacing: Pacing,
-        network: Arc<dyn Network>,
+        pacing: LinkPacing,
+        network: Arc<dyn SocketConnector>,
         hung_endpoints: &HungEndpoints,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
-        let pool = Pool::new(name, upstream, pacing, hung_endpoints, Box::new(on_long_name));
+        let pool = GraphitePool::new(name, upstream, pacing, hung_endpoints, Box::new(on_long_name));
         Self { pool: Arc::new(Mutex::new(pool)), network, observer: None }
     }
 
     /// Reports the events at each server to `observer`.
-    pub fn observed_by(self, observer: Arc<dyn ServerObserver>) -> Self {
+    pub fn with_observer(self, observer: Arc<dyn ServerObserver>) -> Self {
         Self { observer: Some(observer), ..self }
     }
 
     /// Connects to all endpoints, and returns once one is connected or all have failed. Drop the previous sink first.
-    pub async fn open(&self) -> Result<GraphiteSink, SinkEnd> {
+    pub async fn open_sink(&self) -> Result<GraphiteSink, SinkError> {
         let mut sink = GraphiteSink {
-            graphite: self.clone(),
-            wires: BTreeMap::new(),
-            alarm: Box::pin(sleep_until(Instant::now())),
-            progress: Progress::default(),
+            destination: self.clone(),
+            sockets: BTreeMap::new(),
+            wakeup: Box::pin(sleep_until(Instant::now())),
+            progress: SendProgressCallback::default(),
         };
 
         // Nothing is in flight, so the first event reports the capacity of the first connection.
-        sink.event().await?;
+        sink.next_event().await?;
         Ok(sink)
     }
 
     /// The address to which each endpoint is connected.
-    pub fn peers(&self) -> Vec<(Endpoint, SocketAddr)> {
-        self.pool.lock().peers()
+    pub fn peer_addresses(&self) -> Vec<(Endpoint, SocketAddr)> {
+        self.pool.lock().peer_addresses()
     }
 }
 
-/// The connections to a [`Graphite`]. The sink fails once all endpoints have failed.
+/// The connections to a [`GraphiteDestination`]. The sink fails once all endpoints have failed.
 pub struct GraphiteSink {
-    graphite: Graphite,
-    wires: BTreeMap<ConnectionId, Wire>,
-    alarm: Pin<Box<Sleep>>,
-    progress: Progress,
+    destination: GraphiteDestination,
+    sockets: BTreeMap<PoolConnectionId, SocketDriver>,
+    wakeup: Pin<Box<Sleep>>,
+    progress: SendProgressCallback,
 }
 
 impl GraphiteSink {
-    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<Event, SinkEnd>> {
-        let mut pool = self.graphite.pool.lock();
-        let mut deadline = self.alarm.deadline();
+    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<SinkEvent, SinkError>> {
+        let mut pool = self.destination.pool.lock();
+        let mut deadline = self.wakeup.deadline();
 
         loop {
             if let Some(event) = pool.next_event() {
@@ -123,44 +123,44 @@ impl GraphiteSink {
             // A FIN may be due for classification before the runtime has noticed that the witness was closed.
             let now = Instant::now();
             let should_peek = now >= deadline;
-            for (&id, driver) in &mut self.wires {
+            for (&id, driver) in &mut self.sockets {
                 while let Poll::Ready(socket_event) = driver.poll(cx, should_peek) {
-                    pool.handle(id, socket_event, now);
+                    pool.on_socket_event(id, socket_event, now);
                 }
             }
 
             deadline = pool.advance(now).unwrap_or(now + IDLE_WAKEUP_INTERVAL);
 
             for (server, event) in pool.take_server_events() {
-                if let Some(observer) = &self.graphite.observer {
+                if let Some(observer) = &self.destination.observer {
                     observer.on_event(&server, event);
                 }
             }
             if pool.take_progress() {
-                self.progress.note();
+                self.progress.report();
             }
 
             let actions = pool.take_actions();
             if actions.is_empty() && !pool.has_event() {
-                if self.alarm.deadline() != deadline {
-                    self.alarm.as_mut().reset(deadline);
+                if self.wakeup.deadline() != deadline {
+                    self.wakeup.as_mut().reset(deadline);
                 }
-                ready!(self.alarm.as_mut().poll(cx));
+                ready!(self.wakeup.as_mut().poll(cx));
             }
 
             for (id, action) in actions {
                 match action {
-                    Action::Dial(endpoint) => {
-                        let connect_future = self.graphite.network.dial(endpoint);
-                        self.wires.insert(id, Wire::Dialling(connect_future));
+                    SocketAction::Connect(endpoint) => {
+                        let connect_future = self.destination.network.connect(endpoint);
+                        self.sockets.insert(id, SocketDriver::Connecting(connect_future));
                     }
-                    Action::Use(request) => {
-                        if let Some(driver) = self.wires.get_mut(&id) {
-                            driver.request(request);
+                    SocketAction::Request(request) => {
+                        if let Some(driver) = self.sockets.get_mut(&id) {
+                            driver.execute_request(request);
                         }
                     }
-                    Action::Close => {
-                        self.wires.remove(&id);
+                    SocketAction::Close => {
+                        self.sockets.remove(&id);
                     }
                 }
             }
@@ -169,43 +169,43 @@ impl GraphiteSink {
 }
 
 impl Sink for GraphiteSink {
-    /// Queues the lease. [`Sink::event`] writes it, together with others.
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        self.graphite.pool.lock().send(lease, Instant::now());
+    /// Queues the lease. [`Sink::next_event`] writes it, together with others.
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
+        self.destination.pool.lock().enqueue(lease, Instant::now());
         Ok(())
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    fn waits_since(&self) -> Option<Instant> {
-        self.graphite.pool.lock().full_since()
+    fn waiting_since(&self) -> Option<Instant> {
+        self.destination.pool.lock().full_since()
     }
 
     fn usual_pause(&self) -> Duration {
-        self.graphite.pool.lock().usual_pause()
+        self.destination.pool.lock().usual_pause()
     }
 
-    fn report_to(&mut self, progress: Progress) {
+    fn report_progress_to(&mut self, progress: SendProgressCallback) {
         self.progress = progress;
     }
 
     fn failed_endpoints(&self) -> FailedEndpoints {
-        self.graphite.pool.lock().failed.clone()
+        self.destination.pool.lock().failed_endpoints.clone()
     }
 
-    fn hurry(&mut self) {
-        self.graphite.pool.lock().hurry();
+    fn request_receipts(&mut self) {
+        self.destination.pool.lock().request_receipts();
     }
 
-    fn has_room(&self) -> bool {
-        self.graphite.pool.lock().has_room()
+    fn has_capacity(&self) -> bool {
+        self.destination.pool.lock().has_capacity()
     }
 }
 
 impl Drop for GraphiteSink {
     fn drop(&mut self) {
-        self.graphite.pool.lock().end_session();
+        self.destination.pool.lock().end_session();
     }
 }

@@ -7,22 +7,22 @@
 //! Rejected samples are never dropped, because the cause is usually a database setting. The job isolates them with a
 //! few more requests (`lookup.rs`, `search.rs`), and the source sets them aside.
 
-mod answer;
+mod capabilities;
 mod client;
 mod connections;
+mod database_state;
 mod error;
-mod fault;
 mod job;
 mod lookup;
-mod meaning;
-mod memory;
-mod profile;
+mod rejection_cause;
+mod response;
+mod sample_error;
+mod scheduler;
 mod search;
 mod success;
 mod target_info;
 #[cfg(test)]
 mod tests;
-mod waiting;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,98 +33,98 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use topology::model::PrometheusUpstream;
 
-use self::client::Client;
-use self::connections::Connections;
-pub use self::connections::Exchange;
-pub use self::error::{Rejection, WriteError};
-pub use self::fault::SampleFault;
-use self::job::Job;
-pub use self::memory::LinkMemory;
-use self::waiting::Waiting;
+use self::client::RemoteWriteClient;
+use self::connections::HttpConnectionPool;
+pub use self::connections::HttpTransport;
+pub use self::database_state::SharedDatabaseState;
+pub use self::error::{RemoteWriteError, RequestRejectedError};
+use self::job::RemoteWriteJob;
+pub use self::sample_error::SampleError;
+use self::scheduler::BatchScheduler;
 use crate::batch::Lease;
-use crate::dial::Progress;
-use crate::sink::{Event, Sink, SinkEnd};
+use crate::connect::SendProgressCallback;
+use crate::sink::{Sink, SinkError, SinkEvent};
 
 /// Maximum number of concurrent requests. Each uses its own connection.
-pub const CONNECTIONS_MAX: usize = 16;
+pub const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// The sink accepts this total batch weight even if its window is smaller, because some batches may be blocked by
 /// others.
-const TAKEN_BYTES_MIN: usize = 1 << 20;
+const MIN_SINK_CAPACITY_BYTES: usize = 1 << 20;
 /// Maximum number of batches in the sink. Each request scans all of them.
-const TAKEN_BATCHES_MAX: usize = 2048;
+const MAX_UNFINISHED_BATCHES: usize = 2048;
 
 /// Receives notifications of samples that the database rejects. It must not block.
-pub trait Refusals: Send + Sync {
+pub trait SampleRejectionObserver: Send + Sync {
     /// The database rejected this many `samples` for the first time. `response` is its response text, if any.
-    fn refused(&self, samples: u64, error: SampleFault, response: &str);
+    fn on_samples_rejected(&self, samples: u64, error: SampleError, response: &str);
 }
 
 /// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
 /// if it reports one.
-pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
-    let database = LinkMemory::default();
-    let transport = Arc::new(Connections::new(upstream, &database));
-    let mut client = Client::new(upstream, database, transport).await?;
-    profile::learn(&mut client).await?;
+pub async fn check_database(upstream: &PrometheusUpstream) -> Result<Option<Duration>, RemoteWriteError> {
+    let database = SharedDatabaseState::default();
+    let transport = Arc::new(HttpConnectionPool::new(upstream, &database));
+    let mut client = RemoteWriteClient::new(upstream, database, transport).await?;
+    capabilities::detect_capabilities(&mut client).await?;
 
     // A TLS port would also reject the malformed probe, so check that a valid request succeeds.
-    client.write(&[]).await?;
+    client.write_samples(&[]).await?;
 
-    profile::out_of_order_window(&mut client).await
+    capabilities::fetch_out_of_order_window(&mut client).await
 }
 
 /// A session with a database.
 pub struct PrometheusSink {
-    client: Client,
-    waiting: Waiting,
-    jobs: FuturesUnordered<BoxFuture<'static, (Job, Result<(), WriteError>)>>,
-    events: VecDeque<Event>,
+    client: RemoteWriteClient,
+    scheduler: BatchScheduler,
+    jobs: FuturesUnordered<BoxFuture<'static, (RemoteWriteJob, Result<(), RemoteWriteError>)>>,
+    events: VecDeque<SinkEvent>,
     /// The first failure. The session closes once the other jobs have completed.
-    failure: Option<SinkEnd>,
-    refusals: Arc<dyn Refusals>,
+    failure: Option<SinkError>,
+    observer: Arc<dyn SampleRejectionObserver>,
 }
 
 impl PrometheusSink {
     /// Connects to the database.
     pub async fn open(
         upstream: &PrometheusUpstream,
-        database: LinkMemory,
-        observer: Arc<dyn Refusals>,
-    ) -> Result<Self, WriteError> {
-        let transport = Arc::new(Connections::new(upstream, &database));
-        Self::open_over(transport, upstream, database, observer).await
+        database: SharedDatabaseState,
+        observer: Arc<dyn SampleRejectionObserver>,
+    ) -> Result<Self, RemoteWriteError> {
+        let transport = Arc::new(HttpConnectionPool::new(upstream, &database));
+        Self::open_with_transport(transport, upstream, database, observer).await
     }
 
     /// Like [`Self::open`], but over the given `transport`.
-    pub async fn open_over(
-        transport: Arc<dyn Exchange>,
+    pub async fn open_with_transport(
+        transport: Arc<dyn HttpTransport>,
         upstream: &PrometheusUpstream,
-        database: LinkMemory,
-        observer: Arc<dyn Refusals>,
-    ) -> Result<Self, WriteError> {
-        let mut client = Client::new(upstream, database, transport).await?;
-        profile::learn(&mut client).await?;
-        job::settle_unanswered(&client).await;
+        database: SharedDatabaseState,
+        observer: Arc<dyn SampleRejectionObserver>,
+    ) -> Result<Self, RemoteWriteError> {
+        let mut client = RemoteWriteClient::new(upstream, database, transport).await?;
+        capabilities::detect_capabilities(&mut client).await?;
+        job::resolve_unconfirmed_requests(&client).await;
 
         Ok(Self {
             client,
-            waiting: Waiting::default(),
+            scheduler: BatchScheduler::default(),
             jobs: FuturesUnordered::new(),
             events: VecDeque::new(),
             failure: None,
-            refusals: observer,
+            observer,
         })
     }
 
     fn start_jobs(&mut self) {
-        while self.failure.is_none() && self.jobs.len() < CONNECTIONS_MAX {
-            let batches = self.waiting.next_job(self.client.memory.request_bytes());
+        while self.failure.is_none() && self.jobs.len() < MAX_CONCURRENT_REQUESTS {
+            let batches = self.scheduler.take_next_job(self.client.database.max_request_bytes());
             if batches.is_empty() {
                 return;
             }
 
-            let mut job = Job::new(batches, &self.client);
-            let weight_in_flight = self.waiting.weight();
+            let mut job = RemoteWriteJob::new(batches, &self.client);
+            let weight_in_flight = self.scheduler.weight();
             self.jobs.push(Box::pin(async move {
                 let result = job.run(weight_in_flight).await;
                 (job, result)
@@ -134,14 +134,14 @@ impl PrometheusSink {
 }
 
 impl Sink for PrometheusSink {
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        if let Some(rejection) = self.waiting.push(lease, &self.client.upstream.labels) {
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
+        if let Some(rejection) = self.scheduler.push(lease, &self.client.upstream.labels) {
             self.events.push_back(rejection);
         }
         Ok(())
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
@@ -157,10 +157,10 @@ impl Sink for PrometheusSink {
 
             match result {
                 Ok(()) => {
-                    for batch in &job.loads {
-                        self.waiting.ended(batch);
+                    for batch in &job.batches {
+                        self.scheduler.on_batch_finished(batch);
                     }
-                    self.events.extend(job.finish(&*self.refusals));
+                    self.events.extend(job.finish(&*self.observer));
                 }
                 Err(error) => {
                     self.failure.get_or_insert(error.into());
@@ -169,12 +169,14 @@ impl Sink for PrometheusSink {
         }
     }
 
-    fn report_to(&mut self, progress: Progress) {
+    fn report_progress_to(&mut self, progress: SendProgressCallback) {
         self.client.progress = progress;
     }
 
-    fn has_room(&self) -> bool {
-        let max_weight = self.client.memory.lock().window.bytes().max(TAKEN_BYTES_MIN);
-        self.failure.is_none() && self.waiting.weight() < max_weight && self.waiting.len() < TAKEN_BATCHES_MAX
+    fn has_capacity(&self) -> bool {
+        let max_weight = self.client.database.lock().window.bytes().max(MIN_SINK_CAPACITY_BYTES);
+        self.failure.is_none()
+            && self.scheduler.weight() < max_weight
+            && self.scheduler.len() < MAX_UNFINISHED_BATCHES
     }
 }

@@ -18,14 +18,16 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model;
 
-use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Lane, Lease, Receipt};
-use crate::dial::Progress;
-use crate::fault::Fault as _;
-use crate::sink::{Event, Sink, SinkEnd};
-use crate::stomp::{Connection, Incoming, ReceiptFrame, StompEnd};
-use crate::window::Answer;
-use crate::wire::{self, AckRequest, Encoded, Envelope, NewsFeed, SendSeq, SendSequence, WatermarkFeed};
-use declarations::Declarations;
+use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, Receipt};
+use crate::connect::SendProgressCallback;
+use crate::link_error::ClassifyLinkError as _;
+use crate::sink::{Sink, SinkError, SinkEvent};
+use crate::stomp::{IncomingFrame, ReceiptFrame, StompClientConnection, StompSessionError};
+use crate::window::AckSample;
+use crate::wire::{
+    self, AckRequest, EncodedBatch, MessageEnvelope, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed,
+};
+use declarations::QueueRedeclarer;
 pub use window::LaneWindow;
 
 mod declarations;
@@ -36,25 +38,25 @@ mod window;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unconfirmed SEND is resent once a SEND that was sent this much later gets a receipt. RabbitMQ 4.4 does not
 /// respond to a SEND that its queue rejects.
-const OVERTAKEN_BY: Duration = Duration::from_secs(60);
+const OVERTAKEN_SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Makes Artemis create a queue that retains metrics until a consumer connects. Without this header, Artemis drops them
 /// while there is no subscriber. Other brokers ignore it.
-const ANYCAST: (&str, &str) = ("destination-type", "ANYCAST");
+const ANYCAST_HEADER: (&str, &str) = ("destination-type", "ANYCAST");
 /// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
-const OUTBOX_LOW_BYTES: usize = 256 * 1024;
+const MAX_QUEUED_BYTES: usize = 256 * 1024;
 /// A SEND is flushed once it is half full.
-const FLUSH_THRESHOLD_BYTES: usize = BATCH_RAW_BYTES_MAX / 2;
+const FLUSH_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 
 /// How often a session checks whether heartbeats are due.
-pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
+pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Decides what a session requests from the nodes that read its broker queue.
-pub trait RequestAcks: fmt::Debug + Send + Sync {
+pub trait AckRequester: fmt::Debug + Send + Sync {
     /// The request for the next message, or `None` if acknowledgements cannot be received.
-    fn request(&self) -> Option<AckRequest>;
+    fn ack_request(&self) -> Option<AckRequest>;
 
-    /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_EVERY`] in between.
-    fn heartbeats(&self, has_new_watermark: bool) -> Vec<Lane>;
+    /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in between.
+    fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
 }
 
 /// The destination, the headers and the limits of a sink.
@@ -67,7 +69,7 @@ pub struct StompSinkSettings {
     /// The name of this node.
     pub node: Arc<str>,
     /// The encoding of bodies.
-    pub encoding: model::Encoding,
+    pub encoding: model::LinkEncoding,
     /// Whether the upstream is an agent. An agent advertises the encodings that it accepts.
     pub is_agent: bool,
     /// Extra headers for each SEND.
@@ -78,23 +80,23 @@ pub struct StompSinkSettings {
     pub window_bytes: usize,
     /// The session times out if batches are in flight and no receipt arrives for this long. The timeout is suspended
     /// while bytes are still being transmitted.
-    pub receipt_deadline: Duration,
+    pub receipt_timeout: Duration,
     /// This node's backlog and clock.
-    pub news: NewsFeed,
+    pub sender_status: SenderStatusFeed,
     /// Provides the watermarks up to which the backlog is confirmed.
     pub watermarks: WatermarkFeed,
     /// Assigns send sequence numbers to SENDs to a broker.
-    pub send_seqs: Option<SendSequence>,
+    pub send_seqs: Option<SendSeqCounter>,
     /// Set if the link uses end-to-end acknowledgements.
-    pub acks: Option<Arc<dyn RequestAcks>>,
+    pub acks: Option<Arc<dyn AckRequester>>,
     /// Notified each time a batch is sent.
-    pub sends: Arc<Notify>,
+    pub batch_sent: Arc<Notify>,
 }
 
 /// The default [`StompSinkSettings::window_bytes`]. It sustains 40 MB/s at a round-trip time of 100 ms.
-pub const WINDOW_BYTES: usize = 4 * 1024 * 1024;
-/// The default [`StompSinkSettings::receipt_deadline`].
-pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
+pub const DEFAULT_WINDOW_BYTES: usize = 4 * 1024 * 1024;
+/// The default [`StompSinkSettings::receipt_timeout`].
+pub const DEFAULT_RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A SEND to which more batches may be added.
 struct PendingSend {
@@ -104,18 +106,18 @@ struct PendingSend {
 }
 
 /// A SEND that is awaiting its receipt.
-struct InFlight {
+struct InFlightSend {
     leases: Vec<Lease>,
     send_seq: Option<SendSeq>,
     body_bytes: usize,
     /// The weight of all batches in flight when it was sent.
-    weight_then: usize,
+    weight_in_flight: usize,
     sent_at: Instant,
 }
 
 /// What ended a wait on the session.
 enum SessionWakeup {
-    Frame(Incoming),
+    Frame(IncomingFrame),
     Flushed,
     NewWatermark,
     HeartbeatDue,
@@ -127,7 +129,7 @@ struct WatermarkEnvelope {
     headers: Vec<(&'static str, String)>,
 }
 
-fn priority(lane: Lane) -> (&'static str, &'static str) {
+fn priority_header(lane: Lane) -> (&'static str, &'static str) {
     match lane {
         Lane::Fresh => ("priority", "5"),
         Lane::Backlog => ("priority", "0"),
@@ -138,77 +140,80 @@ fn borrow_headers(headers: &[(impl AsRef<str>, String)]) -> impl Iterator<Item =
     headers.iter().map(|(name, value)| (name.as_ref(), value.as_str()))
 }
 
-fn weight(leases: &[Lease]) -> usize {
+fn total_weight(leases: &[Lease]) -> usize {
     leases.iter().map(|lease| lease.batch().weight()).sum()
 }
 
 /// Sends batches over one STOMP session.
 pub struct StompSink<S> {
-    connection: Connection<S>,
+    connection: StompClientConnection<S>,
     settings: StompSinkSettings,
     /// Whether frames to the upstream use dictionary and delta encoding.
-    codes: bool,
-    declarations: Option<Declarations>,
-    /// The next SEND. [`Sink::event`] flushes it, so it is delayed only while the pump has more batches ready.
-    next: Option<PendingSend>,
+    uses_series_codec: bool,
+    redeclarer: Option<QueueRedeclarer>,
+    /// The next SEND. [`Sink::next_event`] flushes it, so it is delayed only while the pump has more batches ready.
+    pending_send: Option<PendingSend>,
     /// Keyed by the number in the `receipt` header.
-    in_flight: BTreeMap<u64, InFlight>,
+    in_flight: BTreeMap<u64, InFlightSend>,
     in_flight_bytes: usize,
     in_flight_weight: usize,
-    next_receipt: u64,
+    next_receipt_id: u64,
     /// Events that were not reported yet.
-    heard: VecDeque<Event>,
+    events: VecDeque<SinkEvent>,
     /// Why the session closed. Reported only after all events, so that earlier receipts still confirm their batches.
-    ended: Option<SinkEnd>,
+    fatal_error: Option<SinkError>,
     /// When the last receipt arrived, or when the first SEND after an idle period was sent.
     progress_at: Instant,
     /// When to check for heartbeats next. `None` until the first watermark, and if the session sends no heartbeats.
     heartbeat_at: Option<Instant>,
 }
 
-impl From<StompEnd> for SinkEnd {
-    fn from(error: StompEnd) -> Self {
-        let kind = error.fault().kind;
+impl From<StompSessionError> for SinkError {
+    fn from(error: StompSessionError) -> Self {
+        let kind = error.classify().kind;
         match error {
-            StompEnd::Silent(duration) => Self::Silent(duration),
-            StompEnd::Error(text) | StompEnd::Refused { text, .. } => Self::Error(text, kind),
-            StompEnd::Closed(cause) => Self::Closed(cause),
-            malformed @ StompEnd::Malformed(_) => Self::Closed(malformed.to_string()),
+            StompSessionError::Timeout(duration) => Self::Timeout(duration),
+            StompSessionError::ErrorFrame(text) | StompSessionError::BatchRejected { text, .. } => {
+                Self::Upstream(text, kind)
+            }
+            StompSessionError::Closed(cause) => Self::Closed(cause),
+            malformed @ StompSessionError::Malformed(_) => Self::Closed(malformed.to_string()),
         }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Takes over an established session.
-    pub fn new(connection: Connection<S>, mut settings: StompSinkSettings) -> Self {
-        let upstream = connection.connected();
+    pub fn new(connection: StompClientConnection<S>, mut settings: StompSinkSettings) -> Self {
+        let upstream = connection.connected_frame();
 
         // Use only the features that an agent advertises.
-        if settings.is_agent && settings.encoding != model::Encoding::Plain {
-            settings.encoding = if !upstream.takes(wire::ZSTD) {
-                model::Encoding::Plain
-            } else if upstream.takes(wire::REMOTE_WRITE) {
-                model::Encoding::RemoteWrite
+        if settings.is_agent && settings.encoding != model::LinkEncoding::Plain {
+            settings.encoding = if !upstream.accepts_encoding(wire::ZSTD_ENCODING) {
+                model::LinkEncoding::Plain
+            } else if upstream.accepts_encoding(wire::REMOTE_WRITE_ENCODING) {
+                model::LinkEncoding::RemoteWrite
             } else {
-                model::Encoding::Zstd
+                model::LinkEncoding::Zstd
             };
         }
-        if settings.is_agent && !upstream.takes(wire::WATERMARKS) {
+        if settings.is_agent && !upstream.accepts_encoding(wire::WATERMARK_CAPABILITY) {
             settings.watermarks = WatermarkFeed::default();
         }
 
         Self {
-            codes: settings.encoding == model::Encoding::RemoteWrite && upstream.takes(wire::SERIES),
-            declarations: Declarations::of(upstream, &settings.queue),
+            uses_series_codec: settings.encoding == model::LinkEncoding::RemoteWrite
+                && upstream.accepts_encoding(wire::SERIES_ENCODING),
+            redeclarer: QueueRedeclarer::for_session(upstream, &settings.queue),
             connection,
             settings,
-            next: None,
+            pending_send: None,
             in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             in_flight_weight: 0,
-            next_receipt: 1,
-            heard: VecDeque::new(),
-            ended: None,
+            next_receipt_id: 1,
+            events: VecDeque::new(),
+            fatal_error: None,
             progress_at: Instant::now(),
             heartbeat_at: None,
         }
@@ -216,26 +221,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
     /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller
     /// should continue in a new session.
-    pub fn declares_until(&self) -> Option<CancellationToken> {
-        self.declarations.as_ref().map(|redeclarer| redeclarer.used_up.clone())
+    pub fn session_renewal_token(&self) -> Option<CancellationToken> {
+        self.redeclarer.as_ref().map(|redeclarer| redeclarer.limit_reached.clone())
     }
 
     /// Returns a reason if the batch must not be sent because it would loop. An upstream that does not know
     /// this node accepts plain lines, and would not notice the loop.
-    fn would_loop(&self, lease: &Lease) -> Option<String> {
-        let handshake = self.connection.connected();
+    fn detect_routing_loop(&self, lease: &Lease) -> Option<String> {
+        let handshake = self.connection.connected_frame();
         let upstream = handshake.headers.get("packetboat-node")?;
-        let origin = lease.batch().label.as_ref()?;
+        let origin = lease.batch().origin.as_ref()?;
 
         // An upstream that accepts zstd recognizes this node and uses its batch headers.
-        if handshake.takes(wire::ZSTD) {
-            if origin.goes_round(upstream) {
+        if handshake.accepts_encoding(wire::ZSTD_ENCODING) {
+            if origin.is_in_routing_loop(upstream) {
                 return Some(format!("loop: it has passed `{upstream}` twice"));
             }
             return None;
         }
 
-        let has_passed = *origin.origin == *upstream || origin.hops.iter().any(|hop| **hop == *upstream);
+        let has_passed = *origin.node == *upstream || origin.hops.iter().any(|hop| **hop == *upstream);
         if has_passed {
             return Some(format!("loop: it has passed `{upstream}` before"));
         }
@@ -243,130 +248,130 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     /// Adds a lease to the next SEND, or flushes that SEND and starts another.
-    fn gather(&mut self, lease: Lease) {
-        if let Some(send) = &mut self.next
-            && send.batch.join(lease.batch())
+    fn add_to_pending_send(&mut self, lease: Lease) {
+        if let Some(send) = &mut self.pending_send
+            && send.batch.try_merge(lease.batch())
         {
             send.leases.push(lease);
         } else {
-            self.send_next();
-            self.next = Some(PendingSend { batch: lease.batch().clone(), leases: vec![lease] });
+            self.flush_pending_send();
+            self.pending_send = Some(PendingSend { batch: lease.batch().clone(), leases: vec![lease] });
         }
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
         let should_flush = self.settings.is_agent
-            || self.next.as_ref().is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
+            || self.pending_send.as_ref().is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
         if should_flush {
-            self.send_next();
+            self.flush_pending_send();
         }
     }
 
-    fn send_next(&mut self) {
-        if let Some(PendingSend { batch, leases }) = self.next.take() {
-            self.send_together(&batch, leases);
+    fn flush_pending_send(&mut self) {
+        if let Some(PendingSend { batch, leases }) = self.pending_send.take() {
+            self.encode_and_send(&batch, leases);
         }
     }
 
     /// Sends `batch`, which contains the parts of `leases`.
-    fn send_together(&mut self, batch: &Batch, leases: Vec<Lease>) {
+    fn encode_and_send(&mut self, batch: &Batch, leases: Vec<Lease>) {
         let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
-        let result = if self.codes {
-            wire::encode_for_code(batch, mesh, node)
+        let result = if self.uses_series_codec {
+            wire::encode_for_series_codec(batch, mesh, node)
         } else {
             wire::encode(batch, mesh, node, *encoding)
         };
         let mut message = match result {
             Ok(message) => message,
             Err(error) => {
-                self.refused(leases, error.to_string());
+                self.on_rejected(leases, error.to_string());
                 return;
             }
         };
 
-        message.headers.extend(self.settings.news.take().headers());
+        message.headers.extend(self.settings.sender_status.take_update().into_headers());
 
-        let send_seq = self.settings.send_seqs.as_ref().map(SendSequence::next);
+        let send_seq = self.settings.send_seqs.as_ref().map(SendSeqCounter::next);
         if let Some(send_seq) = send_seq {
-            message.headers.push((wire::SEND_SEQ, send_seq.to_string()));
+            message.headers.push((wire::SEND_SEQ_HEADER, send_seq.to_string()));
         }
         if let Some(acks) = &self.settings.acks
-            && let Some(request) = acks.request()
+            && let Some(request) = acks.ack_request()
         {
-            message.headers.push((wire::ACK, request.to_string()));
+            message.headers.push((wire::ACK_REQUEST_HEADER, request.to_string()));
         }
 
-        self.put_in_flight(batch, leases, &message, send_seq);
+        self.send_and_track(batch, leases, &message, send_seq);
     }
 
     /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.
-    fn refused(&mut self, mut leases: Vec<Lease>, reason: String) {
+    fn on_rejected(&mut self, mut leases: Vec<Lease>, reason: String) {
         if leases.len() == 1 {
-            self.heard.push_back(Event::Refused(leases.remove(0), reason));
+            self.events.push_back(SinkEvent::Rejected(leases.remove(0), reason));
             return;
         }
 
         tracing::debug!(batches = leases.len(), "a combined SEND failed; resending its batches individually");
         for lease in leases {
             let batch = lease.batch().clone();
-            self.send_together(&batch, vec![lease]);
+            self.encode_and_send(&batch, vec![lease]);
         }
     }
 
     /// Queues the SEND for `batch`, and keeps its leases until the receipt arrives.
-    fn put_in_flight(
+    fn send_and_track(
         &mut self,
         batch: &Batch,
         mut leases: Vec<Lease>,
-        message: &Encoded,
+        message: &EncodedBatch,
         send_seq: Option<SendSeq>,
     ) {
         if self.in_flight.is_empty() {
             self.progress_at = Instant::now();
         }
 
-        let receipt_id = self.next_receipt;
-        self.next_receipt += 1;
+        let receipt_id = self.next_receipt_id;
+        self.next_receipt_id += 1;
         let body_bytes = self.queue_send_frame(message, batch.lane(), receipt_id);
-        self.settings.sends.notify_one();
+        self.settings.batch_sent.notify_one();
 
         self.in_flight_bytes += body_bytes;
-        self.in_flight_weight += weight(&leases);
+        self.in_flight_weight += total_weight(&leases);
         for lease in &mut leases {
-            lease.forget_plain();
-            lease.left_out = message.left_out;
+            lease.drop_plain_content();
+            lease.omitted = message.omitted;
         }
 
-        let send = InFlight {
+        let send = InFlightSend {
             leases,
             send_seq,
             body_bytes,
-            weight_then: self.in_flight_weight,
+            weight_in_flight: self.in_flight_weight,
             sent_at: Instant::now(),
         };
         self.in_flight.insert(receipt_id, send);
     }
 
     /// Queues a SEND on the connection. Returns the size that counts against the byte limit.
-    fn queue_send_frame(&mut self, message: &Encoded, lane: Lane, receipt_id: u64) -> usize {
+    fn queue_send_frame(&mut self, message: &EncodedBatch, lane: Lane, receipt_id: u64) -> usize {
         let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
-        if let Some(redeclarer) = &mut self.declarations {
-            redeclarer.put(&mut self.connection, queue, send_headers);
+        if let Some(redeclarer) = &mut self.redeclarer {
+            redeclarer.redeclare(&mut self.connection, queue, send_headers);
         }
 
         // The first occurrence of a header wins, so configured headers can override only the defaults.
         let receipt = receipt_id.to_string();
         let fixed_headers =
             [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
-        let default_headers: &[_] = if *is_agent { &[] } else { &[priority(lane), ANYCAST] };
+        let default_headers: &[_] = if *is_agent { &[] } else { &[priority_header(lane), ANYCAST_HEADER] };
         let headers = fixed_headers
             .into_iter()
             .chain(borrow_headers(&message.headers))
             .chain(borrow_headers(send_headers))
             .chain(default_headers.iter().copied());
 
-        if message.is_for_code {
+        if message.needs_encoded_frame {
             let bytes_before = self.connection.queued_bytes();
-            self.connection.send_coded(queue, headers, &message.body);
+            self.connection.send_encoded(queue, headers, &message.body);
             self.connection.queued_bytes() - bytes_before
         } else {
             self.connection.send(queue, headers, &message.body);
@@ -379,34 +384,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     fn send_watermarks(&mut self, is_new: bool) {
         let settings = &self.settings;
         if settings.acks.is_some() {
-            self.heartbeat_at = Some(Instant::now() + HEARTBEAT_EVERY);
+            self.heartbeat_at = Some(Instant::now() + HEARTBEAT_CHECK_INTERVAL);
         }
-        if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
+        if self.connection.queued_bytes() > MAX_QUEUED_BYTES {
             return;
         }
 
-        let mut watermarks: Vec<_> =
-            settings.watermarks.latest().iter().map(|watermark| wire::watermark_header(watermark)).collect();
+        let mut watermarks: Vec<_> = settings
+            .watermarks
+            .latest()
+            .iter()
+            .map(|watermark| wire::encode_watermark_header(watermark))
+            .collect();
 
         let mut envelopes = Vec::new();
         if let Some(acks) = &settings.acks
             && let Some(send_seqs) = &settings.send_seqs
         {
             let send_seq = send_seqs.peek();
-            for lane in acks.heartbeats(is_new) {
-                let heartbeat = Envelope {
+            for lane in acks.due_heartbeat_lanes(is_new) {
+                let heartbeat = MessageEnvelope {
                     sender: &settings.node,
                     send_seq,
                     lane,
                     is_heartbeat: true,
-                    request: acks.request(),
+                    ack_request: acks.ack_request(),
                 };
-                envelopes.push(WatermarkEnvelope { lane, headers: heartbeat.headers(&settings.mesh) });
+                envelopes
+                    .push(WatermarkEnvelope { lane, headers: heartbeat.heartbeat_headers(&settings.mesh) });
             }
 
             // Heartbeats are needed even while the watermark is unknown.
             if watermarks.is_empty() {
-                watermarks.push(wire::watermark_header(b"{}"));
+                watermarks.push(wire::encode_watermark_header(b"{}"));
             }
         } else {
             envelopes.push(WatermarkEnvelope { lane: Lane::Backlog, headers: Vec::new() });
@@ -414,7 +424,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         let includes_sender_status = is_new && !settings.is_agent;
         if includes_sender_status && let Some(envelope) = envelopes.first_mut() {
-            envelope.headers.extend(settings.news.latest().headers());
+            envelope.headers.extend(settings.sender_status.latest().into_headers());
         }
 
         for watermark in &watermarks {
@@ -426,9 +436,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
     fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkEnvelope) {
         let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
-        let default_headers: &[_] =
-            if *is_agent { &[] } else { &[("persistent", "true"), priority(envelope.lane), ANYCAST] };
-        let headers = [(wire::WATERMARK, watermark)]
+        let default_headers: &[_] = if *is_agent {
+            &[]
+        } else {
+            &[("persistent", "true"), priority_header(envelope.lane), ANYCAST_HEADER]
+        };
+        let headers = [(wire::WATERMARK_HEADER, watermark)]
             .into_iter()
             .chain(borrow_headers(&envelope.headers))
             .chain(borrow_headers(send_headers))
@@ -437,81 +450,81 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         self.connection.send(queue, headers, &Bytes::new());
     }
 
-    fn end(&mut self, error: StompEnd) {
+    fn on_session_error(&mut self, error: StompSessionError) {
         match &error {
-            StompEnd::Refused { receipt, text } => {
-                if let Some(send) = self.take_in_flight(receipt) {
-                    self.refused(send.leases, text.clone());
+            StompSessionError::BatchRejected { receipt, text } => {
+                if let Some(send) = self.take_by_receipt_header(receipt) {
+                    self.on_rejected(send.leases, text.clone());
                 }
             }
-            StompEnd::Silent(_) => self.settings.window.restart(),
+            StompSessionError::Timeout(_) => self.settings.window.reset(),
             _ => {}
         }
 
-        self.ended = Some(error.into());
+        self.fatal_error = Some(error.into());
     }
 
-    fn take_in_flight(&mut self, receipt: &str) -> Option<InFlight> {
+    fn take_by_receipt_header(&mut self, receipt: &str) -> Option<InFlightSend> {
         let receipt_id = receipt.parse().ok()?;
-        self.remove(receipt_id)
+        self.remove_in_flight(receipt_id)
     }
 
-    fn remove(&mut self, receipt_id: u64) -> Option<InFlight> {
+    fn remove_in_flight(&mut self, receipt_id: u64) -> Option<InFlightSend> {
         let send = self.in_flight.remove(&receipt_id)?;
         self.in_flight_bytes -= send.body_bytes;
-        self.in_flight_weight -= weight(&send.leases);
+        self.in_flight_weight -= total_weight(&send.leases);
         Some(send)
     }
 
     /// Reports unconfirmed SENDs as lost if they were sent long before `confirmed_sent_at`, the send time of the SEND
     /// whose receipt just arrived.
-    fn lose_overtaken(&mut self, confirmed_sent_at: Instant) {
+    fn expire_overtaken_sends(&mut self, confirmed_sent_at: Instant) {
         while let Some((&receipt_id, oldest_send)) = self.in_flight.first_key_value()
-            && oldest_send.sent_at + OVERTAKEN_BY <= confirmed_sent_at
+            && oldest_send.sent_at + OVERTAKEN_SEND_TIMEOUT <= confirmed_sent_at
         {
-            let Some(InFlight { leases, .. }) = self.remove(receipt_id) else { break };
+            let Some(InFlightSend { leases, .. }) = self.remove_in_flight(receipt_id) else { break };
 
             tracing::debug!(receipt = receipt_id, "a much later SEND got its receipt; resending this one");
-            self.heard.push_back(Event::Lost { leases, may_be_at_fault: false });
+            self.events.push_back(SinkEvent::Lost { leases, may_be_poison: false });
         }
     }
 
     /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
     /// receipts are ignored.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
-        let Some(send) = self.take_in_flight(&receipt.id) else {
+        let Some(send) = self.take_by_receipt_header(&receipt.id) else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "ignoring an unknown receipt");
             return;
         };
 
         let now = Instant::now();
         self.progress_at = now;
-        self.settings.window.answered(Answer {
-            bytes: weight(&send.leases),
-            in_flight: send.weight_then,
-            took: now - send.sent_at,
+        self.settings.window.on_ack(AckSample {
+            bytes: total_weight(&send.leases),
+            in_flight: send.weight_in_flight,
+            latency: now - send.sent_at,
         });
 
-        if let Some(reason) = receipt.refused {
-            self.refused(send.leases, reason);
+        if let Some(reason) = receipt.rejection_reason {
+            self.on_rejected(send.leases, reason);
         } else {
             for lease in send.leases {
-                let mut lease_receipt = Receipt::of(&lease);
+                let mut lease_receipt = Receipt::for_lease(&lease);
                 lease_receipt.send_seq = send.send_seq;
-                self.heard.push_back(Event::Confirmed(lease, lease_receipt));
+                self.events.push_back(SinkEvent::Confirmed(lease, lease_receipt));
             }
         }
 
-        self.lose_overtaken(send.sent_at);
+        self.expire_overtaken_sends(send.sent_at);
     }
 
     /// Drives the session until there is an event, the session closes, or at most `max_queued_bytes` are waiting to be
     /// written. Cancel-safe.
-    async fn carry_on(&mut self, max_queued_bytes: Option<usize>) {
+    async fn drive_session(&mut self, max_queued_bytes: Option<usize>) {
         let result = if self.in_flight.is_empty() {
             self.wait_for_wakeup(max_queued_bytes).await
         } else {
-            let deadline = self.progress_at + self.settings.receipt_deadline;
+            let deadline = self.progress_at + self.settings.receipt_timeout;
             let Ok(result) = timeout_at(deadline, self.wait_for_wakeup(max_queued_bytes)).await else {
                 self.on_receipt_timeout();
                 return;
@@ -520,19 +533,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         };
 
         match result {
-            Ok(SessionWakeup::Frame(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
-            Ok(SessionWakeup::Frame(Incoming::Message(_)) | SessionWakeup::Flushed) => {}
+            Ok(SessionWakeup::Frame(IncomingFrame::Receipt(receipt))) => self.on_receipt(receipt),
+            Ok(SessionWakeup::Frame(IncomingFrame::Message(_)) | SessionWakeup::Flushed) => {}
             Ok(SessionWakeup::NewWatermark) => self.send_watermarks(true),
             Ok(SessionWakeup::HeartbeatDue) => self.send_watermarks(false),
-            Err(error) => self.end(error),
+            Err(error) => self.on_session_error(error),
         }
     }
 
     /// Waits for a frame, and also for the flush to `max_queued_bytes` if given, or else for a watermark or heartbeat.
     /// Cancel-safe.
-    async fn wait_for_wakeup(&mut self, max_queued_bytes: Option<usize>) -> Result<SessionWakeup, StompEnd> {
+    async fn wait_for_wakeup(
+        &mut self,
+        max_queued_bytes: Option<usize>,
+    ) -> Result<SessionWakeup, StompSessionError> {
         if let Some(max_queued_bytes) = max_queued_bytes {
-            return match self.connection.flushed(max_queued_bytes).await? {
+            return match self.connection.wait_for_flush_or_frame(max_queued_bytes).await? {
                 Some(frame) => Ok(SessionWakeup::Frame(frame)),
                 None => Ok(SessionWakeup::Flushed),
             };
@@ -543,58 +559,58 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             biased;
             _ = self.settings.watermarks.next() => Ok(SessionWakeup::NewWatermark),
             () = sleep_until(heartbeat_at), if self.heartbeat_at.is_some() => Ok(SessionWakeup::HeartbeatDue),
-            frame = self.connection.next() => frame.map(SessionWakeup::Frame),
+            frame = self.connection.next_frame() => frame.map(SessionWakeup::Frame),
         }
     }
 
     /// Closes the session, unless bytes have been transmitted since the timeout started.
     fn on_receipt_timeout(&mut self) {
-        match self.connection.leaving_at() {
+        match self.connection.last_in_transit_at() {
             Some(transmitted_at) if transmitted_at > self.progress_at => self.progress_at = transmitted_at,
-            _ => self.end(StompEnd::Silent(self.progress_at.elapsed())),
+            _ => self.on_session_error(StompSessionError::Timeout(self.progress_at.elapsed())),
         }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
-    /// Returns `Ok` even if the session closes during the call. [`Sink::event`] reports that after all earlier events.
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        if let Some(error) = &self.ended {
+    /// Returns `Ok` even if the session closes during the call. [`Sink::next_event`] reports that after all earlier events.
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
+        if let Some(error) = &self.fatal_error {
             return Err(error.clone());
         }
 
-        if let Some(reason) = self.would_loop(&lease) {
-            self.heard.push_back(Event::Refused(lease, reason));
+        if let Some(reason) = self.detect_routing_loop(&lease) {
+            self.events.push_back(SinkEvent::Rejected(lease, reason));
             return Ok(());
         }
 
-        self.gather(lease);
-        while self.ended.is_none() && self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
-            self.carry_on(Some(OUTBOX_LOW_BYTES)).await;
+        self.add_to_pending_send(lease);
+        while self.fatal_error.is_none() && self.connection.queued_bytes() > MAX_QUEUED_BYTES {
+            self.drive_session(Some(MAX_QUEUED_BYTES)).await;
         }
         Ok(())
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
-        self.send_next();
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
+        self.flush_pending_send();
 
         loop {
-            if let Some(event) = self.heard.pop_front() {
+            if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
-            if let Some(error) = &self.ended {
+            if let Some(error) = &self.fatal_error {
                 return Err(error.clone());
             }
 
-            self.carry_on(None).await;
+            self.drive_session(None).await;
         }
     }
 
-    fn report_to(&mut self, progress: Progress) {
-        self.connection.report_to(progress);
+    fn report_progress_to(&mut self, progress: SendProgressCallback) {
+        self.connection.set_progress_callback(progress);
     }
 
-    fn waits_since(&self) -> Option<Instant> {
+    fn waiting_since(&self) -> Option<Instant> {
         self.in_flight.first_key_value().map(|(_, send)| send.sent_at)
     }
 
@@ -602,10 +618,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
         std::mem::take(&mut self.in_flight).into_values().flat_map(|send| send.leases).collect()
     }
 
-    fn has_room(&self) -> bool {
-        let next_weight = self.next.as_ref().map_or(0, |send| weight(&send.leases));
-        self.ended.is_none()
-            && self.heard.is_empty()
+    fn has_capacity(&self) -> bool {
+        let next_weight = self.pending_send.as_ref().map_or(0, |send| total_weight(&send.leases));
+        self.fatal_error.is_none()
+            && self.events.is_empty()
             && self.in_flight_weight + next_weight < self.settings.window.bytes()
             && self.in_flight_bytes < self.settings.window_bytes
     }
@@ -613,7 +629,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     /// Closes the session gracefully by sending DISCONNECT and waiting for its receipt. Skips this while receipts are
     /// outstanding, because RabbitMQ would discard them.
     async fn close(self) {
-        if self.ended.is_some() || !self.in_flight.is_empty() || !self.heard.is_empty() {
+        if self.fatal_error.is_some() || !self.in_flight.is_empty() || !self.events.is_empty() {
             return;
         }
 

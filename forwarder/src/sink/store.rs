@@ -8,28 +8,28 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use crate::batch::{Batch, Lease, Receipt};
-use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::sink::{Event, Sink, SinkEnd};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::sink::{Sink, SinkError, SinkEvent};
 
 /// The sink accepts batches while the total [`Batch::weight`] in flight is below this.
-const IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
+const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 
 /// Stores batches durably.
-pub trait Store: Send + Sync + 'static {
+pub trait BatchStore: Send + Sync + 'static {
     /// Appends `batch`, which may be a duplicate. Once a batch has failed with [`StoreError::Closed`], the store must
     /// not keep any later batch.
-    fn append(&self, batch: &Batch) -> impl Future<Output = Result<Durable, StoreError>> + Send;
+    fn append(&self, batch: &Batch) -> impl Future<Output = Result<CommitFuture, StoreError>> + Send;
 }
 
 /// Completes with `Ok` once a batch is durable.
-pub type Durable = BoxFuture<'static, Result<(), StoreError>>;
+pub type CommitFuture = BoxFuture<'static, Result<(), StoreError>>;
 
 /// Why a batch is not stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The store can never accept this batch. Set it aside.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The store is not accepting batches. All of them are released.
     #[error("{0}")]
     Closed(String),
@@ -38,43 +38,43 @@ pub enum StoreError {
     Full,
 }
 
-impl Fault for StoreError {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for StoreError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Full => FaultKind::SpoolFull.into(),
-            Self::Refused(_) | Self::Closed(_) => LinkFault::default(),
+            Self::Full => LinkErrorKind::SpoolFull.into(),
+            Self::Rejected(_) | Self::Closed(_) => LinkErrorCause::default(),
         }
     }
 }
 
-/// Puts batches into a [`Store`], in order. It appends one at a time, and waits for their commits together.
+/// Puts batches into a [`BatchStore`], in order. It appends one at a time, and waits for their commits together.
 pub struct StoreSink<S> {
     store: Arc<S>,
     in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), StoreError>)>>,
     in_flight_bytes: usize,
     /// Why the store stopped accepting batches. The sink closes only after the in-flight batches have completed,
     /// because some may already be stored.
-    closed: Option<String>,
+    close_reason: Option<String>,
 }
 
-impl<S: Store> StoreSink<S> {
+impl<S: BatchStore> StoreSink<S> {
     /// Creates an open sink.
     pub fn new(store: Arc<S>) -> Self {
-        Self { store, in_flight: FuturesUnordered::new(), in_flight_bytes: 0, closed: None }
+        Self { store, in_flight: FuturesUnordered::new(), in_flight_bytes: 0, close_reason: None }
     }
 }
 
-impl<S: Store> Sink for StoreSink<S> {
-    async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
+impl<S: BatchStore> Sink for StoreSink<S> {
+    async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         // Even if the store has free space again, this batch must not overtake an earlier batch that failed.
-        if self.closed.is_some() {
+        if self.close_reason.is_some() {
             return Ok(());
         }
 
         let commit = match self.store.append(lease.batch()).await {
             Ok(commit) => commit,
             Err(error @ (StoreError::Closed(_) | StoreError::Full)) => {
-                self.closed = Some(error.to_string());
+                self.close_reason = Some(error.to_string());
                 return Ok(());
             }
             Err(rejection) => std::future::ready(Err(rejection)).boxed(),
@@ -85,29 +85,29 @@ impl<S: Store> Sink for StoreSink<S> {
         Ok(())
     }
 
-    async fn event(&mut self) -> Result<Event, SinkEnd> {
+    async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         while let Some((lease, result)) = self.in_flight.next().await {
             self.in_flight_bytes -= lease.batch().weight();
             match result {
                 Ok(()) => {
-                    let receipt = Receipt::of(&lease);
-                    return Ok(Event::Confirmed(lease, receipt));
+                    let receipt = Receipt::for_lease(&lease);
+                    return Ok(SinkEvent::Confirmed(lease, receipt));
                 }
-                Err(StoreError::Refused(reason)) => return Ok(Event::Refused(lease, reason)),
+                Err(StoreError::Rejected(reason)) => return Ok(SinkEvent::Rejected(lease, reason)),
                 Err(error) => {
-                    self.closed.get_or_insert(error.to_string());
+                    self.close_reason.get_or_insert(error.to_string());
                 }
             }
         }
 
-        match &self.closed {
-            Some(reason) => Err(SinkEnd::Closed(reason.clone())),
+        match &self.close_reason {
+            Some(reason) => Err(SinkError::Closed(reason.clone())),
             None => std::future::pending().await,
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.closed.is_none() && self.in_flight_bytes < IN_FLIGHT_BYTES
+    fn has_capacity(&self) -> bool {
+        self.close_reason.is_none() && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 }
 
@@ -120,9 +120,9 @@ mod tests {
     use crate::batch::{LeaseKey, LeaseOwner};
 
     #[derive(Default)]
-    struct Source(Mutex<Vec<u64>>);
+    struct ReleaseRecorder(Mutex<Vec<u64>>);
 
-    impl LeaseOwner for Source {
+    impl LeaseOwner for ReleaseRecorder {
         fn release(&self, key: LeaseKey) {
             self.0.lock().push(key.0);
         }
@@ -131,14 +131,14 @@ mod tests {
     /// Commits one-line batches when the test signals it. Rejects two lines, fails to commit three, and reports a full
     /// spool for more.
     #[derive(Default)]
-    struct OneLine {
-        go: Arc<Notify>,
-        appended: Mutex<Vec<u64>>,
+    struct ScriptedStore {
+        commit_signal: Arc<Notify>,
+        appended_seqs: Mutex<Vec<u64>>,
     }
 
-    impl Store for OneLine {
-        async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
-            let commit_signal = Arc::clone(&self.go);
+    impl BatchStore for ScriptedStore {
+        async fn append(&self, batch: &Batch) -> Result<CommitFuture, StoreError> {
+            let commit_signal = Arc::clone(&self.commit_signal);
             let seq = batch.parts[0].seq;
 
             // Earlier batches take longer to append.
@@ -148,97 +148,109 @@ mod tests {
 
             let result = match batch.lines() {
                 1 => Ok(()),
-                2 => return Err(StoreError::Refused("two lines".to_owned())),
+                2 => return Err(StoreError::Rejected("two lines".to_owned())),
                 3 => Err(StoreError::Closed("the disk is full".to_owned())),
                 _ => return Err(StoreError::Closed("the spool is full".to_owned())),
             };
 
-            self.appended.lock().push(seq);
+            self.appended_seqs.lock().push(seq);
             Ok(commit_signal.notified_owned().map(|()| result).boxed())
         }
     }
 
     /// Creates a sink and sends it batches with these line counts. Their keys start at 1.
-    async fn sink_with(lines: &[u32]) -> (StoreSink<OneLine>, Arc<OneLine>, Arc<Source>) {
+    async fn sink_with_batches(
+        lines: &[u32],
+    ) -> (StoreSink<ScriptedStore>, Arc<ScriptedStore>, Arc<ReleaseRecorder>) {
         let source = Arc::default();
         let store = Arc::default();
         let mut sink = StoreSink::new(Arc::clone(&store));
         for (key, &lines) in (1..).zip(lines) {
-            sink.send(lease(&source, key, lines)).await.unwrap();
+            sink.send(new_lease(&source, key, lines)).await.unwrap();
         }
 
         (sink, store, source)
     }
 
-    fn lease(source: &Arc<Source>, key: u64, lines: u32) -> Lease {
-        let part = crate::Part {
+    fn new_lease(source: &Arc<ReleaseRecorder>, key: u64, lines: u32) -> Lease {
+        let part = crate::BatchPart {
             seq: key,
             lines,
             raw_bytes: 6,
             body: bytes::Bytes::from_static(b"a 1 1\n"),
             plain: None,
         };
-        let batch =
-            Batch { label: None, encoding: crate::Encoding::Plain, parts: vec![part], accepted_ms: 0..=0 };
+        let batch = Batch {
+            origin: None,
+            encoding: crate::BatchEncoding::Plain,
+            parts: vec![part],
+            accepted_ms: 0..=0,
+        };
         Lease::new(LeaseKey(key), batch, source.clone())
     }
 
     #[tokio::test]
     async fn only_stored_batches_are_confirmed() {
-        let (mut sink, store, source) = sink_with(&[1]).await;
-        assert!(sink.event().now_or_never().is_none(), "silence confirms nothing");
+        let (mut sink, store, source) = sink_with_batches(&[1]).await;
+        assert!(sink.next_event().now_or_never().is_none(), "silence confirms nothing");
 
-        store.go.notify_one();
-        assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(1)));
+        store.commit_signal.notify_one();
+        assert!(
+            matches!(sink.next_event().await, Ok(SinkEvent::Confirmed(lease, _)) if lease.key() == LeaseKey(1))
+        );
 
-        sink.send(lease(&source, 2, 2)).await.unwrap();
-        assert!(matches!(sink.event().await, Ok(Event::Refused(_, reason)) if reason == "two lines"));
+        sink.send(new_lease(&source, 2, 2)).await.unwrap();
+        assert!(
+            matches!(sink.next_event().await, Ok(SinkEvent::Rejected(_, reason)) if reason == "two lines")
+        );
 
-        sink.send(lease(&source, 3, 3)).await.unwrap();
-        store.go.notify_one();
-        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the disk is full".to_owned()));
+        sink.send(new_lease(&source, 3, 3)).await.unwrap();
+        store.commit_signal.notify_one();
+        assert_eq!(sink.next_event().await.unwrap_err(), SinkError::Closed("the disk is full".to_owned()));
         assert!(source.0.lock().contains(&3), "a batch that is not stored is released");
     }
 
     #[tokio::test]
     async fn batches_are_appended_in_order() {
-        let (_sink, store, _) = sink_with(&[1; 4]).await;
-        assert_eq!(*store.appended.lock(), [1, 2, 3, 4]);
+        let (_sink, store, _) = sink_with_batches(&[1; 4]).await;
+        assert_eq!(*store.appended_seqs.lock(), [1, 2, 3, 4]);
     }
 
     #[tokio::test]
     async fn batches_that_are_being_stored_have_their_result_before_the_sink_ends() {
-        let (mut sink, store, _) = sink_with(&[3, 1]).await;
-        assert!(sink.event().now_or_never().is_none());
+        let (mut sink, store, _) = sink_with_batches(&[3, 1]).await;
+        assert!(sink.next_event().now_or_never().is_none());
 
-        store.go.notify_one();
-        assert!(sink.event().now_or_never().is_none(), "the second is being stored");
-        assert!(!sink.has_room());
+        store.commit_signal.notify_one();
+        assert!(sink.next_event().now_or_never().is_none(), "the second is being stored");
+        assert!(!sink.has_capacity());
 
-        store.go.notify_one();
-        assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(2)));
-        assert!(matches!(sink.event().await, Err(SinkEnd::Closed(_))));
+        store.commit_signal.notify_one();
+        assert!(
+            matches!(sink.next_event().await, Ok(SinkEvent::Confirmed(lease, _)) if lease.key() == LeaseKey(2))
+        );
+        assert!(matches!(sink.next_event().await, Err(SinkError::Closed(_))));
     }
 
     #[tokio::test]
     async fn no_batch_overtakes_one_that_found_the_store_closed() {
-        let (mut sink, store, source) = sink_with(&[4, 1]).await;
-        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the spool is full".to_owned()));
-        assert!(store.appended.lock().is_empty());
+        let (mut sink, store, source) = sink_with_batches(&[4, 1]).await;
+        assert_eq!(sink.next_event().await.unwrap_err(), SinkError::Closed("the spool is full".to_owned()));
+        assert!(store.appended_seqs.lock().is_empty());
         assert_eq!(*source.0.lock(), [1, 2]);
     }
 
     #[tokio::test]
     async fn the_bytes_in_flight_are_bounded() {
-        let count = IN_FLIGHT_BYTES / (6 + crate::batch::BATCH_OVERHEAD_BYTES);
-        let (mut sink, store, source) = sink_with(&vec![1; count]).await;
-        assert!(sink.has_room());
+        let count = MAX_IN_FLIGHT_BYTES / (6 + crate::batch::BATCH_OVERHEAD_BYTES);
+        let (mut sink, store, source) = sink_with_batches(&vec![1; count]).await;
+        assert!(sink.has_capacity());
 
-        sink.send(lease(&source, u64::MAX, 1)).await.unwrap();
-        assert!(!sink.has_room());
+        sink.send(new_lease(&source, u64::MAX, 1)).await.unwrap();
+        assert!(!sink.has_capacity());
 
-        store.go.notify_one();
-        sink.event().await.unwrap();
-        assert!(sink.has_room());
+        store.commit_signal.notify_one();
+        sink.next_event().await.unwrap();
+        assert!(sink.has_capacity());
     }
 }

@@ -23,127 +23,130 @@ const MAX_DOUBLINGS: u32 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackoffPolicy {
     /// The initial delay. It doubles with each further backoff.
-    pub first: Duration,
+    pub initial_delay: Duration,
     /// The maximum delay.
-    pub longest: Duration,
+    pub max_delay: Duration,
     /// Maximum number of batches in backoff at the same time.
-    pub count_max: usize,
+    pub max_batches: usize,
     /// Number of immediate retries before the first backoff.
-    pub at_once: u32,
+    pub immediate_retries: u32,
     /// Whether a batch stays in backoff even if there is nothing else to send. A link does not need this, because it
     /// has its own reconnect backoff.
-    pub always: bool,
+    pub waits_when_idle: bool,
 }
 
 impl BackoffPolicy {
     /// The policy for a link's batches.
     pub const LINK: Self = Self {
-        first: Duration::from_secs(60),
-        longest: Duration::from_secs(3600),
-        count_max: 1000,
-        at_once: 0,
-        always: false,
+        initial_delay: Duration::from_secs(60),
+        max_delay: Duration::from_secs(3600),
+        max_batches: 1000,
+        immediate_retries: 0,
+        waits_when_idle: false,
     };
 
     /// The policy for strict ordering. Later batches overtake a batch in backoff, so backoff starts only after many
     /// attempts.
-    pub const IN_ORDER: Self = Self { at_once: 6, ..Self::LINK };
+    pub const IN_ORDER: Self = Self { immediate_retries: 6, ..Self::LINK };
 
     /// The delay after this many earlier backoffs.
-    pub fn length(&self, earlier_backoffs: u32) -> Duration {
+    pub fn delay_after(&self, earlier_backoffs: u32) -> Duration {
         let factor = 1 << earlier_backoffs.min(MAX_DOUBLINGS);
-        self.first.saturating_mul(factor).min(self.longest)
+        self.initial_delay.saturating_mul(factor).min(self.max_delay)
     }
 }
 
 /// The batches of one link that are in retry backoff. `T` is the data that the owner keeps for each batch.
 #[derive(Debug)]
 pub struct RetryQueue<T> {
-    rule: BackoffPolicy,
+    policy: BackoffPolicy,
     /// Batches in backoff, ordered by retry time.
-    asleep: BTreeMap<(Instant, LeaseKey), T>,
+    in_backoff: BTreeMap<(Instant, LeaseKey), T>,
     /// Retry history of the batches that have failed since the next hop last responded to them.
-    records: HashMap<LeaseKey, Record>,
+    records: HashMap<LeaseKey, BatchRetryRecord>,
     /// Number of batches that entered backoff since the last response.
-    in_a_row: u32,
+    streak_len: u32,
 }
 
 /// The retry history of one batch.
 #[derive(Debug, Default)]
-struct Record {
+struct BatchRetryRecord {
     /// Number of failed attempts counted against the batch.
-    returns: u32,
+    failures: u32,
     /// Whether the next hop has accepted other batches since this one entered backoff.
-    others_passed: bool,
+    is_blamed: bool,
     /// Whether the batch entered backoff after the next hop's last response.
-    is_in_row: bool,
+    is_in_streak: bool,
 }
 
 impl<T> RetryQueue<T> {
     /// Creates an empty queue.
     pub fn new(policy: BackoffPolicy) -> Self {
-        Self { rule: policy, asleep: BTreeMap::new(), records: HashMap::new(), in_a_row: 0 }
+        Self { policy, in_backoff: BTreeMap::new(), records: HashMap::new(), streak_len: 0 }
     }
 
     /// Whether the queue belongs to a link rather than to subscribers.
-    pub fn is_of_link(&self) -> bool {
-        !self.rule.always
+    pub fn is_for_link(&self) -> bool {
+        !self.policy.waits_when_idle
     }
 
     /// Puts a batch into backoff. Returns `data` as the error if the queue is full or the batch has immediate retries
     /// left. The caller then resends the batch immediately.
     pub fn back_off(&mut self, key: LeaseKey, data: T, now: Instant) -> Result<(), T> {
-        if self.asleep.len() >= self.rule.count_max {
+        if self.in_backoff.len() >= self.policy.max_batches {
             return Err(data);
         }
 
-        self.forget_old();
+        self.prune_records();
         let record = self.records.entry(key).or_default();
 
         // Further failures do not count against a batch while the next hop accepts no other batch.
-        if record.returns <= self.rule.at_once || record.others_passed {
-            record.returns += 1;
+        if record.failures <= self.policy.immediate_retries || record.is_blamed {
+            record.failures += 1;
         }
 
-        let Some(earlier_backoffs) = record.returns.checked_sub(self.rule.at_once + 1) else {
+        let Some(earlier_backoffs) = record.failures.checked_sub(self.policy.immediate_retries + 1) else {
             return Err(data);
         };
-        if !record.is_in_row {
-            record.is_in_row = true;
-            self.in_a_row += 1;
+        if !record.is_in_streak {
+            record.is_in_streak = true;
+            self.streak_len += 1;
         }
 
-        let retry_at = now + self.rule.length(earlier_backoffs);
-        self.asleep.insert((retry_at, key), data);
+        let retry_at = now + self.policy.delay_after(earlier_backoffs);
+        self.in_backoff.insert((retry_at, key), data);
         Ok(())
     }
 
     /// Records that the next hop responded to a batch.
-    pub fn answered(&mut self, key: LeaseKey, now: Instant) {
+    pub fn on_response(&mut self, key: LeaseKey, now: Instant) {
         self.records.remove(&key);
 
-        match std::mem::take(&mut self.in_a_row) {
+        match std::mem::take(&mut self.streak_len) {
             0 => {}
             // Only one batch failed while the next hop accepts others, so the batch is to blame.
             1 => {
                 for record in self.records.values_mut() {
-                    record.others_passed = true;
-                    record.is_in_row = false;
+                    record.is_blamed = true;
+                    record.is_in_streak = false;
                 }
             }
             // The next hop was rejecting everything. Reset the backoff, but not the count of immediate retries.
             _ => {
                 for record in self.records.values_mut() {
-                    *record = Record { returns: record.returns.min(self.rule.at_once), ..Record::default() };
+                    *record = BatchRetryRecord {
+                        failures: record.failures.min(self.policy.immediate_retries),
+                        ..BatchRetryRecord::default()
+                    };
                 }
-                self.shorten(now + self.rule.first);
+                self.cap_retry_times(now + self.policy.initial_delay);
             }
         }
     }
 
     /// Removes and returns a batch whose backoff has expired.
     pub fn take_due(&mut self, now: Instant) -> Option<(LeaseKey, T)> {
-        let entry = self.asleep.first_entry()?;
+        let entry = self.in_backoff.first_entry()?;
         let &(retry_at, key) = entry.key();
         if retry_at > now {
             return None;
@@ -153,62 +156,62 @@ impl<T> RetryQueue<T> {
 
     /// Removes and returns a batch that is in backoff but not blamed. Call this when there is nothing else to send.
     pub fn take_blameless(&mut self) -> Option<(LeaseKey, T)> {
-        if self.rule.always {
+        if self.policy.waits_when_idle {
             return None;
         }
 
-        let is_blameless = |key| self.records.get(key).is_none_or(|record| !record.others_passed);
-        let &(retry_at, key) = self.asleep.keys().find(|(_, key)| is_blameless(key))?;
-        let data = self.asleep.remove(&(retry_at, key))?;
+        let is_blameless = |key| self.records.get(key).is_none_or(|record| !record.is_blamed);
+        let &(retry_at, key) = self.in_backoff.keys().find(|(_, key)| is_blameless(key))?;
+        let data = self.in_backoff.remove(&(retry_at, key))?;
         Some((key, data))
     }
 
     /// Removes and returns the first batch that matches `is_wanted`.
-    pub fn take(&mut self, is_wanted: impl Fn(LeaseKey, &T) -> bool) -> Option<(LeaseKey, T)> {
-        let (&(retry_at, key), _) = self.asleep.iter().find(|((_, key), data)| is_wanted(*key, data))?;
-        let data = self.asleep.remove(&(retry_at, key))?;
+    pub fn take_matching(&mut self, is_wanted: impl Fn(LeaseKey, &T) -> bool) -> Option<(LeaseKey, T)> {
+        let (&(retry_at, key), _) = self.in_backoff.iter().find(|((_, key), data)| is_wanted(*key, data))?;
+        let data = self.in_backoff.remove(&(retry_at, key))?;
         Some((key, data))
     }
 
     /// When the next backoff expires.
-    pub fn next_due(&self) -> Option<Instant> {
-        self.asleep.first_key_value().map(|((retry_at, _), _)| *retry_at)
+    pub fn next_retry_at(&self) -> Option<Instant> {
+        self.in_backoff.first_key_value().map(|((retry_at, _), _)| *retry_at)
     }
 
     /// Whether a batch has failed since the next hop last responded to it.
-    pub fn has_come_back(&self, key: LeaseKey) -> bool {
+    pub fn has_failed_before(&self, key: LeaseKey) -> bool {
         self.records.contains_key(&key)
     }
 
     /// The batches in backoff.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseKey, &T)> {
-        self.asleep.iter().map(|((_, key), data)| (*key, data))
+        self.in_backoff.iter().map(|((_, key), data)| (*key, data))
     }
 
     /// Number of batches in backoff.
     pub fn len(&self) -> usize {
-        self.asleep.len()
+        self.in_backoff.len()
     }
 
     /// Whether no batch is in backoff.
     pub fn is_empty(&self) -> bool {
-        self.asleep.is_empty()
+        self.in_backoff.is_empty()
     }
 
     /// Makes every backoff expire by `deadline`.
-    fn shorten(&mut self, deadline: Instant) {
-        let late_batches = self.asleep.split_off(&(deadline, LeaseKey(0)));
+    fn cap_retry_times(&mut self, deadline: Instant) {
+        let late_batches = self.in_backoff.split_off(&(deadline, LeaseKey(0)));
         for ((_, key), data) in late_batches {
-            self.asleep.insert((deadline, key), data);
+            self.in_backoff.insert((deadline, key), data);
         }
     }
 
     /// Prunes the records if there are too many. A dropped batch never gets a response that would remove its record,
     /// and only the batches in backoff are known to still exist.
-    fn forget_old(&mut self) {
-        let max_records = 2 * self.rule.count_max;
+    fn prune_records(&mut self) {
+        let max_records = 2 * self.policy.max_batches;
         if self.records.len() > max_records {
-            self.records.retain(|key, _| self.asleep.keys().any(|(_, queued_key)| queued_key == key));
+            self.records.retain(|key, _| self.in_backoff.keys().any(|(_, queued_key)| queued_key == key));
         }
     }
 }
@@ -227,19 +230,19 @@ mod tests {
         for minutes in [1, 2, 4, 8, 16, 32, 60, 60] {
             queue.back_off(LeaseKey(1), (), now).unwrap();
             let due = now + MINUTE * minutes;
-            assert_eq!(queue.next_due(), Some(due));
+            assert_eq!(queue.next_retry_at(), Some(due));
             assert_eq!(queue.take_due(due - Duration::from_millis(1)), None);
             assert_eq!(queue.take_due(due), Some((LeaseKey(1), ())));
 
             // The next hop confirms another batch meanwhile.
-            queue.answered(LeaseKey(2), due);
+            queue.on_response(LeaseKey(2), due);
             now = due;
         }
 
-        queue.answered(LeaseKey(1), now);
-        assert!(!queue.has_come_back(LeaseKey(1)));
+        queue.on_response(LeaseKey(1), now);
+        assert!(!queue.has_failed_before(LeaseKey(1)));
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        assert_eq!(queue.next_due(), Some(now + MINUTE));
+        assert_eq!(queue.next_retry_at(), Some(now + MINUTE));
     }
 
     #[test]
@@ -253,8 +256,8 @@ mod tests {
         }
 
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        queue.answered(LeaseKey(2), now);
-        assert_eq!(queue.next_due(), Some(now + MINUTE));
+        queue.on_response(LeaseKey(2), now);
+        assert_eq!(queue.next_retry_at(), Some(now + MINUTE));
     }
 
     #[test]
@@ -262,17 +265,17 @@ mod tests {
         let mut queue = RetryQueue::new(BackoffPolicy::IN_ORDER);
         let now = Instant::now();
 
-        for _ in 0..BackoffPolicy::IN_ORDER.at_once {
+        for _ in 0..BackoffPolicy::IN_ORDER.immediate_retries {
             assert_eq!(queue.back_off(LeaseKey(1), (), now), Err(()));
-            assert!(queue.has_come_back(LeaseKey(1)));
+            assert!(queue.has_failed_before(LeaseKey(1)));
         }
 
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        assert_eq!(queue.next_due(), Some(now + MINUTE));
+        assert_eq!(queue.next_retry_at(), Some(now + MINUTE));
 
         // The next hop also rejects a second batch.
         while queue.back_off(LeaseKey(2), (), now).is_err() {}
-        queue.answered(LeaseKey(3), now);
+        queue.on_response(LeaseKey(3), now);
         queue.take_due(now + MINUTE).unwrap();
         queue.back_off(LeaseKey(1), (), now).unwrap();
     }
@@ -291,14 +294,14 @@ mod tests {
         }
 
         let responded_at = now + MINUTE * 60 * 4 + MINUTE / 2;
-        queue.answered(LeaseKey(99), responded_at);
+        queue.on_response(LeaseKey(99), responded_at);
         assert_eq!(queue.len(), 10);
 
         while queue.take_due(responded_at + MINUTE).is_some() {}
         assert!(queue.is_empty());
 
         queue.back_off(LeaseKey(1), (), responded_at).unwrap();
-        assert_eq!(queue.next_due(), Some(responded_at + MINUTE));
+        assert_eq!(queue.next_retry_at(), Some(responded_at + MINUTE));
     }
 
     #[test]
@@ -306,7 +309,7 @@ mod tests {
         let mut queue = RetryQueue::new(BackoffPolicy::LINK);
         let now = Instant::now();
 
-        let max_batches = BackoffPolicy::LINK.count_max;
+        let max_batches = BackoffPolicy::LINK.max_batches;
         for key in 0..max_batches as u64 {
             queue.back_off(LeaseKey(key), (), now).unwrap();
         }
@@ -328,15 +331,15 @@ mod tests {
         assert_eq!(queue.take_blameless(), Some((LeaseKey(1), ())));
 
         queue.back_off(LeaseKey(1), (), now).unwrap();
-        queue.answered(LeaseKey(2), now);
+        queue.on_response(LeaseKey(2), now);
         assert_eq!(queue.take_blameless(), None);
 
         // The next hop also rejected other batches, so this one is no longer blamed.
         for key in 3..5 {
             queue.back_off(LeaseKey(key), (), now).unwrap();
         }
-        queue.answered(LeaseKey(9), now);
+        queue.on_response(LeaseKey(9), now);
         assert_eq!(std::iter::from_fn(|| queue.take_blameless()).count(), 3);
-        assert!(queue.has_come_back(LeaseKey(1)), "the batch still has a retry record");
+        assert!(queue.has_failed_before(LeaseKey(1)), "the batch still has a retry record");
     }
 }

@@ -1,6 +1,6 @@
 //! A STOMP subscription as a source: MESSAGE -> check -> lease -> ACK.
 //!
-//! A [`Subscription`] leases messages as batches, and its [`ConnectionDriver`] maintains the STOMP session. Run the
+//! A [`StompSubscription`] leases messages as batches, and its [`SubscriptionDriver`] maintains the STOMP session. Run the
 //! driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow receiver does not
 //! cause a disconnect.
 //!
@@ -38,8 +38,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::batch::{Batch, Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
-use crate::source::{Source, SourceEnd};
-use crate::stomp::Connection;
+use crate::source::{Source, SourceError};
+use crate::stomp::StompClientConnection;
 
 mod batches;
 mod checker;
@@ -47,18 +47,18 @@ mod credit;
 mod driver;
 mod duplicates;
 mod hooks;
-mod places;
+mod prefetch;
 
-use batches::Batches;
-pub use driver::{ConnectionDriver, DriverEnd};
+use batches::UnconfirmedBatches;
+pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
-    BadLines, BatchId, DeliveryObserver, InspectError, Inspected, LineValidator, MessageGuard, Numbers,
-    SubscriptionHooks,
+    DedupKey, DeliveryObserver, LineValidator, MessageGuard, MessageRecord, PendingDeadLetters,
+    SetAsideError, SubscriptionHooks, ValidatedBody,
 };
 
 /// How long a message may stay unacknowledged. RabbitMQ disconnects a consumer that holds a message for 30 minutes, so
 /// a subscription returns it within 20.
-pub const UNACKED_MAX: Duration = Duration::from_secs(19 * 60);
+pub const UNACKED_MESSAGE_TIMEOUT: Duration = Duration::from_secs(19 * 60);
 
 /// The queue and the limits of a subscription.
 #[derive(Debug, Clone)]
@@ -71,13 +71,13 @@ pub struct SubscriptionSettings {
     pub prefetch: u16,
     /// The maximum prefetch at a broker. The prefetch grows while the next hop keeps up but receipts are delayed. An
     /// agent limits bytes instead, and sizes that limit itself.
-    pub prefetch_max: u16,
+    pub max_prefetch: u16,
     /// Whether fresh messages have priority over the backlog. Otherwise messages are leased in queue order.
     pub fresh_first: bool,
     /// Extra headers for SUBSCRIBE.
     pub subscribe_headers: Vec<(String, String)>,
     /// The session closes if a message stays unacknowledged for this long, which returns it to the upstream.
-    pub unacked_max: Duration,
+    pub unacked_timeout: Duration,
     /// Provides the ingest time for lines from ordinary producers.
     pub clock: Clock,
 }
@@ -87,83 +87,83 @@ pub struct SubscriptionSettings {
 struct MessageKey(u64);
 
 /// The outcome of one batch of a message.
-enum Answer {
+enum LeasedBatchOutcome {
     /// The batch is done. The driver acknowledges the message after its last batch, once its invalid lines are durable.
-    Taken,
+    Accepted,
     /// The message can never be accepted, for this reason. Its sender must keep it and set it
     /// aside. Only for messages from nodes.
-    Refused(String),
+    Rejected(String),
 }
 
 /// State shared between a subscription and its driver.
 #[derive(Default)]
-struct Shared {
+struct SharedSubscriptionState {
     /// Set by the subscription: the number of messages that it has fully leased.
-    taken: AtomicU64,
+    leased_messages: AtomicU64,
     /// Cancelled by the subscription when its messages must return to the upstream.
-    hands_over: CancellationToken,
+    handover: CancellationToken,
     /// Cancelled when the subscription is dropped.
     closing: CancellationToken,
     /// Set by the driver: whether delivery is blocked until some messages are acknowledged.
-    is_full: AtomicBool,
-    overrun: Overrun,
+    is_blocked: AtomicBool,
+    overrun: PrefetchOverrun,
     /// Set by the driver: why it stopped.
-    end: OnceLock<DriverEnd>,
+    driver_exit: OnceLock<SubscriptionExit>,
     /// Set by the driver: the messages that were unfinished when it stopped. If the sink still writes them, their
     /// redelivery must be skipped.
-    orphans: OnceLock<HashMap<MessageKey, Numbers>>,
+    unfinished_records: OnceLock<HashMap<MessageKey, MessageRecord>>,
 }
 
 /// Reports whether a broker pushed more than a subscription can buffer. A prefetch counts messages regardless of size
 /// and cannot be lowered, so the subscription closes and the next one must request a smaller prefetch.
 #[derive(Debug, Clone, Default)]
-pub struct Overrun(Arc<OnceLock<u16>>);
+pub struct PrefetchOverrun(Arc<OnceLock<u16>>);
 
-impl Overrun {
+impl PrefetchOverrun {
     /// The number of messages of that size that fit, if there was an overrun.
-    pub fn fitting(&self) -> Option<u16> {
+    pub fn safe_prefetch(&self) -> Option<u16> {
         self.0.get().copied()
     }
 }
 
 /// The messages of one queue, leased as batches. Dropping it closes the session gracefully.
-pub struct Subscription {
+pub struct StompSubscription {
     /// Each message with its batches. The list is empty if there is nothing to forward.
-    checked: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
-    answers: mpsc::Sender<(MessageKey, Answer)>,
+    messages: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
+    outcomes: mpsc::Sender<(MessageKey, LeasedBatchOutcome)>,
     hooks: SubscriptionHooks,
     /// Whether the upstream is a Packetboat node.
-    from_node: bool,
-    batches: Batches,
+    is_upstream_node: bool,
+    batches: UnconfirmedBatches,
     /// Pending records for messages that were written after the driver stopped.
-    recording: FuturesUnordered<BoxFuture<'static, ()>>,
-    shared: Arc<Shared>,
+    pending_records: FuturesUnordered<BoxFuture<'static, ()>>,
+    shared: Arc<SharedSubscriptionState>,
     _closing: DropGuard,
 }
 
-impl Subscription {
+impl StompSubscription {
     /// Subscribes over an established session. No I/O happens until the driver runs.
     pub fn open<S: AsyncRead + AsyncWrite + Unpin>(
-        connection: Connection<S>,
+        connection: StompClientConnection<S>,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
-    ) -> (Self, ConnectionDriver<S>) {
-        let capacity = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
+    ) -> (Self, SubscriptionDriver<S>) {
+        let capacity = usize::from(settings.prefetch.max(settings.max_prefetch).max(1));
         let (message_sender, message_receiver) = mpsc::channel(capacity);
         let (outcome_sender, outcome_receiver) = mpsc::channel(capacity);
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<SharedSubscriptionState>::default();
 
         let subscription = Self {
-            checked: message_receiver,
-            answers: outcome_sender,
+            messages: message_receiver,
+            outcomes: outcome_sender,
             hooks: hooks.clone(),
-            from_node: connection.connected().is_node(),
-            batches: Batches::new(settings.fresh_first),
-            recording: FuturesUnordered::new(),
+            is_upstream_node: connection.connected_frame().is_packetboat_node(),
+            batches: UnconfirmedBatches::new(settings.fresh_first),
+            pending_records: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
         };
-        let driver = ConnectionDriver::subscribe(
+        let driver = SubscriptionDriver::subscribe(
             connection,
             settings,
             hooks,
@@ -175,53 +175,53 @@ impl Subscription {
     }
 
     /// Returns a handle that reports an overrun, even after the subscription has closed.
-    pub fn overrun(&self) -> Overrun {
+    pub fn overrun(&self) -> PrefetchOverrun {
         self.shared.overrun.clone()
     }
 
     /// Why there are no more batches: the driver has stopped or is not running.
-    fn ended(&self) -> SourceEnd {
-        match self.shared.end.get() {
+    fn exit_error(&self) -> SourceError {
+        match self.shared.driver_exit.get() {
             Some(exit) => exit.clone().into(),
-            None => SourceEnd::Lost("the subscription driver is not running".to_owned()),
+            None => SourceError::Failed("the subscription driver is not running".to_owned()),
         }
     }
 
     /// Whether the driver closed the session gracefully in order to return its messages to the upstream.
-    fn has_given_back(&self) -> bool {
-        self.shared.end.get().is_some_and(DriverEnd::gives_back)
+    fn has_returned_messages(&self) -> bool {
+        self.shared.driver_exit.get().is_some_and(SubscriptionExit::is_requeue)
     }
 
     /// The next batch, if one may be leased now. Once the messages have been returned, one batch at a time is enough to
     /// probe the next hop, and only that batch can be duplicated.
-    fn next_lease(&mut self) -> Option<Lease> {
+    fn try_lease(&mut self) -> Option<Lease> {
         let now = Instant::now();
-        if self.has_given_back() && self.batches.has_leases(now) {
+        if self.has_returned_messages() && self.batches.poll_has_leases(now) {
             return None;
         }
 
         let (lease, ends_message) = self.batches.lease(now)?;
         if ends_message {
-            self.shared.taken.fetch_add(1, Ordering::Relaxed);
+            self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
         }
         Some(lease)
     }
 
-    fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
+    fn add_message(&mut self, message: MessageKey, batches: Vec<Batch>) {
         // A message with nothing to forward counts as fully leased.
         if batches.is_empty() {
-            self.shared.taken.fetch_add(1, Ordering::Relaxed);
+            self.shared.leased_messages.fetch_add(1, Ordering::Relaxed);
         }
-        self.batches.add(message, batches);
+        self.batches.add_message(message, batches);
     }
 
     /// Removes a leased batch, and reports its outcome to the driver.
-    async fn done(&mut self, key: LeaseKey, outcome: Answer) -> Result<(), SourceEnd> {
-        let Some(message) = self.batches.done(key) else {
-            return Err(SourceEnd::Lost(format!("lease {} is not from this session", key.0)));
+    async fn finish_batch(&mut self, key: LeaseKey, outcome: LeasedBatchOutcome) -> Result<(), SourceError> {
+        let Some(message) = self.batches.remove_leased(key) else {
+            return Err(SourceError::Failed(format!("lease {} is not from this session", key.0)));
         };
 
-        match self.answers.send((message, outcome)).await {
+        match self.outcomes.send((message, outcome)).await {
             Ok(()) => Ok(()),
             Err(SendError((_, outcome))) => self.finish_without_driver(message, outcome).await,
         }
@@ -229,124 +229,128 @@ impl Subscription {
 
     /// Handles the outcome of a batch after the driver has stopped. Its message can no longer be acknowledged, but is
     /// recorded so that its redelivery is skipped.
-    async fn finish_without_driver(&mut self, message: MessageKey, outcome: Answer) -> Result<(), SourceEnd> {
-        let orphans = self.shared.orphans.get().ok_or_else(|| self.ended())?;
-        if matches!(outcome, Answer::Taken)
+    async fn finish_without_driver(
+        &mut self,
+        message: MessageKey,
+        outcome: LeasedBatchOutcome,
+    ) -> Result<(), SourceError> {
+        let orphans = self.shared.unfinished_records.get().ok_or_else(|| self.exit_error())?;
+        if matches!(outcome, LeasedBatchOutcome::Accepted)
             && let Some(record) = orphans.get(&message)
             && !self.batches.has_batches_of(message)
         {
             let pending_record = self.hooks.observer.record_message(record.clone());
-            self.recording.extend(pending_record);
+            self.pending_records.extend(pending_record);
         }
 
         // Each record starts immediately, but only the last receipt waits for them, so they share a group commit.
-        let finish_records = self.recording.by_ref().count();
-        if self.batches.has_leases(Instant::now()) {
+        let finish_records = self.pending_records.by_ref().count();
+        if self.batches.poll_has_leases(Instant::now()) {
             finish_records.now_or_never();
         } else {
             finish_records.await;
         }
 
-        if self.has_given_back() {
-            return Err(self.ended());
+        if self.has_returned_messages() {
+            return Err(self.exit_error());
         }
         // After a lost session, the pump continues to collect the remaining receipts.
         Ok(())
     }
 }
 
-impl Source for Subscription {
-    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+impl Source for StompSubscription {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
         loop {
-            let is_overrun = self.shared.overrun.fitting().is_some();
+            let is_overrun = self.shared.overrun.safe_prefetch().is_some();
             if is_overrun {
-                return Err(SourceEnd::Closed);
+                return Err(SourceError::Closed);
             }
 
-            while let Ok((message, batches)) = self.checked.try_recv() {
-                self.add(message, batches);
+            while let Ok((message, batches)) = self.messages.try_recv() {
+                self.add_message(message, batches);
             }
-            if let Some(lease) = self.next_lease() {
+            if let Some(lease) = self.try_lease() {
                 return Ok(lease);
             }
 
-            let has_returned_messages = self.has_given_back();
-            if has_returned_messages && !self.batches.has_leases(Instant::now()) {
+            let has_returned_messages = self.has_returned_messages();
+            if has_returned_messages && !self.batches.poll_has_leases(Instant::now()) {
                 // No batch is available to probe the next hop.
-                return Err(self.ended());
+                return Err(self.exit_error());
             }
 
-            let retry_at = self.batches.next_due();
+            let retry_at = self.batches.next_retry_at();
             tokio::select! {
                 biased;
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
-                () = self.batches.returned() => {}
-                next_message = self.checked.recv(), if !has_returned_messages => match next_message {
-                    Some((message, batches)) => self.add(message, batches),
-                    None if self.has_given_back() => {}
-                    None => return Err(self.ended()),
+                () = self.batches.wait_for_dropped_lease() => {}
+                next_message = self.messages.recv(), if !has_returned_messages => match next_message {
+                    Some((message, batches)) => self.add_message(message, batches),
+                    None if self.has_returned_messages() => {}
+                    None => return Err(self.exit_error()),
                 }
             }
         }
     }
 
-    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
         if receipt.key() != lease.key() {
             let lease = lease.key().0;
             let receipt = receipt.key().0;
-            return Err(SourceEnd::Lost(format!(
+            return Err(SourceError::Failed(format!(
                 "the receipt for lease {receipt} does not match lease {lease}"
             )));
         }
 
-        self.batches.confirmed(lease.key(), Instant::now());
-        self.done(lease.end(), Answer::Taken).await
+        self.batches.on_confirmed(lease.key(), Instant::now());
+        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
     }
 
-    fn hand_over(&mut self) {
-        self.shared.hands_over.cancel();
+    fn hand_over_batches(&mut self) {
+        self.shared.handover.cancel();
     }
 
     fn needs_receipts(&self) -> bool {
-        self.shared.is_full.load(Ordering::Relaxed) || self.has_given_back()
+        self.shared.is_blocked.load(Ordering::Relaxed) || self.has_returned_messages()
     }
 
     fn back_off(&mut self, lease: Lease) {
         self.batches.back_off(lease, Instant::now());
     }
 
-    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
         // A batch with an origin is a whole message, so the node can set it aside. A batch built from plain lines can
         // only be stored locally.
-        if self.from_node && lease.batch().label.is_some() {
-            return self.done(lease.end(), Answer::Refused(reason.to_owned())).await;
+        if self.is_upstream_node && lease.batch().origin.is_some() {
+            return self.finish_batch(lease.end(), LeasedBatchOutcome::Rejected(reason.to_owned())).await;
         }
-        if self.shared.end.get().is_some() {
+        if self.shared.driver_exit.get().is_some() {
             // The message will be redelivered, and must not become a dead letter twice.
-            return Err(self.ended());
+            return Err(self.exit_error());
         }
 
         let mut lines = Vec::new();
         if let Err(error) = lease.batch().append_lines(&mut lines) {
-            return Err(SourceEnd::Lost(error.to_string()));
+            return Err(SourceError::Failed(error.to_string()));
         }
-        let sender = match &lease.batch().label {
-            Some(origin) => origin.origin.to_string(),
+        let sender = match &lease.batch().origin {
+            Some(origin) => origin.node.to_string(),
             None => "a producer at the broker".to_owned(),
         };
 
         let dead_letter = self.hooks.validator.store_dead_letter(&lines, reason, &sender);
-        dead_letter.saved.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
-        self.done(lease.end(), Answer::Taken).await
+        dead_letter.write.await.map_err(|error| SourceError::Failed(error.to_string()))?;
+        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
     }
 
-    async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+    async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
         let Some(write) = self.hooks.validator.store_for_retry(lease.batch()) else {
             return self.set_aside(lease, reason).await;
         };
 
-        write.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
-        self.done(lease.end(), Answer::Taken).await
+        write.await.map_err(|error| SourceError::Failed(error.to_string()))?;
+        self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
     }
 }
 

@@ -9,29 +9,29 @@ use tokio_stomp::client::ClientCodec;
 use tokio_stomp::{AckMode, ToServer};
 use tokio_util::codec::Encoder;
 
-use super::head::{self, put_head};
-use super::inbox::{FrameError, RawFrame};
-use super::outbox::Outbox;
-use super::{AckToken, Headers, Message, Version};
+use super::head::{self, write_frame_head};
+use super::inbox::{FrameParseError, RawFrame};
+use super::outbox::FrameOutbox;
+use super::{AckToken, MessageFrame, StompHeaders, StompVersion};
 use crate::wire::WIRE_VERSION;
 
 /// Initial buffer size for a head that tokio-stomp writes. Most heads are smaller.
-const OWN_HEAD_BYTES: usize = 256;
+const INITIAL_HEAD_CAPACITY: usize = 256;
 /// The name of the only transaction that the client begins.
-const TRANSACTION: &str = "declare";
+const TRANSACTION_NAME: &str = "declare";
 /// Maximum length of an error text. An ERROR is often followed by a stack trace.
-const TEXT_CHARS_MAX: usize = 300;
+const MAX_ERROR_TEXT_CHARS: usize = 300;
 
 /// A frame from an upstream.
 #[derive(Debug)]
-pub(super) enum Frame {
-    Connected(Connected),
-    Message(Message),
+pub(super) enum UpstreamFrame {
+    Connected(ConnectedFrame),
+    Message(MessageFrame),
     Receipt(ReceiptFrame),
     /// The error text of the upstream, on one line.
     Error(String),
     /// An ERROR in which an agent rejects the batch of the SEND with this `receipt`.
-    Refused {
+    BatchRejected {
         receipt: String,
         text: String,
     },
@@ -43,37 +43,37 @@ pub struct ReceiptFrame {
     /// The `receipt` header of that frame.
     pub id: String,
     /// Why the upstream rejected the whole frame. Only agents report this.
-    pub refused: Option<String>,
+    pub rejection_reason: Option<String>,
     /// Number of lines in the frame that the upstream rejected. Only agents report this.
-    pub refused_lines: u64,
+    pub rejected_lines: u64,
 }
 
 /// The response to CONNECT.
 #[derive(Debug, Clone)]
-pub struct Connected {
+pub struct ConnectedFrame {
     /// The negotiated version.
-    pub version: Version,
+    pub version: StompVersion,
     /// Name and version of the server, such as `RabbitMQ/3.10.8`.
     pub server: Option<String>,
     /// The upstream's `heart-beat` header.
     pub(super) heart_beat: Option<String>,
     /// All other headers.
-    pub headers: Headers,
+    pub headers: StompHeaders,
 }
 
-impl Connected {
+impl ConnectedFrame {
     /// Whether the upstream is ActiveMQ Artemis.
     pub fn is_artemis(&self) -> bool {
         self.server.as_ref().is_some_and(|server| server.starts_with("ActiveMQ-Artemis/"))
     }
 
     /// Whether the upstream is a Packetboat node, of whatever version, and not a broker.
-    pub fn is_node(&self) -> bool {
+    pub fn is_packetboat_node(&self) -> bool {
         self.headers.get("packetboat-wire").is_some()
     }
 
     /// Whether the upstream is a node that accepts `encoding` from this node.
-    pub(crate) fn takes(&self, encoding: &str) -> bool {
+    pub(crate) fn accepts_encoding(&self, encoding: &str) -> bool {
         if self.headers.get("packetboat-wire") != Some(WIRE_VERSION) {
             return false;
         }
@@ -97,63 +97,75 @@ impl Connected {
 }
 
 /// Appends SEND with `headers` and a `content-length`.
-pub(super) fn put_send<'a>(
+pub(super) fn write_send_frame<'a>(
     destination: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
     body: &Bytes,
-    version: Version,
-    out: &mut Outbox,
+    version: StompVersion,
+    out: &mut FrameOutbox,
 ) {
     let send = ToServer::Send { destination: destination.to_owned(), transaction: None, body: None };
-    put_frame(send, headers, Some(body), version, out);
+    write_client_frame(send, headers, Some(body), version, out);
 }
 
 /// Appends BEGIN, a SEND without a body in that transaction, and ABORT.
-pub(super) fn put_aborted_send<'a>(
+pub(super) fn write_aborted_send<'a>(
     destination: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
-    version: Version,
-    out: &mut Outbox,
+    version: StompVersion,
+    out: &mut FrameOutbox,
 ) {
-    put_frame(ToServer::Begin { transaction: TRANSACTION.to_owned() }, [], None, version, out);
-    let headers = [("transaction", TRANSACTION)].into_iter().chain(headers);
-    put_send(destination, headers, &Bytes::new(), version, out);
-    put_frame(ToServer::Abort { transaction: TRANSACTION.to_owned() }, [], None, version, out);
+    write_client_frame(ToServer::Begin { transaction: TRANSACTION_NAME.to_owned() }, [], None, version, out);
+    let headers = [("transaction", TRANSACTION_NAME)].into_iter().chain(headers);
+    write_send_frame(destination, headers, &Bytes::new(), version, out);
+    write_client_frame(ToServer::Abort { transaction: TRANSACTION_NAME.to_owned() }, [], None, version, out);
 }
 
 /// Appends SUBSCRIBE with `ack:client-individual`.
-pub(super) fn put_subscribe<'a>(
+pub(super) fn write_subscribe_frame<'a>(
     destination: &str,
     id: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
-    version: Version,
-    out: &mut Outbox,
+    version: StompVersion,
+    out: &mut FrameOutbox,
 ) {
     let ack = Some(AckMode::ClientIndividual);
     let subscribe = ToServer::Subscribe { destination: destination.to_owned(), id: id.to_owned(), ack };
-    put_frame(subscribe, headers, None, version, out);
+    write_client_frame(subscribe, headers, None, version, out);
 }
 
 /// Appends UNSUBSCRIBE with `receipt`.
-pub(super) fn put_unsubscribe(id: &str, receipt: &str, version: Version, out: &mut Outbox) {
-    put_frame(ToServer::Unsubscribe { id: id.to_owned() }, [("receipt", receipt)], None, version, out);
+pub(super) fn write_unsubscribe_frame(id: &str, receipt: &str, version: StompVersion, out: &mut FrameOutbox) {
+    write_client_frame(
+        ToServer::Unsubscribe { id: id.to_owned() },
+        [("receipt", receipt)],
+        None,
+        version,
+        out,
+    );
 }
 
 /// Appends the ACK of one message.
-pub(super) fn put_ack(token: &AckToken, version: Version, out: &mut BytesMut) {
-    put_answer("ACK", token, &[], version, out);
+pub(super) fn write_ack_frame(token: &AckToken, version: StompVersion, out: &mut BytesMut) {
+    write_ack_or_nack("ACK", token, &[], version, out);
 }
 
 /// Appends the NACK of one message from a node, with the reason why the message can never be accepted.
-pub(super) fn put_nack(token: &AckToken, reason: &str, version: Version, out: &mut BytesMut) {
-    put_answer("NACK", token, &[("packetboat-reason", one_line(reason).as_bytes())], version, out);
+pub(super) fn write_nack_frame(token: &AckToken, reason: &str, version: StompVersion, out: &mut BytesMut) {
+    write_ack_or_nack(
+        "NACK",
+        token,
+        &[("packetboat-reason", to_single_line(reason).as_bytes())],
+        version,
+        out,
+    );
 }
 
-fn put_answer(
+fn write_ack_or_nack(
     command: &str,
     token: &AckToken,
     extra_headers: &[(&str, &[u8])],
-    version: Version,
+    version: StompVersion,
     out: &mut BytesMut,
 ) {
     let mut headers = extra_headers.to_vec();
@@ -165,24 +177,24 @@ fn put_answer(
         }
     }
 
-    put_head(version, command, &headers, out);
+    write_frame_head(version, command, &headers, out);
     out.put_u8(0);
 }
 
 /// Appends DISCONNECT.
-pub(super) fn put_disconnect(receipt: &str, version: Version, out: &mut Outbox) {
-    put_frame(ToServer::Disconnect { receipt: Some(receipt.to_owned()) }, [], None, version, out);
+pub(super) fn write_disconnect_frame(receipt: &str, version: StompVersion, out: &mut FrameOutbox) {
+    write_client_frame(ToServer::Disconnect { receipt: Some(receipt.to_owned()) }, [], None, version, out);
 }
 
 /// Appends the frame that tokio-stomp writes for `content`, with more `headers` after the command line, and a `body`.
-fn put_frame<'a>(
+fn write_client_frame<'a>(
     content: ToServer,
     headers: impl IntoIterator<Item = (&'a str, &'a str)>,
     body: Option<&Bytes>,
-    version: Version,
-    out: &mut Outbox,
+    version: StompVersion,
+    out: &mut FrameOutbox,
 ) {
-    let mut frame = BytesMut::with_capacity(OWN_HEAD_BYTES);
+    let mut frame = BytesMut::with_capacity(INITIAL_HEAD_CAPACITY);
     let result = ClientCodec.encode(content.into(), &mut frame);
     debug_assert!(result.is_ok(), "tokio-stomp's encoder has no way to fail");
 
@@ -190,103 +202,106 @@ fn put_frame<'a>(
     let (command_line, rest) = frame.split_at(command_end);
     let rest_of_head = rest.strip_suffix(b"\0").unwrap_or(rest);
 
-    out.end().put_slice(command_line);
+    out.tail_mut().put_slice(command_line);
     for (name, value) in headers {
-        version.put_header(name, value.as_bytes(), out.end());
+        version.write_header(name, value.as_bytes(), out.tail_mut());
     }
     if let Some(body) = body {
-        version.put_header("content-length", body.len().to_string().as_bytes(), out.end());
+        version.write_header("content-length", body.len().to_string().as_bytes(), out.tail_mut());
     }
-    out.end().put_slice(rest_of_head);
+    out.tail_mut().put_slice(rest_of_head);
 
     if let Some(body) = body {
-        out.put_body(body);
+        out.append_body(body);
     }
-    out.end().put_u8(0);
+    out.tail_mut().put_u8(0);
 }
 
 /// Reads a raw frame and unescapes its headers.
-pub(super) fn read(frame: RawFrame, version: Version) -> Result<Frame, FrameError> {
-    let command = head::command(&frame.head);
+pub(super) fn parse_frame(frame: RawFrame, version: StompVersion) -> Result<UpstreamFrame, FrameParseError> {
+    let command = head::parse_command(&frame.head);
     // CONNECTED is not escaped in any version, so it is read like STOMP 1.0.
-    let escape_version = if command == b"CONNECTED" { Version::V1_0 } else { version };
-    let headers = Headers::read(&frame.head, escape_version);
+    let escape_version = if command == b"CONNECTED" { StompVersion::V1_0 } else { version };
+    let headers = StompHeaders::parse(&frame.head, escape_version);
 
     match command {
-        b"CONNECTED" => parse_connected_frame(headers).map(Frame::Connected),
-        b"MESSAGE" => parse_message_frame(frame, headers, version).map(Frame::Message),
-        b"RECEIPT" => parse_receipt_frame(headers).map(Frame::Receipt),
+        b"CONNECTED" => parse_connected_frame(headers).map(UpstreamFrame::Connected),
+        b"MESSAGE" => parse_message_frame(frame, headers, version).map(UpstreamFrame::Message),
+        b"RECEIPT" => parse_receipt_frame(headers).map(UpstreamFrame::Receipt),
         b"ERROR" => Ok(parse_error_frame(headers, &frame.body)),
-        _ => Err(FrameError::Command(command.escape_ascii().to_string())),
+        _ => Err(FrameParseError::UnknownCommand(command.escape_ascii().to_string())),
     }
 }
 
-fn parse_connected_frame(mut headers: Headers) -> Result<Connected, FrameError> {
-    let version = chosen_version(headers.take("version"))?;
-    let server = headers.take("server");
-    let heart_beat = headers.take("heart-beat");
-    Ok(Connected { version, server, heart_beat, headers })
+fn parse_connected_frame(mut headers: StompHeaders) -> Result<ConnectedFrame, FrameParseError> {
+    let version = parse_negotiated_version(headers.remove("version"))?;
+    let server = headers.remove("server");
+    let heart_beat = headers.remove("heart-beat");
+    Ok(ConnectedFrame { version, server, heart_beat, headers })
 }
 
 fn parse_message_frame(
     frame: RawFrame,
-    mut headers: Headers,
-    version: Version,
-) -> Result<Message, FrameError> {
-    let id = needed(&mut headers, "message-id")?;
-    let destination = needed(&mut headers, "destination")?;
+    mut headers: StompHeaders,
+    version: StompVersion,
+) -> Result<MessageFrame, FrameParseError> {
+    let id = take_required_header(&mut headers, "message-id")?;
+    let destination = take_required_header(&mut headers, "destination")?;
     // STOMP 1.0 may leave it out.
-    let subscription = headers.take("subscription").unwrap_or_default();
+    let subscription = headers.remove("subscription").unwrap_or_default();
 
-    let ack = if version == Version::V1_2 {
+    let ack = if version == StompVersion::V1_2 {
         AckToken::Ack(headers.get("ack").unwrap_or(&id).to_owned())
     } else {
         AckToken::MessageId { message_id: id.clone(), subscription: subscription.clone() }
     };
 
     // The size includes the final NUL.
-    let frame_bytes = frame.head.len() + frame.body.len() + frame.cut_bytes + 1;
-    Ok(Message {
+    let frame_bytes = frame.head.len() + frame.body.len() + frame.truncated_bytes + 1;
+    Ok(MessageFrame {
         id,
         destination,
         subscription,
         headers,
         ack,
         body: frame.body,
-        cut_bytes: frame.cut_bytes,
+        truncated_bytes: frame.truncated_bytes,
         frame_bytes,
     })
 }
 
-fn parse_receipt_frame(mut headers: Headers) -> Result<ReceiptFrame, FrameError> {
-    let id = needed(&mut headers, "receipt-id")?;
-    let reason = headers.get("packetboat-refused").map(one_line);
+fn parse_receipt_frame(mut headers: StompHeaders) -> Result<ReceiptFrame, FrameParseError> {
+    let id = take_required_header(&mut headers, "receipt-id")?;
+    let reason = headers.get("packetboat-refused").map(to_single_line);
     let line_count = headers.get("packetboat-refused-lines").and_then(|count| count.parse().ok());
-    Ok(ReceiptFrame { id, refused: reason, refused_lines: line_count.unwrap_or(0) })
+    Ok(ReceiptFrame { id, rejection_reason: reason, rejected_lines: line_count.unwrap_or(0) })
 }
 
-fn parse_error_frame(mut headers: Headers, body: &Bytes) -> Frame {
-    let text = error_text(headers.take("message"), body);
+fn parse_error_frame(mut headers: StompHeaders, body: &Bytes) -> UpstreamFrame {
+    let text = format_error_text(headers.remove("message"), body);
     let is_batch_rejection = headers.get("packetboat-refused").is_some();
 
-    match headers.take("receipt-id") {
-        Some(receipt) if is_batch_rejection => Frame::Refused { receipt, text },
-        _ => Frame::Error(text),
+    match headers.remove("receipt-id") {
+        Some(receipt) if is_batch_rejection => UpstreamFrame::BatchRejected { receipt, text },
+        _ => UpstreamFrame::Error(text),
     }
 }
 
 /// Parses the version in CONNECTED. STOMP 1.0 servers omit it.
-fn chosen_version(name: Option<String>) -> Result<Version, FrameError> {
-    let Some(name) = name else { return Ok(Version::V1_0) };
-    Version::ALL.into_iter().find(|version| version.as_str() == name.trim()).ok_or(FrameError::Version(name))
+fn parse_negotiated_version(name: Option<String>) -> Result<StompVersion, FrameParseError> {
+    let Some(name) = name else { return Ok(StompVersion::V1_0) };
+    StompVersion::ALL
+        .into_iter()
+        .find(|version| version.as_str() == name.trim())
+        .ok_or(FrameParseError::UnsupportedVersion(name))
 }
 
-fn needed(headers: &mut Headers, name: &'static str) -> Result<String, FrameError> {
-    headers.take(name).ok_or(FrameError::HeaderMissing(name))
+fn take_required_header(headers: &mut StompHeaders, name: &'static str) -> Result<String, FrameParseError> {
+    headers.remove(name).ok_or(FrameParseError::HeaderMissing(name))
 }
 
 /// Combines an ERROR's message and the first line of its body into one line.
-fn error_text(message: Option<String>, body: &Bytes) -> String {
+fn format_error_text(message: Option<String>, body: &Bytes) -> String {
     let body = String::from_utf8_lossy(body);
     let detail = body.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
     let text = match message {
@@ -296,19 +311,19 @@ fn error_text(message: Option<String>, body: &Bytes) -> String {
         None => detail.to_owned(),
     };
 
-    let line = one_line(&text);
+    let line = to_single_line(&text);
     if line.is_empty() {
         return "ERROR without a message".to_owned();
     }
     line
 }
 
-/// Puts the text on one line, with at most [`TEXT_CHARS_MAX`] characters.
-fn one_line(text: &str) -> String {
+/// Puts the text on one line, with at most [`MAX_ERROR_TEXT_CHARS`] characters.
+fn to_single_line(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let line = words.collect::<Vec<_>>().join(" ");
 
-    match line.char_indices().nth(TEXT_CHARS_MAX) {
+    match line.char_indices().nth(MAX_ERROR_TEXT_CHARS) {
         Some((end, _)) => format!("{}...", &line[..end]),
         None => line,
     }

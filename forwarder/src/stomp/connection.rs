@@ -1,7 +1,7 @@
 //! A STOMP session over any stream. It sends and receives frames and heartbeats, and detects a dead peer.
 //!
 //! It reads and writes concurrently, because two ends that each wait for the other to read would deadlock. All waiting
-//! happens in [`Connection::turn`]. That method and its callers are cancel-safe.
+//! happens in [`StompClientConnection::drive_io_once`]. That method and its callers are cancel-safe.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -13,25 +13,28 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::code::FrameCode;
-use super::codec::{self, Connected, Frame, ReceiptFrame};
-use super::heartbeat::{Beats, HeartbeatTimer};
-use super::inbox::{FrameError, FrameLimits, Inbox};
-use super::outbox::Outbox;
-use super::{AckToken, Headers, Login, Message, Spelling, StompSettings, Version, refusal};
-use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
-use crate::duration::Rounded;
-use crate::fault::{Fault, FaultKind, LinkFault};
+use super::codec::{self, ConnectedFrame, ReceiptFrame, UpstreamFrame};
+use super::compression::DictionaryFrameCodec;
+use super::heartbeat::{HeartbeatIntervals, HeartbeatTimer};
+use super::inbox::{FrameInbox, FrameLimits, FrameParseError};
+use super::outbox::FrameOutbox;
+use super::{
+    AckToken, BackslashEscaping, MessageFrame, StompClientSettings, StompHeaders, StompLogin, StompVersion,
+    error_text,
+};
+use crate::connect::path::{DEAD_PATH_TIMEOUT, PathActivity, SendProgressCallback, TcpPathWatch};
+use crate::duration::RoundedDuration;
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::wire;
 
-/// The read buffer grows by this much once less than [`READ_BYTES_MIN`] is left. Bodies are slices of this
+/// The read buffer grows by this much once less than [`MIN_READ_CAPACITY`] is left. Bodies are slices of this
 /// buffer. With a new buffer for each read, a small message would keep 64 KiB in memory.
-const READ_BYTES: usize = 64 * 1024;
-const READ_BYTES_MIN: usize = 4 * 1024;
+const READ_BUFFER_GROWTH_BYTES: usize = 64 * 1024;
+const MIN_READ_CAPACITY: usize = 4 * 1024;
 /// After a failed write, the last frames of the peer are still read for this long.
-const LAST_READ_MAX: Duration = Duration::from_secs(2);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The wake-up interval when no timer is running.
-const NO_CLOCK: Duration = Duration::from_secs(3600);
+const IDLE_WAKE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The id of DISCONNECT's receipt. It differs from the ids of a sink, which are numbers.
 const DISCONNECT_RECEIPT: &str = "disconnect";
 /// The id of the last UNSUBSCRIBE's receipt.
@@ -39,25 +42,25 @@ const UNSUBSCRIBE_RECEIPT: &str = "unsubscribe";
 
 /// A frame that an established session receives.
 #[derive(Debug)]
-pub enum Incoming {
+pub enum IncomingFrame {
     /// The upstream has processed a frame.
     Receipt(ReceiptFrame),
     /// A message of the subscription.
-    Message(Message),
+    Message(MessageFrame),
 }
 
 /// Why a session ended. The connection cannot be used any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StompEnd {
+pub enum StompSessionError {
     /// Nothing was received, or nothing could be written, for this long.
-    #[error("silent for {}", Rounded(*.0))]
-    Silent(Duration),
+    #[error("silent for {}", RoundedDuration(*.0))]
+    Timeout(Duration),
     /// The upstream responded with ERROR.
     #[error("the upstream reported: {0}")]
-    Error(String),
+    ErrorFrame(String),
     /// The upstream responded with an ERROR that rejects a specific batch, as agents of release `079fea6` do.
     #[error("the upstream reported: {text}")]
-    Refused {
+    BatchRejected {
         /// The `receipt` header of the batch's SEND.
         receipt: String,
         /// The reason.
@@ -71,173 +74,183 @@ pub enum StompEnd {
     Malformed(String),
 }
 
-impl From<FrameError> for StompEnd {
-    fn from(error: FrameError) -> Self {
+impl From<FrameParseError> for StompSessionError {
+    fn from(error: FrameParseError) -> Self {
         Self::Malformed(error.to_string())
     }
 }
 
-impl Fault for StompEnd {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for StompSessionError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Silent(_) => FaultKind::Silent.into(),
-            Self::Error(text) | Self::Refused { text, .. } => refusal::cause(text).unwrap_or_default().into(),
-            Self::Closed(_) | Self::Malformed(_) => LinkFault::default(),
+            Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
+            Self::ErrorFrame(text) | Self::BatchRejected { text, .. } => {
+                error_text::classify_error_text(text).unwrap_or_default().into()
+            }
+            Self::Closed(_) | Self::Malformed(_) => LinkErrorCause::default(),
         }
     }
 }
 
 /// Why the STOMP handshake failed.
 #[derive(Debug, thiserror::Error)]
-pub enum HandshakeError {
+pub enum StompHandshakeError {
     /// The upstream responded with this ERROR.
     #[error("the login was rejected: {0} (check login, passcode_file and vhost)")]
-    Refused(String),
+    LoginRejected(String),
     /// The upstream is an agent that is being drained.
     #[error("that agent is being drained and is not accepting new metrics")]
     Drained,
     /// Neither CONNECTED nor ERROR arrived in time.
-    #[error("no response to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]
+    #[error("no response to CONNECT within {} (is this the STOMP port?)", RoundedDuration(*.0))]
     Timeout(Duration),
     /// The connection was lost before the response arrived.
     #[error("no response to CONNECT: {0}")]
-    Lost(StompEnd),
+    ConnectionLost(StompSessionError),
     /// The response is invalid.
     #[error("invalid response to CONNECT: {0}")]
-    Answer(String),
+    InvalidResponse(String),
     /// The login contains a value that CONNECT cannot carry.
     #[error("the {0} contains a newline or NUL, which is not allowed in CONNECT")]
-    Value(&'static str),
+    InvalidHeaderValue(&'static str),
 }
 
-impl Fault for HandshakeError {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for StompHandshakeError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Refused(text) => refusal::cause(text).unwrap_or(FaultKind::Login).into(),
-            Self::Drained => FaultKind::Drained.into(),
-            Self::Answer(_) => FaultKind::WrongPort.into(),
-            Self::Lost(StompEnd::Closed(_)) => FaultKind::HungUp.into(),
-            Self::Lost(error) => error.fault(),
-            Self::Timeout(_) | Self::Value(_) => LinkFault::default(),
+            Self::LoginRejected(text) => {
+                error_text::classify_error_text(text).unwrap_or(LinkErrorKind::LoginRejected).into()
+            }
+            Self::Drained => LinkErrorKind::Drained.into(),
+            Self::InvalidResponse(_) => LinkErrorKind::WrongPort.into(),
+            Self::ConnectionLost(StompSessionError::Closed(_)) => LinkErrorKind::ClosedWithoutResponse.into(),
+            Self::ConnectionLost(error) => error.classify(),
+            Self::Timeout(_) | Self::InvalidHeaderValue(_) => LinkErrorCause::default(),
         }
     }
 }
 
 /// A STOMP session. Dropping it closes the stream without DISCONNECT.
-pub struct Connection<S> {
+pub struct StompClientConnection<S> {
     reader: ReadHalf<S>,
     writer: WriteHalf<S>,
-    inbox: Inbox,
+    inbox: FrameInbox,
     /// Frames and heartbeats that are waiting to be written.
-    outbox: Outbox,
+    outbox: FrameOutbox,
     /// `None` if the upstream does not support encoded frames.
-    code: Option<Box<FrameCode>>,
+    frame_codec: Option<Box<DictionaryFrameCodec>>,
     /// The ids of the open subscriptions.
     subscriptions: Vec<String>,
     /// Whether bytes were written since the last flush.
-    unflushed: bool,
+    needs_flush: bool,
     /// Whether a write is blocked by backpressure from the peer.
-    is_blocked: bool,
+    is_write_blocked: bool,
     peer: String,
-    connected: Connected,
+    connected: ConnectedFrame,
     timer: HeartbeatTimer,
     /// `None` if the stream is not a socket.
-    path: Option<PathWatch>,
+    path: Option<TcpPathWatch>,
     /// When data was last seen in transit over a slow path.
-    leaving_at: Option<Instant>,
-    write_failed: Option<WriteFailure>,
+    last_in_transit_at: Option<Instant>,
+    write_failure: Option<SocketWriteFailure>,
 }
 
 /// The first write error of a connection.
-struct WriteFailure {
+struct SocketWriteFailure {
     error: String,
     /// The deadline for reading the peer's last frames.
     read_deadline: Instant,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     /// Logs in over `stream`, and negotiates the version and heartbeats. `peer` identifies the upstream in logs.
     pub async fn open(
         stream: S,
         peer: &str,
-        login: &Login,
-        escaping: Spelling,
-        settings: &StompSettings,
-    ) -> Result<Self, HandshakeError> {
-        let connect_frame = login.frame(escaping, settings.heart_beat).map_err(HandshakeError::Value)?;
-        let mut connection = Self::raw(stream, peer, settings);
-        connection.outbox.end().extend_from_slice(&connect_frame);
+        login: &StompLogin,
+        escaping: BackslashEscaping,
+        settings: &StompClientSettings,
+    ) -> Result<Self, StompHandshakeError> {
+        let connect_frame = login
+            .build_connect_frame(escaping, settings.heartbeat_interval)
+            .map_err(StompHandshakeError::InvalidHeaderValue)?;
+        let mut connection = Self::from_stream(stream, peer, settings);
+        connection.outbox.tail_mut().extend_from_slice(&connect_frame);
 
-        let Ok(response) = timeout(settings.handshake_timeout, connection.frame()).await else {
-            return Err(HandshakeError::Timeout(settings.handshake_timeout));
+        let Ok(response) = timeout(settings.handshake_timeout, connection.read_frame()).await else {
+            return Err(StompHandshakeError::Timeout(settings.handshake_timeout));
         };
-        let connected = connected(response)?;
+        let connected = expect_connected_frame(response)?;
 
         // STOMP 1.0 has no heartbeats.
         let peer_offer =
-            if connected.version == Version::V1_0 { None } else { connected.heart_beat.as_deref() };
-        let Some(intervals) = Beats::agreed(settings.heart_beat, peer_offer) else {
+            if connected.version == StompVersion::V1_0 { None } else { connected.heart_beat.as_deref() };
+        let Some(intervals) = HeartbeatIntervals::negotiate(settings.heartbeat_interval, peer_offer) else {
             let reason = format!("heart-beat `{}` is not two numbers", peer_offer.unwrap_or_default());
-            return Err(HandshakeError::Answer(reason));
+            return Err(StompHandshakeError::InvalidResponse(reason));
         };
-        connection.timer.beats = intervals;
+        connection.timer.intervals = intervals;
 
-        if connected.takes(wire::SERIES) {
-            connection.code = Some(Box::default());
+        if connected.accepts_encoding(wire::SERIES_ENCODING) {
+            connection.frame_codec = Some(Box::default());
         }
         connection.connected = connected;
         Ok(connection)
     }
 
     /// Wraps a stream on which nothing was sent yet.
-    fn raw(stream: S, peer: &str, settings: &StompSettings) -> Self {
+    fn from_stream(stream: S, peer: &str, settings: &StompClientSettings) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let limits =
-            FrameLimits { head_bytes_max: settings.head_bytes_max, body_bytes_max: settings.body_bytes_max };
-        let connected =
-            Connected { version: Version::V1_2, server: None, heart_beat: None, headers: Headers::default() };
+            FrameLimits { max_head_bytes: settings.max_head_bytes, max_body_bytes: settings.max_body_bytes };
+        let connected = ConnectedFrame {
+            version: StompVersion::V1_2,
+            server: None,
+            heart_beat: None,
+            headers: StompHeaders::default(),
+        };
 
         Self {
             reader,
             writer,
-            inbox: Inbox::new(limits),
-            outbox: Outbox::default(),
-            code: None,
+            inbox: FrameInbox::new(limits),
+            outbox: FrameOutbox::default(),
+            frame_codec: None,
             subscriptions: Vec::new(),
-            unflushed: false,
-            is_blocked: false,
+            needs_flush: false,
+            is_write_blocked: false,
             peer: peer.to_owned(),
             connected,
-            timer: HeartbeatTimer::new(settings.stall_limit, Instant::now()),
+            timer: HeartbeatTimer::new(settings.write_timeout, Instant::now()),
             path: None,
-            leaving_at: None,
-            write_failed: None,
+            last_in_transit_at: None,
+            write_failure: None,
         }
     }
 
     /// Attaches a path watch, so that the timers account for TCP-level progress.
-    pub(crate) fn over(self, path: PathWatch) -> Self {
+    pub(crate) fn with_path_watch(self, path: TcpPathWatch) -> Self {
         Self { path: Some(path), ..self }
     }
 
-    pub(crate) fn report_to(&mut self, progress: Progress) {
+    pub(crate) fn set_progress_callback(&mut self, progress: SendProgressCallback) {
         if let Some(path) = &mut self.path {
             path.progress = progress;
         }
     }
 
     /// When data was last seen in transit over a slow path.
-    pub(crate) fn leaving_at(&self) -> Option<Instant> {
-        self.leaving_at
+    pub(crate) fn last_in_transit_at(&self) -> Option<Instant> {
+        self.last_in_transit_at
     }
 
     /// The address of the peer, or of the proxy if there is one.
-    pub fn address(&self) -> Option<SocketAddr> {
+    pub fn remote_address(&self) -> Option<SocketAddr> {
         self.path.as_ref().map(|path| path.address)
     }
 
     /// The upstream's response to CONNECT.
-    pub fn connected(&self) -> &Connected {
+    pub fn connected_frame(&self) -> &ConnectedFrame {
         &self.connected
     }
 
@@ -246,7 +259,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &self.peer
     }
 
-    /// Number of bytes that are not written yet. The caller keeps this bounded by [`Self::flushed`].
+    /// Number of bytes that are not written yet. The caller keeps this bounded by [`Self::wait_for_flush_or_frame`].
     pub fn queued_bytes(&self) -> usize {
         self.outbox.remaining()
     }
@@ -258,26 +271,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         headers: impl Iterator<Item = (&'a str, &'a str)>,
         body: &Bytes,
     ) {
-        self.queue(|version, out| codec::put_send(destination, headers, body, version, out));
+        self.queue_frame(|version, out| codec::write_send_frame(destination, headers, body, version, out));
     }
 
     /// Queues a SEND as an encoded frame, if the upstream supports that.
-    pub(crate) fn send_coded<'a>(
+    pub(crate) fn send_encoded<'a>(
         &mut self,
         destination: &str,
         headers: impl Iterator<Item = (&'a str, &'a str)>,
         body: &Bytes,
     ) {
-        self.queue_coded(|version, out| codec::put_send(destination, headers, body, version, out));
+        self.queue_encoded_frame(|version, out| {
+            codec::write_send_frame(destination, headers, body, version, out)
+        });
     }
 
     /// Queues an empty SEND in a transaction, and aborts the transaction. The upstream parses the SEND and discards it.
-    pub(crate) fn send_aborted<'a>(
+    pub(crate) fn send_in_aborted_transaction<'a>(
         &mut self,
         destination: &str,
         headers: impl Iterator<Item = (&'a str, &'a str)>,
     ) {
-        self.queue(|version, out| codec::put_aborted_send(destination, headers, version, out));
+        self.queue_frame(|version, out| codec::write_aborted_send(destination, headers, version, out));
     }
 
     /// Queues a SUBSCRIBE with `ack:client-individual`.
@@ -288,276 +303,283 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         headers: impl Iterator<Item = (&'a str, &'a str)>,
     ) {
         self.subscriptions.push(id.to_owned());
-        self.queue(|version, out| codec::put_subscribe(destination, id, headers, version, out));
+        self.queue_frame(|version, out| codec::write_subscribe_frame(destination, id, headers, version, out));
     }
 
     /// Queues an ACK.
     pub fn ack(&mut self, token: &AckToken) {
-        let write_frame = |version, out: &mut Outbox| codec::put_ack(token, version, out.end());
+        let write_frame =
+            |version, out: &mut FrameOutbox| codec::write_ack_frame(token, version, out.tail_mut());
 
         // Only encoded frames carry the memory grants that the peer's encoder needs.
-        let is_peer_encoding = self.code.as_deref().is_some_and(FrameCode::has_received);
+        let is_peer_encoding =
+            self.frame_codec.as_deref().is_some_and(DictionaryFrameCodec::has_received_encoded_frame);
         if is_peer_encoding {
-            self.queue_coded(write_frame);
+            self.queue_encoded_frame(write_frame);
         } else {
-            self.queue(write_frame);
+            self.queue_frame(write_frame);
         }
     }
 
     /// Queues a NACK with the reason why the node must never resend the message.
     pub fn nack(&mut self, token: &AckToken, reason: &str) {
-        self.queue(|version, out| codec::put_nack(token, reason, version, out.end()));
+        self.queue_frame(|version, out| codec::write_nack_frame(token, reason, version, out.tail_mut()));
     }
 
-    fn queue(&mut self, write_frame: impl FnOnce(Version, &mut Outbox)) {
+    fn queue_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut FrameOutbox)) {
         // The write timeout starts when there is something to write.
         if self.outbox.is_empty() {
-            self.timer.has_written(Instant::now());
+            self.timer.reset_write_timer(Instant::now());
         }
         write_frame(self.connected.version, &mut self.outbox);
     }
 
-    fn queue_coded(&mut self, write_frame: impl FnOnce(Version, &mut Outbox)) {
-        let Some(frame_codec) = &mut self.code else {
-            self.queue(write_frame);
+    fn queue_encoded_frame(&mut self, write_frame: impl FnOnce(StompVersion, &mut FrameOutbox)) {
+        let Some(frame_codec) = &mut self.frame_codec else {
+            self.queue_frame(write_frame);
             return;
         };
 
-        let mut scratch = Outbox::default();
+        let mut scratch = FrameOutbox::default();
         write_frame(self.connected.version, &mut scratch);
         let frame = scratch.copy_to_bytes(scratch.remaining());
 
         let mut encoded_frame = Vec::new();
-        frame_codec.put(&frame, &mut encoded_frame);
-        self.queue(|_, out| out.end().extend_from_slice(&encoded_frame));
+        frame_codec.encode_frame(&frame, &mut encoded_frame);
+        self.queue_frame(|_, out| out.tail_mut().extend_from_slice(&encoded_frame));
     }
 
     /// Waits for the next frame, and writes queued frames meanwhile. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Incoming, StompEnd> {
-        let frame = self.frame().await?;
-        incoming(frame)
+    pub async fn next_frame(&mut self) -> Result<IncomingFrame, StompSessionError> {
+        let frame = self.read_frame().await?;
+        expect_session_frame(frame)
     }
 
-    /// As [`Self::next`], but returns `None` once at most `max_queued_bytes` are queued. Cancel-safe.
-    pub async fn flushed(&mut self, max_queued_bytes: usize) -> Result<Option<Incoming>, StompEnd> {
-        self.timer.listen(Instant::now());
+    /// As [`Self::next_frame`], but returns `None` once at most `max_queued_bytes` are queued. Cancel-safe.
+    pub async fn wait_for_flush_or_frame(
+        &mut self,
+        max_queued_bytes: usize,
+    ) -> Result<Option<IncomingFrame>, StompSessionError> {
+        self.timer.resume_reading(Instant::now());
 
         loop {
-            if let Some(frame) = self.take_frame()? {
-                return incoming(frame).map(Some);
+            if let Some(frame) = self.take_buffered_frame()? {
+                return expect_session_frame(frame).map(Some);
             }
             if self.queued_bytes() <= max_queued_bytes {
                 return Ok(None);
             }
-            self.turn().await?;
+            self.drive_io_once().await?;
         }
     }
 
     /// Writes queued frames and heartbeats without reading, to apply backpressure. Returns only when the session has
     /// ended. Cancel-safe.
-    pub async fn hold(&mut self) -> StompEnd {
-        self.timer.stop_listening();
+    pub async fn run_without_reading(&mut self) -> StompSessionError {
+        self.timer.pause_reading();
 
         loop {
-            if let Err(error) = self.turn().await {
+            if let Err(error) = self.drive_io_once().await {
                 return error;
             }
-            if let Some(failure) = &self.write_failed {
-                return StompEnd::Closed(failure.error.clone());
+            if let Some(failure) = &self.write_failure {
+                return StompSessionError::Closed(failure.error.clone());
             }
         }
     }
 
     /// Unsubscribes, sends DISCONNECT, waits for its receipt and closes the stream, all within `limit`. Wait for the
     /// receipts of earlier frames first, because RabbitMQ discards them.
-    pub async fn close(mut self, limit: Duration) -> Result<(), StompEnd> {
-        match timeout(limit, self.take_leave()).await {
+    pub async fn close(mut self, limit: Duration) -> Result<(), StompSessionError> {
+        match timeout(limit, self.disconnect()).await {
             Ok(result) => result,
-            Err(_) => Err(StompEnd::Silent(limit)),
+            Err(_) => Err(StompSessionError::Timeout(limit)),
         }
     }
 
-    async fn take_leave(&mut self) -> Result<(), StompEnd> {
+    async fn disconnect(&mut self) -> Result<(), StompSessionError> {
         // After a DISCONNECT without UNSUBSCRIBE, Artemis counts a failed delivery for the oldest message, and may
         // withhold a message until it restarts.
         let subscriptions = std::mem::take(&mut self.subscriptions);
         for id in &subscriptions {
-            self.queue(|version, out| codec::put_unsubscribe(id, UNSUBSCRIBE_RECEIPT, version, out));
+            self.queue_frame(|version, out| {
+                codec::write_unsubscribe_frame(id, UNSUBSCRIBE_RECEIPT, version, out)
+            });
         }
         for _ in &subscriptions {
-            self.receipt(UNSUBSCRIBE_RECEIPT).await?;
+            self.wait_for_receipt(UNSUBSCRIBE_RECEIPT).await?;
         }
 
-        self.queue(|version, out| codec::put_disconnect(DISCONNECT_RECEIPT, version, out));
-        self.receipt(DISCONNECT_RECEIPT).await?;
+        self.queue_frame(|version, out| codec::write_disconnect_frame(DISCONNECT_RECEIPT, version, out));
+        self.wait_for_receipt(DISCONNECT_RECEIPT).await?;
 
-        self.writer.shutdown().await.map_err(|error| StompEnd::Closed(error.to_string()))
+        self.writer.shutdown().await.map_err(|error| StompSessionError::Closed(error.to_string()))
     }
 
     /// Waits for this receipt, and ignores all other frames.
-    async fn receipt(&mut self, id: &str) -> Result<(), StompEnd> {
+    async fn wait_for_receipt(&mut self, id: &str) -> Result<(), StompSessionError> {
         loop {
-            match self.next().await {
-                Ok(Incoming::Receipt(receipt)) if receipt.id == id => return Ok(()),
+            match self.next_frame().await {
+                Ok(IncomingFrame::Receipt(receipt)) if receipt.id == id => return Ok(()),
                 // RabbitMQ responds to UNSUBSCRIBE with an ERROR per in-flight message, but continues the session.
-                Ok(_) | Err(StompEnd::Error(_)) => {}
+                Ok(_) | Err(StompSessionError::ErrorFrame(_)) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Waits for the next frame of any kind. Cancel-safe.
-    async fn frame(&mut self) -> Result<Frame, StompEnd> {
-        self.timer.listen(Instant::now());
+    async fn read_frame(&mut self) -> Result<UpstreamFrame, StompSessionError> {
+        self.timer.resume_reading(Instant::now());
 
         loop {
-            if let Some(frame) = self.take_frame()? {
+            if let Some(frame) = self.take_buffered_frame()? {
                 return Ok(frame);
             }
-            self.turn().await?;
+            self.drive_io_once().await?;
         }
     }
 
-    fn take_frame(&mut self) -> Result<Option<Frame>, StompEnd> {
-        let raw_frame = match &mut self.code {
-            Some(frame_codec) => self.inbox.next_with(frame_codec)?,
-            None => self.inbox.next()?,
+    fn take_buffered_frame(&mut self) -> Result<Option<UpstreamFrame>, StompSessionError> {
+        let raw_frame = match &mut self.frame_codec {
+            Some(frame_codec) => self.inbox.next_frame_with_codec(frame_codec)?,
+            None => self.inbox.next_frame()?,
         };
         let Some(raw_frame) = raw_frame else { return Ok(None) };
 
-        let frame = codec::read(raw_frame, self.connected.version)?;
+        let frame = codec::parse_frame(raw_frame, self.connected.version)?;
         Ok(Some(frame))
     }
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
-    async fn turn(&mut self) -> Result<(), StompEnd> {
+    async fn drive_io_once(&mut self) -> Result<(), StompSessionError> {
         self.poll_path()?;
-        self.beat_if_due();
+        self.queue_heartbeat_if_due();
 
-        let deadline = self.wake_at();
-        let has_pending_output = self.unflushed || !self.outbox.is_empty();
-        let may_write = has_pending_output && self.write_failed.is_none();
-        self.make_room();
+        let deadline = self.next_deadline();
+        let has_pending_output = self.needs_flush || !self.outbox.is_empty();
+        let may_write = has_pending_output && self.write_failure.is_none();
+        self.reserve_read_capacity();
 
         tokio::select! {
             // The timer comes last, so a process that was suspended polls for data before it declares the peer dead.
             biased;
-            result = write_some(&mut self.writer, &mut self.outbox, &mut self.is_blocked), if may_write => {
-                self.wrote(result);
+            result = write_or_flush(&mut self.writer, &mut self.outbox, &mut self.is_write_blocked), if may_write => {
+                self.on_write(result);
             }
-            result = self.reader.read_buf(self.inbox.buffer()), if self.timer.is_reading() => {
-                self.has_read(result)?;
+            result = self.reader.read_buf(self.inbox.buffer_mut()), if self.timer.is_reading() => {
+                self.on_read(result)?;
             }
-            () = sleep_until(deadline) => self.check_clocks()?,
+            () = sleep_until(deadline) => self.check_timeouts()?,
         }
         Ok(())
     }
 
-    fn poll_path(&mut self) -> Result<(), StompEnd> {
+    fn poll_path(&mut self) -> Result<(), StompSessionError> {
         let Some(path) = &mut self.path else { return Ok(()) };
 
         let now = Instant::now();
-        match path.poll(now) {
-            Traffic::Vanished => return Err(StompEnd::Silent(VANISHED_AFTER)),
-            Traffic::Leaving => {
-                self.leaving_at = Some(now);
-                self.timer.has_written(now);
-                self.timer.has_shown_life(now);
+        match path.poll_activity(now) {
+            PathActivity::Dead => return Err(StompSessionError::Timeout(DEAD_PATH_TIMEOUT)),
+            PathActivity::Sending => {
+                self.last_in_transit_at = Some(now);
+                self.timer.reset_write_timer(now);
+                self.timer.on_peer_activity(now);
             }
             // TLS yields no data until a whole record has arrived.
-            Traffic::Arriving => self.timer.has_shown_life(now),
-            Traffic::Still => {}
+            PathActivity::Receiving => self.timer.on_peer_activity(now),
+            PathActivity::Idle => {}
         }
         Ok(())
     }
 
-    fn make_room(&mut self) {
-        let buffer = self.inbox.buffer();
+    fn reserve_read_capacity(&mut self) {
+        let buffer = self.inbox.buffer_mut();
         let spare_capacity = buffer.capacity() - buffer.len();
-        if spare_capacity < READ_BYTES_MIN {
-            buffer.reserve(READ_BYTES);
+        if spare_capacity < MIN_READ_CAPACITY {
+            buffer.reserve(READ_BUFFER_GROWTH_BYTES);
         }
     }
 
-    fn wrote(&mut self, result: std::io::Result<usize>) {
-        let was_blocked = std::mem::take(&mut self.is_blocked);
+    fn on_write(&mut self, result: std::io::Result<usize>) {
+        let was_blocked = std::mem::take(&mut self.is_write_blocked);
         match result {
             Ok(bytes) => {
                 // A flush reports zero bytes.
-                self.unflushed = bytes > 0;
-                self.timer.has_written(Instant::now());
+                self.needs_flush = bytes > 0;
+                self.timer.reset_write_timer(Instant::now());
                 if was_blocked {
-                    self.timer.has_shown_life(Instant::now());
+                    self.timer.on_peer_activity(Instant::now());
                 }
             }
             Err(error) => {
                 // Keep reading for a while, because the peer may have sent an ERROR with the reason.
-                let read_deadline = Instant::now() + LAST_READ_MAX;
-                self.write_failed = Some(WriteFailure { error: error.to_string(), read_deadline });
+                let read_deadline = Instant::now() + FINAL_READ_TIMEOUT;
+                self.write_failure = Some(SocketWriteFailure { error: error.to_string(), read_deadline });
             }
         }
     }
 
-    fn has_read(&mut self, result: std::io::Result<usize>) -> Result<(), StompEnd> {
-        let bytes_read = result.map_err(|error| StompEnd::Closed(error.to_string()))?;
+    fn on_read(&mut self, result: std::io::Result<usize>) -> Result<(), StompSessionError> {
+        let bytes_read = result.map_err(|error| StompSessionError::Closed(error.to_string()))?;
         if bytes_read == 0 {
             // If a write hit a connection reset, it consumed the error, and the read only sees EOF.
-            let reason = match &self.write_failed {
-                Some(WriteFailure { error, .. }) => {
+            let reason = match &self.write_failure {
+                Some(SocketWriteFailure { error, .. }) => {
                     format!("the upstream closed it, and writing failed: {error}")
                 }
                 None => "the upstream closed it".to_owned(),
             };
-            return Err(StompEnd::Closed(reason));
+            return Err(StompSessionError::Closed(reason));
         }
 
-        self.timer.has_shown_life(Instant::now());
+        self.timer.on_peer_activity(Instant::now());
         Ok(())
     }
 
-    fn beat_if_due(&mut self) {
+    fn queue_heartbeat_if_due(&mut self) {
         let now = Instant::now();
-        let is_due = self.timer.beat_at().is_some_and(|due_at| due_at <= now);
+        let is_due = self.timer.next_heartbeat_at().is_some_and(|due_at| due_at <= now);
         if is_due && self.outbox.is_empty() {
-            self.outbox.end().extend_from_slice(b"\n");
-            self.timer.has_written(now);
+            self.outbox.tail_mut().extend_from_slice(b"\n");
+            self.timer.reset_write_timer(now);
         }
     }
 
-    fn wake_at(&self) -> Instant {
-        if let Some(failure) = &self.write_failed {
+    fn next_deadline(&self) -> Instant {
+        if let Some(failure) = &self.write_failure {
             return failure.read_deadline;
         }
 
         let is_writing = !self.outbox.is_empty();
-        let timer_deadline = self.timer.wake_at(is_writing);
-        let next_path_poll = self.path.as_ref().map(PathWatch::poll_at);
+        let timer_deadline = self.timer.next_deadline(is_writing);
+        let next_path_poll = self.path.as_ref().map(TcpPathWatch::next_poll_at);
         match (timer_deadline, next_path_poll) {
             (Some(deadline), Some(poll_at)) => deadline.min(poll_at),
             (Some(deadline), None) | (None, Some(deadline)) => deadline,
-            (None, None) => Instant::now() + NO_CLOCK,
+            (None, None) => Instant::now() + IDLE_WAKE_INTERVAL,
         }
     }
 
-    fn check_clocks(&self) -> Result<(), StompEnd> {
+    fn check_timeouts(&self) -> Result<(), StompSessionError> {
         let now = Instant::now();
-        if let Some(failure) = &self.write_failed {
+        if let Some(failure) = &self.write_failure {
             if failure.read_deadline <= now {
-                return Err(StompEnd::Closed(failure.error.clone()));
+                return Err(StompSessionError::Closed(failure.error.clone()));
             }
             return Ok(());
         }
 
         let is_writing = !self.outbox.is_empty();
-        match self.timer.silence(is_writing, now) {
-            Some(silence) => Err(StompEnd::Silent(silence)),
+        match self.timer.idle_time_if_expired(is_writing, now) {
+            Some(silence) => Err(StompSessionError::Timeout(silence)),
             None => Ok(()),
         }
     }
 }
 
 /// Does not show the queued bytes, because CONNECT contains the passcode.
-impl<S> fmt::Debug for Connection<S> {
+impl<S> fmt::Debug for StompClientConnection<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection")
             .field("peer", &self.peer)
@@ -568,41 +590,49 @@ impl<S> fmt::Debug for Connection<S> {
 }
 
 /// Interprets the response to CONNECT.
-fn connected(response: Result<Frame, StompEnd>) -> Result<Connected, HandshakeError> {
+fn expect_connected_frame(
+    response: Result<UpstreamFrame, StompSessionError>,
+) -> Result<ConnectedFrame, StompHandshakeError> {
     let frame = match response {
         Ok(frame) => frame,
-        Err(StompEnd::Malformed(reason)) => return Err(HandshakeError::Answer(reason)),
-        Err(error) => return Err(HandshakeError::Lost(error)),
+        Err(StompSessionError::Malformed(reason)) => {
+            return Err(StompHandshakeError::InvalidResponse(reason));
+        }
+        Err(error) => return Err(StompHandshakeError::ConnectionLost(error)),
     };
 
     match frame {
-        Frame::Connected(connected) => Ok(connected),
-        Frame::Error(text) | Frame::Refused { text, .. } => match refusal::cause(&text) {
-            Some(FaultKind::WrongPort) => Err(HandshakeError::Answer(text)),
-            Some(FaultKind::Drained) => Err(HandshakeError::Drained),
-            _ => Err(HandshakeError::Refused(text)),
-        },
-        Frame::Receipt(_) | Frame::Message(_) => {
-            Err(HandshakeError::Answer("neither CONNECTED nor ERROR".to_owned()))
+        UpstreamFrame::Connected(connected) => Ok(connected),
+        UpstreamFrame::Error(text) | UpstreamFrame::BatchRejected { text, .. } => {
+            match error_text::classify_error_text(&text) {
+                Some(LinkErrorKind::WrongPort) => Err(StompHandshakeError::InvalidResponse(text)),
+                Some(LinkErrorKind::Drained) => Err(StompHandshakeError::Drained),
+                _ => Err(StompHandshakeError::LoginRejected(text)),
+            }
+        }
+        UpstreamFrame::Receipt(_) | UpstreamFrame::Message(_) => {
+            Err(StompHandshakeError::InvalidResponse("neither CONNECTED nor ERROR".to_owned()))
         }
     }
 }
 
-fn incoming(frame: Frame) -> Result<Incoming, StompEnd> {
+fn expect_session_frame(frame: UpstreamFrame) -> Result<IncomingFrame, StompSessionError> {
     match frame {
-        Frame::Receipt(receipt) => Ok(Incoming::Receipt(receipt)),
-        Frame::Message(message) => Ok(Incoming::Message(message)),
-        Frame::Error(text) => Err(StompEnd::Error(text)),
-        Frame::Refused { receipt, text } => Err(StompEnd::Refused { receipt, text }),
-        Frame::Connected(_) => Err(StompEnd::Malformed("a second CONNECTED".to_owned())),
+        UpstreamFrame::Receipt(receipt) => Ok(IncomingFrame::Receipt(receipt)),
+        UpstreamFrame::Message(message) => Ok(IncomingFrame::Message(message)),
+        UpstreamFrame::Error(text) => Err(StompSessionError::ErrorFrame(text)),
+        UpstreamFrame::BatchRejected { receipt, text } => {
+            Err(StompSessionError::BatchRejected { receipt, text })
+        }
+        UpstreamFrame::Connected(_) => Err(StompSessionError::Malformed("a second CONNECTED".to_owned())),
     }
 }
 
 /// Writes a part of `outbox`, or flushes if nothing is left. Returns the number
 /// of bytes written. Cancel-safe.
-async fn write_some(
+async fn write_or_flush(
     writer: &mut (impl AsyncWrite + Unpin),
-    outbox: &mut Outbox,
+    outbox: &mut FrameOutbox,
     is_blocked: &mut bool,
 ) -> std::io::Result<usize> {
     let mut write = pin!(async {

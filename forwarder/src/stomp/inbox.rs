@@ -6,20 +6,20 @@
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
-use super::code::{FrameCode, Restored, is_coded};
-use super::head::{self, NoNul, body_end};
-use crate::series_code::SeriesError;
+use super::compression::{DictionaryFrameCodec, RestoredFrame, is_encoded_frame};
+use super::head::{self, MissingNulError, find_body_end};
+use crate::series_codec::SeriesDecodeError;
 
 /// No command is longer than this (`UNSUBSCRIBE`). A longer first line is not STOMP.
-const COMMAND_BYTES_MAX: usize = 16;
+const MAX_COMMAND_BYTES: usize = 16;
 
 /// The size limits of one frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameLimits {
-    /// A longer head is shortened; see [`head::shortened`].
-    pub(super) head_bytes_max: usize,
+    /// A longer head is shortened; see [`take_head::strip_unused_headers`].
+    pub(super) max_head_bytes: usize,
     /// A longer body is truncated.
-    pub(super) body_bytes_max: usize,
+    pub(super) max_body_bytes: usize,
 }
 
 /// One frame as it was received.
@@ -30,26 +30,26 @@ pub(super) struct RawFrame {
     /// The body without the NUL.
     pub(super) body: Bytes,
     /// Bytes of the body that were skipped because of the limit.
-    pub(super) cut_bytes: usize,
+    pub(super) truncated_bytes: usize,
 }
 
 /// The bytes are not STOMP. The stream cannot be used any more.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FrameError {
+pub(super) enum FrameParseError {
     #[error("`{0}` is not a STOMP command")]
-    Command(String),
+    UnknownCommand(String),
     #[error("the frame headers exceed {0} bytes")]
     HeadTooLong(usize),
     #[error("content-length `{0}` is not a number")]
-    ContentLength(String),
+    InvalidContentLength(String),
     #[error("a frame with content-length {0} does not end in NUL")]
-    NoNul(usize),
+    MissingNul(usize),
     #[error("the header {0} is missing")]
     HeaderMissing(&'static str),
     #[error("the upstream chose version `{0}`")]
-    Version(String),
+    UnsupportedVersion(String),
     #[error(transparent)]
-    Code(#[from] SeriesError),
+    InvalidEncodedFrame(#[from] SeriesDecodeError),
 }
 
 /// A frame whose head has been parsed, and whose body is still arriving.
@@ -61,42 +61,42 @@ struct PartialFrame {
 
 /// Buffers received bytes until they form a complete frame.
 #[derive(Debug)]
-pub(super) struct Inbox {
+pub(super) struct FrameInbox {
     buffer: BytesMut,
     /// Bytes of the buffer that were already searched for the end of the head or the body.
-    searched: usize,
-    open: Option<PartialFrame>,
+    searched_bytes: usize,
+    partial_frame: Option<PartialFrame>,
     limits: FrameLimits,
 }
 
-impl Inbox {
+impl FrameInbox {
     pub(super) fn new(limits: FrameLimits) -> Self {
-        Self { buffer: BytesMut::new(), searched: 0, open: None, limits }
+        Self { buffer: BytesMut::new(), searched_bytes: 0, partial_frame: None, limits }
     }
 
     /// The buffer to which the next bytes of the stream are appended.
-    pub(super) fn buffer(&mut self) -> &mut BytesMut {
+    pub(super) fn buffer_mut(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
     /// Returns the next whole frame, if there is one. Call this until it returns
     /// `None`, and then append more bytes.
-    pub(super) fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
-        if self.open.is_none() {
-            self.open = self.head()?;
+    pub(super) fn next_frame(&mut self) -> Result<Option<RawFrame>, FrameParseError> {
+        if self.partial_frame.is_none() {
+            self.partial_frame = self.take_head()?;
         }
-        let Some(PartialFrame { frame, content_length }) = &mut self.open else { return Ok(None) };
+        let Some(PartialFrame { frame, content_length }) = &mut self.partial_frame else { return Ok(None) };
 
-        let consumed_bytes = frame.body.len() + frame.cut_bytes;
+        let consumed_bytes = frame.body.len() + frame.truncated_bytes;
         let remaining_bytes = content_length.map(|length| length - consumed_bytes);
-        let nul_position = body_end(&self.buffer, remaining_bytes, self.searched)
-            .map_err(|NoNul| FrameError::NoNul(content_length.unwrap_or_default()))?;
+        let nul_position = find_body_end(&self.buffer, remaining_bytes, self.searched_bytes)
+            .map_err(|MissingNulError| FrameParseError::MissingNul(content_length.unwrap_or_default()))?;
         let is_complete = nul_position.is_some();
 
         // A body stays in the buffer until it is complete or exceeds the limit.
-        let max_body_bytes = self.limits.body_bytes_max;
+        let max_body_bytes = self.limits.max_body_bytes;
         if !is_complete && consumed_bytes + self.buffer.len() <= max_body_bytes {
-            self.searched = self.buffer.len();
+            self.searched_bytes = self.buffer.len();
             return Ok(None);
         }
 
@@ -105,30 +105,35 @@ impl Inbox {
         if consumed_bytes == 0 {
             frame.body = chunk.split_to(chunk.len().min(max_body_bytes));
         }
-        frame.cut_bytes += chunk.len();
-        self.searched = 0;
+        frame.truncated_bytes += chunk.len();
+        self.searched_bytes = 0;
         if !is_complete {
             return Ok(None);
         }
 
         // Skip the NUL.
         self.buffer.advance(1);
-        Ok(self.open.take().map(|partial| partial.frame))
+        Ok(self.partial_frame.take().map(|partial| partial.frame))
     }
 
-    /// Like [`Self::next`], for a connection that may carry encoded frames.
-    pub(super) fn next_with(&mut self, frame_codec: &mut FrameCode) -> Result<Option<RawFrame>, FrameError> {
-        let is_mid_frame = self.open.is_some() || self.searched > 0;
+    /// Like [`Self::next_frame`], for a connection that may carry encoded frames.
+    pub(super) fn next_frame_with_codec(
+        &mut self,
+        frame_codec: &mut DictionaryFrameCodec,
+    ) -> Result<Option<RawFrame>, FrameParseError> {
+        let is_mid_frame = self.partial_frame.is_some() || self.searched_bytes > 0;
         if is_mid_frame {
-            return self.next();
+            return self.next_frame();
         }
 
         self.skip_line_ends();
-        if !is_coded(&self.buffer) {
-            return self.next();
+        if !is_encoded_frame(&self.buffer) {
+            return self.next_frame();
         }
 
-        let Some(Restored { frame, head_bytes, code_bytes }) = frame_codec.take(&self.buffer)? else {
+        let Some(RestoredFrame { frame, head_bytes, encoded_bytes: code_bytes }) =
+            frame_codec.decode_frame(&self.buffer)?
+        else {
             return Ok(None);
         };
         self.buffer.advance(code_bytes);
@@ -137,29 +142,30 @@ impl Inbox {
         let nul_position = frame.len() - 1;
         let head = frame.slice(..head_bytes);
         let body = frame.slice(head_bytes..nul_position);
-        Ok(Some(RawFrame { head, body, cut_bytes: 0 }))
+        Ok(Some(RawFrame { head, body, truncated_bytes: 0 }))
     }
 
     /// Removes a complete head from the buffer.
-    fn head(&mut self) -> Result<Option<PartialFrame>, FrameError> {
-        if self.searched == 0 {
+    fn take_head(&mut self) -> Result<Option<PartialFrame>, FrameParseError> {
+        if self.searched_bytes == 0 {
             self.skip_line_ends();
         }
         self.check_command()?;
 
-        let mut end = self.head_end();
-        if end.unwrap_or(self.buffer.len()) > self.limits.head_bytes_max {
+        let mut end = self.find_head_end();
+        if end.unwrap_or(self.buffer.len()) > self.limits.max_head_bytes {
             end = self.shorten_head(end);
-            if end.unwrap_or(self.buffer.len()) > self.limits.head_bytes_max {
-                return Err(FrameError::HeadTooLong(self.limits.head_bytes_max));
+            if end.unwrap_or(self.buffer.len()) > self.limits.max_head_bytes {
+                return Err(FrameParseError::HeadTooLong(self.limits.max_head_bytes));
             }
         }
         let Some(end) = end else { return Ok(None) };
 
-        self.searched = 0;
+        self.searched_bytes = 0;
         let head = self.buffer.split_to(end).freeze();
-        let content_length = head::content_length(&head).map_err(FrameError::ContentLength)?;
-        let frame = RawFrame { head, body: Bytes::new(), cut_bytes: 0 };
+        let content_length =
+            head::find_content_length(&head).map_err(FrameParseError::InvalidContentLength)?;
+        let frame = RawFrame { head, body: Bytes::new(), truncated_bytes: 0 };
         Ok(Some(PartialFrame { frame, content_length }))
     }
 
@@ -167,8 +173,8 @@ impl Inbox {
     /// end.
     fn shorten_head(&mut self, end: Option<usize>) -> Option<usize> {
         let rest = self.buffer.split_off(end.unwrap_or(self.buffer.len()));
-        self.buffer = head::shortened(&self.buffer);
-        self.searched = 0;
+        self.buffer = head::strip_unused_headers(&self.buffer);
+        self.searched_bytes = 0;
 
         let new_end = if end.is_some() { Some(self.buffer.len()) } else { None };
         self.buffer.unsplit(rest);
@@ -182,34 +188,34 @@ impl Inbox {
     }
 
     /// Validates the first line, to detect a TLS, AMQP or HTTP peer without waiting for the handshake timeout.
-    fn check_command(&self) -> Result<(), FrameError> {
-        let prefix = &self.buffer[..self.buffer.len().min(COMMAND_BYTES_MAX)];
-        let is_alphabetic = head::command(prefix).iter().all(u8::is_ascii_alphabetic);
-        let is_too_long = prefix.len() == COMMAND_BYTES_MAX && !prefix.contains(&b'\n');
+    fn check_command(&self) -> Result<(), FrameParseError> {
+        let prefix = &self.buffer[..self.buffer.len().min(MAX_COMMAND_BYTES)];
+        let is_alphabetic = head::parse_command(prefix).iter().all(u8::is_ascii_alphabetic);
+        let is_too_long = prefix.len() == MAX_COMMAND_BYTES && !prefix.contains(&b'\n');
 
         if !is_alphabetic || is_too_long {
-            return Err(FrameError::Command(prefix.escape_ascii().to_string()));
+            return Err(FrameParseError::UnknownCommand(prefix.escape_ascii().to_string()));
         }
         Ok(())
     }
 
     /// The length of the head with its blank line. `None` if the head is incomplete.
-    fn head_end(&mut self) -> Option<usize> {
-        while let Some(offset) = memchr(b'\n', &self.buffer[self.searched..]) {
-            let line_end = self.searched + offset;
+    fn find_head_end(&mut self) -> Option<usize> {
+        while let Some(offset) = memchr(b'\n', &self.buffer[self.searched_bytes..]) {
+            let line_end = self.searched_bytes + offset;
             match &self.buffer[line_end + 1..] {
                 [b'\n', ..] => return Some(line_end + 2),
                 [b'\r', b'\n', ..] => return Some(line_end + 3),
                 [] | [b'\r'] => {
                     // A blank line may yet follow, so the next search starts at this newline.
-                    self.searched = line_end;
+                    self.searched_bytes = line_end;
                     return None;
                 }
-                _ => self.searched = line_end + 1,
+                _ => self.searched_bytes = line_end + 1,
             }
         }
 
-        self.searched = self.buffer.len();
+        self.searched_bytes = self.buffer.len();
         None
     }
 }

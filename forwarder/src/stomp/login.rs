@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use topology::model::StompUpstream;
 
-use super::Version;
-use super::head::put_head;
-use crate::dial::passcode::{self, Passcode, PasscodeError};
-use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
+use super::StompVersion;
+use super::head::write_frame_head;
+use crate::connect::passcode::{self, Passcode, PasscodeFileError};
+use crate::wire::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, WIRE_VERSION};
 
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spelling {
+pub enum BackslashEscaping {
     /// As `\\`, because RabbitMQ and ActiveMQ unescape CONNECT.
     Doubled,
     /// Unescaped, because the specification defines no escapes for CONNECT.
-    AsIs,
+    Unescaped,
 }
 
 /// The identity that CONNECT sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Login {
+pub struct StompLogin {
     /// The `host` header. RabbitMQ uses it as the virtual host.
     pub host: String,
     /// The user name. `None` if CONNECT carries no login.
@@ -31,11 +31,11 @@ pub struct Login {
     pub node: Option<String>,
 }
 
-impl Login {
+impl StompLogin {
     /// Builds the login of `node` for `upstream`, reading the current passcode from its file.
-    pub async fn read(upstream: &StompUpstream, node: Option<&str>) -> Result<Self, PasscodeError> {
+    pub async fn load(upstream: &StompUpstream, node: Option<&str>) -> Result<Self, PasscodeFileError> {
         let passcode = match &upstream.passcode_file {
-            Some(file) => Some(passcode::read(file).await?),
+            Some(file) => Some(passcode::read_passcode_file(file).await?),
             None => None,
         };
 
@@ -49,30 +49,35 @@ impl Login {
     ///
     /// RabbitMQ and ActiveMQ unescape CONNECT values, contrary to the specification, while other brokers do not.
     /// Whitespace around a passcode is usually accidental, but the upstream may have stored it.
-    pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
+    pub(super) fn encodings_to_try(&self) -> Vec<(Self, BackslashEscaping)> {
         let trimmed_login = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
-        let mut encodings = vec![(trimmed_login, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
+        let mut encodings =
+            vec![(trimmed_login, BackslashEscaping::Doubled), (self.clone(), BackslashEscaping::Doubled)];
         encodings.dedup();
 
-        let has_backslash = self.values().any(|(_, value)| value.contains('\\'));
+        let has_backslash = self.credential_headers().any(|(_, value)| value.contains('\\'));
         if has_backslash {
             for (login, _) in encodings.clone() {
-                encodings.push((login, Spelling::AsIs));
+                encodings.push((login, BackslashEscaping::Unescaped));
             }
         }
         encodings
     }
 
     /// Builds a CONNECT that offers `heart_beat` for both directions. `Err` names a header whose value cannot be sent.
-    pub(super) fn frame(&self, escaping: Spelling, heart_beat: Duration) -> Result<Vec<u8>, &'static str> {
+    pub(super) fn build_connect_frame(
+        &self,
+        escaping: BackslashEscaping,
+        heart_beat: Duration,
+    ) -> Result<Vec<u8>, &'static str> {
         let mut credentials = Vec::new();
-        for (name, value) in self.values() {
+        for (name, value) in self.credential_headers() {
             if value.contains(['\n', '\r', '\0']) {
                 return Err(name);
             }
             let wire_value = match escaping {
-                Spelling::Doubled => value.replace('\\', "\\\\"),
-                Spelling::AsIs => value.to_owned(),
+                BackslashEscaping::Doubled => value.replace('\\', "\\\\"),
+                BackslashEscaping::Unescaped => value.to_owned(),
             };
             credentials.push((name, wire_value));
         }
@@ -85,23 +90,23 @@ impl Login {
         if let Some(node) = &self.node {
             headers.push(("packetboat-wire", WIRE_VERSION.as_bytes()));
             headers.push(("packetboat-node", node.as_bytes()));
-            headers.push((KNOWS, KNOWN_HERE.as_bytes()));
+            headers.push((CAPABILITIES_HEADER, LOCAL_CAPABILITIES.as_bytes()));
         }
 
         let mut frame = Vec::new();
-        put_head(Version::V1_2, "CONNECT", &headers, &mut frame);
+        write_frame_head(StompVersion::V1_2, "CONNECT", &headers, &mut frame);
         frame.push(0);
         Ok(frame)
     }
 
     /// Header names and values in the order of CONNECT.
-    fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    fn credential_headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let mut headers = vec![("host", self.host.as_str())];
         if let Some(login) = &self.login {
             headers.push(("login", login));
         }
         if let Some(passcode) = &self.passcode {
-            headers.push(("passcode", passcode.expose()));
+            headers.push(("passcode", passcode.expose_secret()));
         }
         headers.into_iter()
     }
@@ -113,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_passcode_is_not_shown() {
-        let login = Login {
+        let login = StompLogin {
             host: "/".into(),
             login: Some("u".into()),
             passcode: Some(Passcode::new("secret")),
@@ -125,9 +130,13 @@ mod tests {
     #[test]
     fn a_passcode_is_tried_without_surrounding_whitespace_first() {
         let attempts = |passcode: &str| {
-            let login =
-                Login { host: "/".into(), login: None, passcode: Some(Passcode::new(passcode)), node: None };
-            login.ways().into_iter().filter_map(|(login, _)| login.passcode).collect::<Vec<_>>()
+            let login = StompLogin {
+                host: "/".into(),
+                login: None,
+                passcode: Some(Passcode::new(passcode)),
+                node: None,
+            };
+            login.encodings_to_try().into_iter().filter_map(|(login, _)| login.passcode).collect::<Vec<_>>()
         };
 
         assert_eq!(attempts("secret"), [Passcode::new("secret")]);

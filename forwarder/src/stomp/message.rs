@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 
-use super::{Version, head};
+use super::{StompVersion, head};
 
 /// Unescaped header names and values, in the order received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Headers(Vec<(String, String)>);
+pub struct StompHeaders(Vec<(String, String)>);
 
-impl Headers {
+impl StompHeaders {
     /// Reads the headers of `head`. Invalid UTF-8 is replaced.
-    pub(super) fn read(head: &[u8], version: Version) -> Self {
+    pub(super) fn parse(head: &[u8], version: StompVersion) -> Self {
         let decode = |raw_bytes| String::from_utf8_lossy(&version.unescape(raw_bytes)).into_owned();
-        Self(head::headers(head).map(|(name, value)| (decode(name), decode(value))).collect())
+        Self(head::parse_raw_headers(head).map(|(name, value)| (decode(name), decode(value))).collect())
     }
 
     /// The value of `name`. If a header is repeated, the first wins ("Repeated Header Entries" in the specification).
@@ -21,7 +21,7 @@ impl Headers {
     }
 
     /// Like [`Self::get`], but removes the header.
-    pub(super) fn take(&mut self, name: &str) -> Option<String> {
+    pub(super) fn remove(&mut self, name: &str) -> Option<String> {
         let index = self.0.iter().position(|(key, _)| key == name)?;
         let (_, value) = self.0.remove(index);
         Some(value)
@@ -44,7 +44,7 @@ pub enum AckToken {
 
 /// A MESSAGE of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Message {
+pub struct MessageFrame {
     /// Its `message-id`.
     pub id: String,
     /// The destination to which the message was sent.
@@ -52,13 +52,13 @@ pub struct Message {
     /// The id of its subscription.
     pub subscription: String,
     /// All other headers.
-    pub headers: Headers,
+    pub headers: StompHeaders,
     /// The token for its ACK.
     pub ack: AckToken,
-    /// The body, up to [`super::StompSettings::body_bytes_max`].
+    /// The body, up to [`super::StompClientSettings::max_body_bytes`].
     pub body: Bytes,
     /// Number of bytes beyond that limit, which were skipped.
-    pub cut_bytes: usize,
+    pub truncated_bytes: usize,
     /// The size of its frame.
     pub frame_bytes: usize,
 }

@@ -6,81 +6,81 @@ use std::io::IoSlice;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Bodies of at least this size are not copied. Smaller bodies are cheaper to copy than to queue separately.
-const BODY_APART_BYTES: usize = 4 * 1024;
+const MIN_ZERO_COPY_BYTES: usize = 4 * 1024;
 
 /// Bytes that are waiting to be written. [`Buf`] consumes them from the front.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
-    /// The bytes before [`Self::end`]. No element is empty.
-    front: VecDeque<Bytes>,
-    end: BytesMut,
+pub(super) struct FrameOutbox {
+    /// The bytes before [`Self::tail_mut`]. No element is empty.
+    chunks: VecDeque<Bytes>,
+    tail: BytesMut,
 }
 
-impl Outbox {
+impl FrameOutbox {
     /// The buffer to append to.
-    pub(super) fn end(&mut self) -> &mut BytesMut {
-        &mut self.end
+    pub(super) fn tail_mut(&mut self) -> &mut BytesMut {
+        &mut self.tail
     }
 
     /// Appends a body.
-    pub(super) fn put_body(&mut self, body: &Bytes) {
-        if body.len() < BODY_APART_BYTES {
-            self.end.put_slice(body);
+    pub(super) fn append_body(&mut self, body: &Bytes) {
+        if body.len() < MIN_ZERO_COPY_BYTES {
+            self.tail.put_slice(body);
             return;
         }
 
         // The bytes that are already buffered must be written before the body.
-        let earlier_bytes = self.end.split().freeze();
+        let earlier_bytes = self.tail.split().freeze();
         if !earlier_bytes.is_empty() {
-            self.front.push_back(earlier_bytes);
+            self.chunks.push_back(earlier_bytes);
         }
-        self.front.push_back(body.clone());
+        self.chunks.push_back(body.clone());
     }
 
     /// Whether the queue is empty.
     pub(super) fn is_empty(&self) -> bool {
-        self.front.is_empty() && self.end.is_empty()
+        self.chunks.is_empty() && self.tail.is_empty()
     }
 }
 
-impl Buf for Outbox {
+impl Buf for FrameOutbox {
     fn remaining(&self) -> usize {
-        self.front.iter().map(Bytes::len).sum::<usize>() + self.end.len()
+        self.chunks.iter().map(Bytes::len).sum::<usize>() + self.tail.len()
     }
 
     fn chunk(&self) -> &[u8] {
-        match self.front.front() {
+        match self.chunks.front() {
             Some(chunk) => chunk,
-            None => &self.end,
+            None => &self.tail,
         }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut count = 0;
-        for (slice, chunk) in slices.iter_mut().zip(&self.front) {
+        for (slice, chunk) in slices.iter_mut().zip(&self.chunks) {
             *slice = IoSlice::new(chunk);
             count += 1;
         }
 
-        if !self.end.is_empty() && count < slices.len() {
-            slices[count] = IoSlice::new(&self.end);
+        if !self.tail.is_empty() && count < slices.len() {
+            slices[count] = IoSlice::new(&self.tail);
             count += 1;
         }
         count
     }
 
     fn advance(&mut self, mut count: usize) {
-        while let Some(bytes) = self.front.front_mut() {
+        while let Some(bytes) = self.chunks.front_mut() {
             let step = count.min(bytes.len());
             bytes.advance(step);
             count -= step;
             if bytes.has_remaining() {
                 return;
             }
-            self.front.pop_front();
+            self.chunks.pop_front();
         }
 
-        self.end.advance(count);
+        self.tail.advance(count);
     }
 }
 
@@ -93,15 +93,15 @@ mod tests {
     proptest! {
         #[test]
         fn bytes_are_written_in_the_order_they_were_put_in(
-            chunks in prop::collection::vec((any::<u8>(), 0usize..2 * BODY_APART_BYTES, any::<bool>()), 0..12),
-            steps in prop::collection::vec(1usize..3 * BODY_APART_BYTES, 1..8),
+            chunks in prop::collection::vec((any::<u8>(), 0usize..2 * MIN_ZERO_COPY_BYTES, any::<bool>()), 0..12),
+            steps in prop::collection::vec(1usize..3 * MIN_ZERO_COPY_BYTES, 1..8),
             slices in 1usize..6,
         ) {
-            let mut outbox = Outbox::default();
+            let mut outbox = FrameOutbox::default();
             let mut expected = Vec::new();
             for (byte, length, is_body) in chunks {
                 let chunk = Bytes::from(vec![byte; length]);
-                if is_body { outbox.put_body(&chunk) } else { outbox.end().put_slice(&chunk) }
+                if is_body { outbox.append_body(&chunk) } else { outbox.tail_mut().put_slice(&chunk) }
                 expected.extend_from_slice(&chunk);
             }
 
@@ -125,10 +125,10 @@ mod tests {
 
     #[test]
     fn a_large_body_is_not_copied() {
-        let mut outbox = Outbox::default();
-        let body = Bytes::from(vec![b'x'; BODY_APART_BYTES]);
+        let mut outbox = FrameOutbox::default();
+        let body = Bytes::from(vec![b'x'; MIN_ZERO_COPY_BYTES]);
 
-        outbox.put_body(&body);
+        outbox.append_body(&body);
         assert_eq!(outbox.chunk().as_ptr(), body.as_ptr());
     }
 }

@@ -7,7 +7,7 @@ use bytes::BufMut;
 
 /// A version of the protocol. A later version compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr)]
-pub enum Version {
+pub enum StompVersion {
     /// No escapes, no heartbeats, ACK by `message-id`.
     #[strum(serialize = "1.0")]
     V1_0,
@@ -19,7 +19,7 @@ pub enum Version {
     V1_2,
 }
 
-impl Version {
+impl StompVersion {
     /// All versions, from the oldest to the newest.
     pub const ALL: [Self; 3] = [Self::V1_0, Self::V1_1, Self::V1_2];
 
@@ -29,7 +29,7 @@ impl Version {
     }
 
     /// The octet that a backslash followed by `escaped` stands for.
-    fn meaning(self, escaped: u8) -> Option<u8> {
+    fn unescape_octet(self, escaped: u8) -> Option<u8> {
         match (self, escaped) {
             (Self::V1_0, _) => None,
             (_, b'n') => Some(b'\n'),
@@ -41,7 +41,7 @@ impl Version {
     }
 
     /// The escape for an octet of a header. `None`: the octet is written as it is.
-    fn escape_of(self, octet: u8) -> Option<&'static [u8]> {
+    fn escape_octet(self, octet: u8) -> Option<&'static [u8]> {
         match (self, octet) {
             // A NUL ends the frame, and no version has an escape for it.
             (_, 0) => Some(b""),
@@ -58,13 +58,14 @@ impl Version {
 
     /// Whether this version defines all escapes in a header line. STOMP 1.2 calls any other escape a fatal protocol
     /// error.
-    pub fn defines_escapes(self, mut line: &[u8]) -> bool {
+    pub fn defines_all_escapes_in(self, mut line: &[u8]) -> bool {
         if self == Self::V1_0 {
             return true;
         }
 
         while let Some(backslash) = memchr::memchr(b'\\', line) {
-            let is_defined = line.get(backslash + 1).is_some_and(|&escaped| self.meaning(escaped).is_some());
+            let is_defined =
+                line.get(backslash + 1).is_some_and(|&escaped| self.unescape_octet(escaped).is_some());
             if !is_defined {
                 return false;
             }
@@ -89,7 +90,7 @@ impl Version {
         while let Some(&octet) = rest.split_off_first() {
             if octet == b'\\'
                 && let Some(&escaped) = rest.first()
-                && let Some(unescaped) = self.meaning(escaped)
+                && let Some(unescaped) = self.unescape_octet(escaped)
             {
                 plain.push(unescaped);
                 rest = &rest[1..];
@@ -102,15 +103,15 @@ impl Version {
 
     /// Appends a header line, with escapes.
     #[inline]
-    pub(super) fn put_header(self, name: &str, value: &[u8], out: &mut impl BufMut) {
-        self.put_escaped(name.as_bytes(), out);
+    pub(super) fn write_header(self, name: &str, value: &[u8], out: &mut impl BufMut) {
+        self.write_escaped(name.as_bytes(), out);
         out.put_u8(b':');
-        self.put_escaped(value, out);
+        self.write_escaped(value, out);
         out.put_u8(b'\n');
     }
 
     #[inline]
-    fn put_escaped(self, plain: &[u8], out: &mut impl BufMut) {
+    fn write_escaped(self, plain: &[u8], out: &mut impl BufMut) {
         // Most headers need no escape.
         let has_special_octet = plain.iter().any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\'));
         if !has_special_octet {
@@ -119,7 +120,7 @@ impl Version {
         }
 
         for &octet in plain {
-            match self.escape_of(octet) {
+            match self.escape_octet(octet) {
                 Some(escape) => out.put_slice(escape),
                 None => out.put_u8(octet),
             }
@@ -134,38 +135,38 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(version: Version, raw: &str, plain: &str, is_defined: bool) {
+    fn assert_unescapes(version: StompVersion, raw: &str, plain: &str, is_defined: bool) {
         assert_eq!(version.unescape(raw.as_bytes()), plain.as_bytes(), "{raw:?} at {version}");
-        assert_eq!(version.defines_escapes(raw.as_bytes()), is_defined, "{raw:?} at {version}");
+        assert_eq!(version.defines_all_escapes_in(raw.as_bytes()), is_defined, "{raw:?} at {version}");
     }
 
     /// STOMP 1.2 and 1.1, "Value Encoding".
     #[test]
     fn escapes_depend_on_the_version() {
-        check(Version::V1_2, r"a\cb\nc\\d\re", "a:b\nc\\d\re", true);
-        check(Version::V1_1, r"a\cb\nc\\d", "a:b\nc\\d", true);
-        check(Version::V1_0, r"a\cb\t\", r"a\cb\t\", true);
+        assert_unescapes(StompVersion::V1_2, r"a\cb\nc\\d\re", "a:b\nc\\d\re", true);
+        assert_unescapes(StompVersion::V1_1, r"a\cb\nc\\d", "a:b\nc\\d", true);
+        assert_unescapes(StompVersion::V1_0, r"a\cb\t\", r"a\cb\t\", true);
     }
 
     /// STOMP 1.2, "Value Encoding": "Undefined escape sequences such as \t MUST be treated as a fatal protocol error."
     /// The client is more lenient with headers that a broker forwards.
     #[test]
     fn undefined_escapes_are_noticed_and_stay() {
-        check(Version::V1_2, r"a\t\\n", r"a\t\n", false);
-        check(Version::V1_2, r"a\", r"a\", false);
-        check(Version::V1_1, r"a\r", r"a\r", false);
+        assert_unescapes(StompVersion::V1_2, r"a\t\\n", r"a\t\n", false);
+        assert_unescapes(StompVersion::V1_2, r"a\", r"a\", false);
+        assert_unescapes(StompVersion::V1_1, r"a\r", r"a\r", false);
     }
 
     /// A CR within a value is valid at 1.0 and 1.1.
     #[test]
     fn headers_are_escaped_by_version() {
         for (version, expected) in [
-            (Version::V1_2, "x:a\\cb\\\\c\\nd\\ref\n"),
-            (Version::V1_1, "x:a\\cb\\\\c\\nd\ref\n"),
-            (Version::V1_0, "x:a:b\\c d\ref\n"),
+            (StompVersion::V1_2, "x:a\\cb\\\\c\\nd\\ref\n"),
+            (StompVersion::V1_1, "x:a\\cb\\\\c\\nd\ref\n"),
+            (StompVersion::V1_0, "x:a:b\\c d\ref\n"),
         ] {
             let mut out = Vec::new();
-            version.put_header("x", b"a:b\\c\nd\re\0f", &mut out);
+            version.write_header("x", b"a:b\\c\nd\re\0f", &mut out);
             assert_eq!(String::from_utf8_lossy(&out), expected);
         }
     }
@@ -174,10 +175,10 @@ mod tests {
         #[test]
         fn unescape_undoes_escape(text in "[^\0]*") {
             let mut out = Vec::new();
-            Version::V1_2.put_escaped(text.as_bytes(), &mut out);
+            StompVersion::V1_2.write_escaped(text.as_bytes(), &mut out);
             prop_assert!(!out.contains(&b'\n') && !out.contains(&b':'));
-            prop_assert!(Version::V1_2.defines_escapes(&out));
-            prop_assert_eq!(Version::V1_2.unescape(&out), text.as_bytes());
+            prop_assert!(StompVersion::V1_2.defines_all_escapes_in(&out));
+            prop_assert_eq!(StompVersion::V1_2.unescape(&out), text.as_bytes());
         }
     }
 }

@@ -8,7 +8,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 /// The names and validity period of a certificate. Parsing does not verify them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Certificate {
+pub struct CertificateInfo {
     /// The DNS names of its subjectAltName.
     pub dns_names: Vec<String>,
     /// The addresses of its subjectAltName.
@@ -27,7 +27,7 @@ pub struct Certificate {
     pub is_ca: bool,
 }
 
-impl Certificate {
+impl CertificateInfo {
     /// Parses a certificate. Returns `None` if `der` is not one.
     pub fn parse(der: &[u8]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
@@ -41,7 +41,7 @@ impl Certificate {
         for name in alt_names {
             match name {
                 GeneralName::DNSName(name) => dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => addresses.extend(address(bytes)),
+                GeneralName::IPAddress(bytes) => addresses.extend(parse_ip_address(bytes)),
                 _ => {}
             }
         }
@@ -49,9 +49,9 @@ impl Certificate {
         Some(Self {
             dns_names,
             addresses,
-            common_name: common_name(x509.subject()),
-            subject: printable(&x509.subject().to_string()),
-            issuer: printable(&x509.issuer().to_string()),
+            common_name: unique_common_name(x509.subject()),
+            subject: sanitize_for_log(&x509.subject().to_string()),
+            issuer: sanitize_for_log(&x509.issuer().to_string()),
             not_before_seconds: x509.validity().not_before.timestamp(),
             not_after_seconds: x509.validity().not_after.timestamp(),
             is_ca: x509.is_ca(),
@@ -59,7 +59,7 @@ impl Certificate {
     }
 
     /// Every name that identifies its owner: DNS names, addresses, and the common name.
-    pub fn names(&self) -> Vec<String> {
+    pub fn subject_names(&self) -> Vec<String> {
         let mut names = self.dns_names.clone();
         names.extend(self.addresses.iter().map(IpAddr::to_string));
 
@@ -72,15 +72,15 @@ impl Certificate {
     }
 
     /// Whether it names any host or address.
-    pub fn names_a_host(&self) -> bool {
+    pub fn has_alt_names(&self) -> bool {
         !self.dns_names.is_empty() || !self.addresses.is_empty()
     }
 
     /// The hosts and addresses that it is valid for, formatted for a message.
-    pub fn hosts(&self) -> String {
+    pub fn format_hosts(&self) -> String {
         const MAX_LISTED_HOSTS: usize = 8;
 
-        let mut hosts: Vec<_> = self.dns_names.iter().map(|name| printable(name)).collect();
+        let mut hosts: Vec<_> = self.dns_names.iter().map(|name| sanitize_for_log(name)).collect();
         hosts.extend(self.addresses.iter().map(IpAddr::to_string));
 
         let omitted_count = hosts.len().saturating_sub(MAX_LISTED_HOSTS);
@@ -90,22 +90,22 @@ impl Certificate {
     }
 
     /// Why the certificate is not valid at `now_seconds`. `None` if it is.
-    pub fn time_fault(&self, now_seconds: i64) -> Option<String> {
+    pub fn validity_period_error(&self, now_seconds: i64) -> Option<String> {
         if now_seconds > self.not_after_seconds {
-            return Some(format!("has expired: it was valid until {}", date(self.not_after_seconds)));
+            return Some(format!("has expired: it was valid until {}", format_date(self.not_after_seconds)));
         }
         if now_seconds < self.not_before_seconds {
             return Some(format!(
                 "is not valid yet: it becomes valid at {} (check this host's clock, which shows {})",
-                date(self.not_before_seconds),
-                date(now_seconds)
+                format_date(self.not_before_seconds),
+                format_date(now_seconds)
             ));
         }
         None
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -113,7 +113,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// The common name, if there is exactly one. With several, implementations disagree on which applies.
-fn common_name(subject: &X509Name<'_>) -> Option<String> {
+fn unique_common_name(subject: &X509Name<'_>) -> Option<String> {
     let mut names = subject.iter_common_name();
     match (names.next(), names.next()) {
         (Some(name), None) => name.as_str().ok().map(str::to_owned),
@@ -122,53 +122,55 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
 }
 
 /// Sanitizes and truncates text from a peer for a single log line.
-fn printable(text: &str) -> String {
+fn sanitize_for_log(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     text.chars().take(MAX_CHARS).map(|char| if char.is_control() { '?' } else { char }).collect()
 }
 
 /// Formats a Unix timestamp in seconds as a date.
-pub(super) fn date(seconds: i64) -> String {
+pub(super) fn format_date(seconds: i64) -> String {
     let Ok(seconds) = u64::try_from(seconds) else {
         return "a time before 1970".to_owned();
     };
 
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_DATE_SECONDS));
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_DATE_SECONDS));
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// The end of the year 9999. No certificate can name a later time.
-const LAST_DATE_SECONDS: u64 = 253_402_300_799;
+const MAX_DATE_SECONDS: u64 = 253_402_300_799;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::testing::{Authority, Leaf};
+    use crate::tls::testing::{CertificateSpec, TestCertificateAuthority};
 
-    fn issued(leaf: Leaf) -> Certificate {
-        Certificate::parse(&Authority::new("ca").issue(leaf).chain[0]).unwrap()
+    fn issue_and_parse(leaf: CertificateSpec) -> CertificateInfo {
+        CertificateInfo::parse(&TestCertificateAuthority::new("ca").issue(leaf).chain[0]).unwrap()
     }
 
     #[test]
     fn a_certificate_has_names_and_a_validity_period() {
-        let certificate =
-            issued(Leaf { days: (2020, 2021), ..Leaf::named(&["a.test", "*.b.test", "10.0.0.1", "::1"]) });
+        let certificate = issue_and_parse(CertificateSpec {
+            validity_years: (2020, 2021),
+            ..CertificateSpec::for_hosts(&["a.test", "*.b.test", "10.0.0.1", "::1"])
+        });
 
         assert_eq!(certificate.dns_names, ["a.test", "*.b.test"]);
-        assert_eq!(certificate.hosts(), "a.test, *.b.test, 10.0.0.1, ::1");
+        assert_eq!(certificate.format_hosts(), "a.test, *.b.test, 10.0.0.1, ::1");
         assert_eq!(certificate.common_name.as_deref(), Some("leaf"));
         assert_eq!(certificate.subject, "CN=leaf");
         assert_eq!(certificate.issuer, "CN=ca");
-        assert_eq!(certificate.names(), ["a.test", "*.b.test", "10.0.0.1", "::1", "leaf"]);
+        assert_eq!(certificate.subject_names(), ["a.test", "*.b.test", "10.0.0.1", "::1", "leaf"]);
         assert!(!certificate.is_ca);
 
-        assert_eq!(date(certificate.not_before_seconds), "2020-01-01T00:00:00Z");
+        assert_eq!(format_date(certificate.not_before_seconds), "2020-01-01T00:00:00Z");
         let end = certificate.not_after_seconds;
-        assert_eq!(certificate.time_fault(end), None);
+        assert_eq!(certificate.validity_period_error(end), None);
         let expired = "has expired: it was valid until 2021-01-01T00:00:00Z";
-        assert_eq!(certificate.time_fault(end + 1).as_deref(), Some(expired));
+        assert_eq!(certificate.validity_period_error(end + 1).as_deref(), Some(expired));
 
-        let early = certificate.time_fault(certificate.not_before_seconds - 1).unwrap();
+        let early = certificate.validity_period_error(certificate.not_before_seconds - 1).unwrap();
         assert!(early.starts_with("is not valid yet: it becomes valid at 2020-01-01T00:00:00Z"), "{early}");
         assert!(early.contains("which shows 2019-12-31T23:59:59Z"), "{early}");
     }
@@ -177,40 +179,48 @@ mod tests {
     fn many_names_are_not_all_shown() {
         let names: Vec<String> = (0..10).map(|number| format!("h{number}.test")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        assert!(issued(Leaf::named(&names)).hosts().ends_with("h7.test and 2 more"));
+        assert!(
+            issue_and_parse(CertificateSpec::for_hosts(&names))
+                .format_hosts()
+                .ends_with("h7.test and 2 more")
+        );
     }
 
     #[test]
     fn a_certificate_without_names_matches_no_host() {
-        let certificate = issued(Leaf::named(&[]));
-        assert!(!certificate.names_a_host());
-        assert_eq!(certificate.hosts(), "");
+        let certificate = issue_and_parse(CertificateSpec::for_hosts(&[]));
+        assert!(!certificate.has_alt_names());
+        assert_eq!(certificate.format_hosts(), "");
     }
 
     #[test]
     fn a_repeated_name_counts_once() {
         assert_eq!(
-            issued(Leaf { common_name: "a.test".into(), ..Leaf::named(&["a.test"]) }).names(),
+            issue_and_parse(CertificateSpec {
+                common_name: "a.test".into(),
+                ..CertificateSpec::for_hosts(&["a.test"])
+            })
+            .subject_names(),
             ["a.test"]
         );
     }
 
     #[test]
     fn invalid_bytes_are_no_certificate() {
-        assert_eq!(Certificate::parse(b""), None);
-        assert_eq!(Certificate::parse(&[0x30; 100]), None);
+        assert_eq!(CertificateInfo::parse(b""), None);
+        assert_eq!(CertificateInfo::parse(&[0x30; 100]), None);
     }
 
     #[test]
     fn a_text_of_the_peer_is_shortened_to_one_line() {
-        assert_eq!(printable("a\nb\u{1b}[31m"), "a?b?[31m");
-        assert_eq!(printable(&"x".repeat(999)).len(), 200);
+        assert_eq!(sanitize_for_log("a\nb\u{1b}[31m"), "a?b?[31m");
+        assert_eq!(sanitize_for_log(&"x".repeat(999)).len(), 200);
     }
 
     #[test]
     fn every_time_has_a_date() {
-        assert_eq!(date(0), "1970-01-01T00:00:00Z");
-        assert_eq!(date(-1), "a time before 1970");
-        assert_eq!(date(i64::MAX), "9999-12-31T23:59:59Z");
+        assert_eq!(format_date(0), "1970-01-01T00:00:00Z");
+        assert_eq!(format_date(-1), "a time before 1970");
+        assert_eq!(format_date(i64::MAX), "9999-12-31T23:59:59Z");
     }
 }

@@ -8,11 +8,11 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::time::Instant;
 use topology::model::Endpoint;
 
-use super::Certificate;
-use crate::clock::Wall;
+use super::CertificateInfo;
+use crate::clock::WallTime;
 
 /// Each intermediate certificate may cost one verification.
-const INTERMEDIATES_MAX: usize = 8;
+const MAX_INTERMEDIATES: usize = 8;
 
 /// The latest record per address. Bounded, because a process connects only to addresses in its topology.
 static EXPIRIES: Mutex<BTreeMap<String, CertificateExpiryRecord>> = Mutex::new(BTreeMap::new());
@@ -20,7 +20,7 @@ static EXPIRIES: Mutex<BTreeMap<String, CertificateExpiryRecord>> = Mutex::new(B
 /// The expiry of the certificate chain that a peer presented in one handshake.
 #[derive(Clone, Copy)]
 pub(crate) struct CertificateExpiryRecord {
-    pub(crate) expires_at: Wall,
+    pub(crate) expires_at: WallTime,
     pub(crate) handshake_at: Instant,
 }
 
@@ -29,34 +29,34 @@ pub(crate) fn recorded_expiry(endpoint: &Endpoint) -> Option<CertificateExpiryRe
     EXPIRIES.lock().get(&endpoint.to_string()).copied()
 }
 
-pub(super) fn record(endpoint: &Endpoint, expires_at: Wall) {
+pub(super) fn record_expiry(endpoint: &Endpoint, expires_at: WallTime) {
     let record = CertificateExpiryRecord { expires_at, handshake_at: Instant::now() };
     EXPIRIES.lock().insert(endpoint.to_string(), record);
 }
 
 /// The latest time at which the chain `is_valid`, or the leaf's expiry if it is never valid. Servers often send
 /// intermediates that this client does not need, so only verification shows which ones matter.
-pub(super) fn of_chain(
+pub(super) fn chain_expiry(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     is_valid: impl Fn(UnixTime) -> bool,
-) -> Option<Wall> {
+) -> Option<WallTime> {
     let leaf_expiry = expiry_since_epoch(leaf)?;
 
     // The chain expires with its leaf, or with an intermediate that expires earlier.
     let candidates = intermediates
         .iter()
-        .take(INTERMEDIATES_MAX)
+        .take(MAX_INTERMEDIATES)
         .filter_map(expiry_since_epoch)
         .filter(|&expiry| expiry < leaf_expiry)
         .chain([leaf_expiry]);
 
     let valid_until = candidates.filter(|&expiry| is_valid(UnixTime::since_unix_epoch(expiry))).max();
-    Some(Wall::EPOCH + valid_until.unwrap_or(leaf_expiry))
+    Some(WallTime::EPOCH + valid_until.unwrap_or(leaf_expiry))
 }
 
 fn expiry_since_epoch(der: &CertificateDer<'_>) -> Option<Duration> {
-    let certificate = Certificate::parse(der)?;
+    let certificate = CertificateInfo::parse(der)?;
     let seconds = u64::try_from(certificate.not_after_seconds).ok()?;
     Some(Duration::from_secs(seconds))
 }
@@ -78,8 +78,8 @@ mod tests {
             let is_valid =
                 |time: UnixTime| time.as_secs().cast_signed() <= end_of(valid_until).unix_timestamp();
             assert_eq!(
-                of_chain(&leaf, &intermediates, is_valid),
-                Some(Wall(end_of(expected).unix_timestamp() * 1000))
+                chain_expiry(&leaf, &intermediates, is_valid),
+                Some(WallTime(end_of(expected).unix_timestamp() * 1000))
             );
         }
     }

@@ -4,15 +4,15 @@ use std::io;
 
 use rustls::{AlertDescription, Error};
 
-use super::presenter::Presenter;
+use super::client_cert::ClientCertResolver;
 
 /// Explains a handshake failure that was not caused by the peer's certificate.
-pub(super) fn handshake(error: &io::Error, client_cert: &Presenter) -> String {
-    let with_hint = |text| with_suspicion(text, client_cert.suspicion());
+pub(super) fn explain_handshake_error(error: &io::Error, client_cert: &ClientCertResolver) -> String {
+    let with_hint = |text| append_hint(text, client_cert.rejection_hint());
 
-    match rustls_error(error) {
+    match as_rustls_error(error) {
         Some(Error::AlertReceived(alert)) => {
-            with_hint(format!("the peer aborted the TLS handshake: {}", alert_text(*alert)))
+            with_hint(format!("the peer aborted the TLS handshake: {}", describe_alert(*alert)))
         }
         Some(Error::InvalidMessage(_)) => {
             "the peer does not speak TLS: use its TLS port, or a scheme without TLS".to_owned()
@@ -29,13 +29,17 @@ pub(super) fn handshake(error: &io::Error, client_cert: &Presenter) -> String {
 }
 
 /// Explains why an established session broke. `is_fresh` means that nothing was read from the peer yet.
-pub(super) fn session(error: io::Error, client_cert: &Presenter, is_fresh: bool) -> io::Error {
+pub(super) fn explain_session_error(
+    error: io::Error,
+    client_cert: &ClientCertResolver,
+    is_fresh: bool,
+) -> io::Error {
     // A peer that has sent data has accepted the client certificate.
-    let hint = if is_fresh { client_cert.suspicion() } else { None };
+    let hint = if is_fresh { client_cert.rejection_hint() } else { None };
 
-    let text = match rustls_error(&error) {
+    let text = match as_rustls_error(&error) {
         Some(Error::AlertReceived(alert)) => {
-            format!("the peer aborted the TLS session: {}", alert_text(*alert))
+            format!("the peer aborted the TLS session: {}", describe_alert(*alert))
         }
         Some(_) => return error,
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -44,21 +48,21 @@ pub(super) fn session(error: io::Error, client_cert: &Presenter, is_fresh: bool)
         None if hint.is_none() => return error,
         None => error.to_string(),
     };
-    io::Error::new(error.kind(), with_suspicion(text, hint))
+    io::Error::new(error.kind(), append_hint(text, hint))
 }
 
-fn with_suspicion(text: String, hint: Option<String>) -> String {
+fn append_hint(text: String, hint: Option<String>) -> String {
     match hint {
         Some(hint) => format!("{text}; {hint}"),
         None => text,
     }
 }
 
-fn rustls_error(error: &io::Error) -> Option<&Error> {
+fn as_rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref())
 }
 
-fn alert_text(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateRequired => "a client certificate is required".to_owned(),
         AlertDescription::UnknownCA => "it does not trust the CA of our certificate".to_owned(),

@@ -6,15 +6,15 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use topology::text::{SAVE_AS_UTF8, is_utf16, without_mark};
+use topology::text::{SAVE_AS_UTF8, is_utf16, strip_byte_order_marks};
 
 /// The maximum PEM file size. A bundle of all public CAs is a quarter of this size.
-const FILE_BYTES_MAX: usize = 1024 * 1024;
+const MAX_PEM_FILE_BYTES: usize = 1024 * 1024;
 
 /// Why a file cannot be used. The file is reread the next time it is needed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the {kind} file {} {reason}", file.display())]
-pub struct FileError {
+pub struct PemFileError {
     /// The expected kind of content.
     pub kind: &'static str,
     /// The path in the topology.
@@ -36,16 +36,16 @@ impl<'a> PemFile<'a> {
         Self { kind, file }
     }
 
-    pub(super) fn error(self, reason: impl Into<String>) -> FileError {
-        FileError { kind: self.kind, file: self.file.to_owned(), reason: reason.into() }
+    pub(super) fn error(self, reason: impl Into<String>) -> PemFileError {
+        PemFileError { kind: self.kind, file: self.file.to_owned(), reason: reason.into() }
     }
 
     /// Reads all certificates in the file. Fails if there is none.
-    pub(super) async fn certificates(self) -> Result<Vec<CertificateDer<'static>>, FileError> {
-        let content = self.read().await?;
+    pub(super) async fn read_certificates(self) -> Result<Vec<CertificateDer<'static>>, PemFileError> {
+        let content = self.read_content().await?;
         let certificates: Vec<_> = CertificateDer::pem_slice_iter(&content)
             .collect::<Result<_, _>>()
-            .map_err(|error| self.not_pem(&error))?;
+            .map_err(|error| self.syntax_error(&error))?;
 
         if certificates.is_empty() {
             return Err(self.error(
@@ -57,8 +57,8 @@ impl<'a> PemFile<'a> {
     }
 
     /// Reads the private key in the file.
-    pub(super) async fn key(self) -> Result<PrivateKeyDer<'static>, FileError> {
-        let content = self.read().await?;
+    pub(super) async fn read_private_key(self) -> Result<PrivateKeyDer<'static>, PemFileError> {
+        let content = self.read_content().await?;
         if memchr::memmem::find(&content, b"ENCRYPTED").is_some() {
             return Err(self.error(
                 "is encrypted, which is not supported: remove the passphrase with openssl pkey -in FILE -out NEW",
@@ -70,14 +70,14 @@ impl<'a> PemFile<'a> {
             Err(pem::Error::NoItemsFound) => {
                 Err(self.error("contains no PEM private key: expected the line -----BEGIN PRIVATE KEY-----"))
             }
-            Err(error) => Err(self.not_pem(&error)),
+            Err(error) => Err(self.syntax_error(&error)),
         }
     }
 
-    async fn read(self) -> Result<Vec<u8>, FileError> {
+    async fn read_content(self) -> Result<Vec<u8>, PemFileError> {
         let mut content = Vec::new();
         // The extra byte shows that the file is too large.
-        let read_limit = FILE_BYTES_MAX as u64 + 1;
+        let read_limit = MAX_PEM_FILE_BYTES as u64 + 1;
         let read = async {
             let file = File::open(self.file).await?;
             file.take(read_limit).read_to_end(&mut content).await
@@ -86,7 +86,7 @@ impl<'a> PemFile<'a> {
             return Err(self.error(format!("cannot be read: {cause}")));
         }
 
-        if content.len() > FILE_BYTES_MAX {
+        if content.len() > MAX_PEM_FILE_BYTES {
             return Err(self.error("is larger than 1 MiB: it should contain only PEM certificates or keys"));
         }
         if is_utf16(&content) {
@@ -95,11 +95,11 @@ impl<'a> PemFile<'a> {
 
         // A byte order mark would hide the following -----BEGIN, even in the middle of a bundle.
         let lines = content.split_inclusive(|byte| *byte == b'\n');
-        Ok(lines.flat_map(without_mark).copied().collect())
+        Ok(lines.flat_map(strip_byte_order_marks).copied().collect())
     }
 
     /// Describes a PEM error. The parser's own message is not used, because it could quote a private key.
-    fn not_pem(self, error: &pem::Error) -> FileError {
+    fn syntax_error(self, error: &pem::Error) -> PemFileError {
         self.error(match error {
             pem::Error::MissingSectionEnd { .. } => {
                 "is truncated: a -----BEGIN has no -----END (is it still being written?)"

@@ -8,44 +8,44 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error, InconsistentKeys};
 use topology::model::TlsIdentity;
 
-use super::certificate::Certificate;
-use super::file::{FileError, PemFile};
-use super::provider;
+use super::certificate::CertificateInfo;
+use super::crypto_provider;
+use super::file::{PemFile, PemFileError};
 
 /// A certificate and its matching key. Cheap to clone; its `Debug` does not show the key.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct CertificateWithKey {
     /// The path in the topology.
-    cert: PathBuf,
-    certificate: Arc<Certificate>,
+    cert_path: PathBuf,
+    certificate: Arc<CertificateInfo>,
     key: Arc<CertifiedKey>,
 }
 
-impl Identity {
+impl CertificateWithKey {
     /// Reads both files. Fails if the key does not belong to the certificate. The caller checks
     /// whether the certificate has expired.
-    pub async fn read(files: &TlsIdentity) -> Result<Self, FileError> {
+    pub async fn load(files: &TlsIdentity) -> Result<Self, PemFileError> {
         let cert_file = PemFile::new("certificate", &files.cert);
-        let chain = cert_file.certificates().await?;
-        let certificate = parsed(&chain, cert_file)?;
+        let chain = cert_file.read_certificates().await?;
+        let certificate = parse_chain_leaf(&chain, cert_file)?;
 
         let key_file = PemFile::new("key", &files.key);
-        let der = key_file.key().await?;
-        let signing_key = provider().key_provider.load_private_key(der).map_err(|_| {
+        let der = key_file.read_private_key().await?;
+        let signing_key = crypto_provider().key_provider.load_private_key(der).map_err(|_| {
             key_file.error("contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519")
         })?;
 
         let pair = CertifiedKey::new(chain, signing_key);
         match pair.keys_match() {
             Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
-            Err(_) => return Err(key_file.error(misfit(&pair, &files.cert))),
+            Err(_) => return Err(key_file.error(explain_key_mismatch(&pair, &files.cert))),
         }
 
-        Ok(Self { cert: files.cert.clone(), certificate: Arc::new(certificate), key: Arc::new(pair) })
+        Ok(Self { cert_path: files.cert.clone(), certificate: Arc::new(certificate), key: Arc::new(pair) })
     }
 
     /// The leaf certificate, which is first in the chain.
-    pub fn certificate(&self) -> &Certificate {
+    pub fn certificate(&self) -> &CertificateInfo {
         &self.certificate
     }
 
@@ -55,16 +55,19 @@ impl Identity {
     }
 
     /// The path of the certificate's file.
-    pub fn file(&self) -> &Path {
-        &self.cert
+    pub fn cert_path(&self) -> &Path {
+        &self.cert_path
     }
 }
 
 /// Parses the whole chain, and returns the leaf. Fails if any certificate is invalid.
-fn parsed(chain: &[CertificateDer<'_>], cert_file: PemFile<'_>) -> Result<Certificate, FileError> {
+fn parse_chain_leaf(
+    chain: &[CertificateDer<'_>],
+    cert_file: PemFile<'_>,
+) -> Result<CertificateInfo, PemFileError> {
     let mut leaf = None;
     for (index, der) in chain.iter().enumerate() {
-        let Some(certificate) = Certificate::parse(der) else {
+        let Some(certificate) = CertificateInfo::parse(der) else {
             return Err(cert_file.error(format!("contains an invalid certificate at position {}", index + 1)));
         };
         leaf.get_or_insert(certificate);
@@ -73,7 +76,7 @@ fn parsed(chain: &[CertificateDer<'_>], cert_file: PemFile<'_>) -> Result<Certif
 }
 
 /// Explains why a key does not match its certificate.
-fn misfit(pair: &CertifiedKey, cert_file: &Path) -> String {
+fn explain_key_mismatch(pair: &CertifiedKey, cert_file: &Path) -> String {
     let matches_key = |der: &CertificateDer<'static>| {
         CertifiedKey::new(vec![der.clone()], Arc::clone(&pair.key)).keys_match().is_ok()
     };

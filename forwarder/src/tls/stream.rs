@@ -9,21 +9,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client;
 
+use super::client_cert::ClientCertResolver;
 use super::explain;
-use super::presenter::Presenter;
 
 /// A TLS session with an upstream.
 #[derive(Debug)]
 pub struct TlsStream {
     inner: client::TlsStream<TcpStream>,
-    presenter: Arc<Presenter>,
+    client_cert: Arc<ClientCertResolver>,
     /// Whether nothing was read from the peer yet.
-    fresh: bool,
+    awaits_first_read: bool,
 }
 
 impl TlsStream {
-    pub(super) fn new(inner: client::TlsStream<TcpStream>, presenter: Arc<Presenter>) -> Self {
-        Self { inner, presenter, fresh: true }
+    pub(super) fn new(inner: client::TlsStream<TcpStream>, presenter: Arc<ClientCertResolver>) -> Self {
+        Self { inner, client_cert: presenter, awaits_first_read: true }
     }
 
     /// The underlying socket. Do not write to it directly.
@@ -31,8 +31,9 @@ impl TlsStream {
         self.inner.get_ref().0
     }
 
-    fn explained<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.map_err(|error| explain::session(error, &self.presenter, self.fresh))
+    fn explain_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result
+            .map_err(|error| explain::explain_session_error(error, &self.client_cert, self.awaits_first_read))
     }
 }
 
@@ -44,10 +45,10 @@ impl AsyncRead for TlsStream {
     ) -> Poll<io::Result<()>> {
         let initial_length = buf.filled().len();
         let result = ready!(Pin::new(&mut self.inner).poll_read(cx, buf));
-        let result = self.explained(result);
+        let result = self.explain_error(result);
 
         if buf.filled().len() != initial_length {
-            self.fresh = false;
+            self.awaits_first_read = false;
         }
         Poll::Ready(result)
     }
@@ -56,7 +57,7 @@ impl AsyncRead for TlsStream {
 impl AsyncWrite for TlsStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.inner).poll_write(cx, buf));
-        Poll::Ready(self.explained(result))
+        Poll::Ready(self.explain_error(result))
     }
 
     fn poll_write_vectored(
@@ -65,7 +66,7 @@ impl AsyncWrite for TlsStream {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.inner).poll_write_vectored(cx, bufs));
-        Poll::Ready(self.explained(result))
+        Poll::Ready(self.explain_error(result))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -74,11 +75,11 @@ impl AsyncWrite for TlsStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = ready!(Pin::new(&mut self.inner).poll_flush(cx));
-        Poll::Ready(self.explained(result))
+        Poll::Ready(self.explain_error(result))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = ready!(Pin::new(&mut self.inner).poll_shutdown(cx));
-        Poll::Ready(self.explained(result))
+        Poll::Ready(self.explain_error(result))
     }
 }

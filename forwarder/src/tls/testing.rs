@@ -11,34 +11,34 @@ use rcgen::{
 use topology::model::TlsIdentity;
 
 /// A CA.
-pub(crate) struct Authority {
+pub(crate) struct TestCertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
 /// The content of a certificate that is to be issued.
 #[derive(Clone)]
-pub(crate) struct Leaf {
+pub(crate) struct CertificateSpec {
     pub(crate) common_name: DnValue,
     /// Hosts and addresses.
     pub(crate) names: Vec<String>,
     /// The certificate is valid from the first day of the first year to the first day of the second.
-    pub(crate) days: (i32, i32),
+    pub(crate) validity_years: (i32, i32),
     pub(crate) is_ca: bool,
 }
 
 /// An issued certificate with its key.
-pub(crate) struct Issued {
+pub(crate) struct IssuedTestCertificate {
     pub(crate) chain: Vec<Vec<u8>>,
     pub(crate) cert_pem: String,
     pub(crate) key_pem: String,
 }
 
-impl Leaf {
+impl CertificateSpec {
     /// A certificate for these hosts and addresses that is valid now.
-    pub(crate) fn named(names: &[&str]) -> Self {
+    pub(crate) fn for_hosts(names: &[&str]) -> Self {
         let names = names.iter().map(|&name| name.to_owned()).collect();
-        Self { common_name: "leaf".into(), names, days: (2020, 2120), is_ca: false }
+        Self { common_name: "leaf".into(), names, validity_years: (2020, 2120), is_ca: false }
     }
 
     fn params(&self) -> CertificateParams {
@@ -46,7 +46,7 @@ impl Leaf {
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, self.common_name.clone());
 
-        let (start_year, end_year) = self.days;
+        let (start_year, end_year) = self.validity_years;
         params.not_before = date_time_ymd(start_year, 1, 1);
         params.not_after = date_time_ymd(end_year, 1, 1);
 
@@ -61,10 +61,10 @@ impl Leaf {
     }
 
     /// Issues the certificate, signed with its own key.
-    pub(crate) fn self_signed(&self) -> Issued {
+    pub(crate) fn issue_self_signed(&self) -> IssuedTestCertificate {
         let key = KeyPair::generate().unwrap();
         let certificate = self.params().self_signed(&key).unwrap();
-        Issued {
+        IssuedTestCertificate {
             chain: vec![certificate.der().to_vec()],
             cert_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
@@ -72,9 +72,13 @@ impl Leaf {
     }
 }
 
-impl Authority {
+impl TestCertificateAuthority {
     pub(crate) fn new(common_name: &str) -> Self {
-        let leaf = Leaf { common_name: common_name.into(), is_ca: true, ..Leaf::named(&[]) };
+        let leaf = CertificateSpec {
+            common_name: common_name.into(),
+            is_ca: true,
+            ..CertificateSpec::for_hosts(&[])
+        };
         let params = leaf.params();
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
@@ -82,18 +86,22 @@ impl Authority {
     }
 
     /// Creates a CA whose certificate this one has signed.
-    pub(crate) fn intermediate(&self, common_name: &str) -> Self {
-        let leaf = Leaf { common_name: common_name.into(), is_ca: true, ..Leaf::named(&[]) };
+    pub(crate) fn issue_intermediate(&self, common_name: &str) -> Self {
+        let leaf = CertificateSpec {
+            common_name: common_name.into(),
+            is_ca: true,
+            ..CertificateSpec::for_hosts(&[])
+        };
         let params = leaf.params();
         let key = KeyPair::generate().unwrap();
         let pem = params.signed_by(&key, &self.issuer).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    pub(crate) fn issue(&self, leaf: Leaf) -> Issued {
+    pub(crate) fn issue(&self, leaf: CertificateSpec) -> IssuedTestCertificate {
         let key = KeyPair::generate().unwrap();
         let certificate = leaf.params().signed_by(&key, &self.issuer).unwrap();
-        Issued {
+        IssuedTestCertificate {
             chain: vec![certificate.der().to_vec()],
             cert_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
@@ -105,23 +113,23 @@ impl Authority {
     }
 
     /// Writes the certificate of the CA into a file in `dir`.
-    pub(crate) fn file(&self, dir: &Path, name: &str) -> PathBuf {
-        written(dir, &format!("{name}.pem"), &self.pem)
+    pub(crate) fn write_file(&self, dir: &Path, name: &str) -> PathBuf {
+        write_file_atomically(dir, &format!("{name}.pem"), &self.pem)
     }
 }
 
-impl Issued {
+impl IssuedTestCertificate {
     /// Writes the certificate and the key into files in `dir`.
-    pub(crate) fn files(&self, dir: &Path, name: &str) -> TlsIdentity {
+    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> TlsIdentity {
         TlsIdentity {
-            cert: written(dir, &format!("{name}.pem"), &self.cert_pem),
-            key: written(dir, &format!("{name}.key"), &self.key_pem),
+            cert: write_file_atomically(dir, &format!("{name}.pem"), &self.cert_pem),
+            key: write_file_atomically(dir, &format!("{name}.key"), &self.key_pem),
         }
     }
 }
 
 /// Writes a file in `dir`. Replaces an older file atomically, as careful tools do.
-pub(crate) fn written(dir: &Path, name: &str, content: &str) -> PathBuf {
+pub(crate) fn write_file_atomically(dir: &Path, name: &str, content: &str) -> PathBuf {
     let file = dir.join(name);
     let temporary_file = dir.join(format!("{name}.new"));
 

@@ -12,35 +12,38 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use topology::model::{Endpoint, StompUpstream, TlsIdentity};
 
-use super::testing::{Authority, Issued, Leaf, written};
+use super::testing::{
+    CertificateSpec, IssuedTestCertificate, TestCertificateAuthority, write_file_atomically,
+};
 use super::*;
-use crate::dial::Transport;
-use crate::stomp::{self, Incoming, StompSettings};
+use crate::connect::TcpOrTlsStream;
+use crate::stomp::{self, IncomingFrame, StompClientSettings};
 
 const CONNECTED: &[u8] = b"CONNECTED\nversion:1.2\n\n\0\n";
 
 /// The settings of an upstream, besides its certificate.
 #[derive(Default)]
-struct Upstream<'a> {
+struct MockTlsUpstream<'a> {
     /// The upstream requires a client certificate of this CA.
-    client_ca: Option<&'a Authority>,
+    client_ca: Option<&'a TestCertificateAuthority>,
     only_tls12: bool,
 }
 
-impl Upstream<'_> {
-    fn config(&self, certificate: &Issued) -> Arc<ServerConfig> {
+impl MockTlsUpstream<'_> {
+    fn config(&self, certificate: &IssuedTestCertificate) -> Arc<ServerConfig> {
         let chain: Vec<_> = certificate.chain.iter().map(|der| der.clone().into()).collect();
         let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).unwrap();
 
         let versions: &[_] = if self.only_tls12 { &[&rustls::version::TLS12] } else { rustls::ALL_VERSIONS };
         let builder =
-            ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions).unwrap();
+            ServerConfig::builder_with_provider(crypto_provider()).with_protocol_versions(versions).unwrap();
         let builder = match self.client_ca {
             None => builder.with_no_client_auth(),
             Some(authority) => {
                 let mut roots = rustls::RootCertStore::empty();
                 roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-                let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
                 builder.with_client_cert_verifier(verifier.build().unwrap())
             }
         };
@@ -48,7 +51,7 @@ impl Upstream<'_> {
     }
 
     /// Responds to one CONNECT over TLS. Ignores errors, because the test checks them on the client side.
-    async fn serve_one(&self, listener: TcpListener, certificate: &Issued) {
+    async fn serve_one(&self, listener: TcpListener, certificate: &IssuedTestCertificate) {
         let acceptor = TlsAcceptor::from(self.config(certificate));
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = match acceptor.accept(stream).into_fallible().await {
@@ -73,7 +76,7 @@ impl Upstream<'_> {
     }
 }
 
-fn upstream(port: u16, host: &str, tls: TlsClient) -> StompUpstream {
+fn upstream_config(port: u16, host: &str, tls: TlsClientSettings) -> StompUpstream {
     StompUpstream {
         endpoints: vec![Endpoint { host: host.to_owned(), port }],
         vhost: "/".to_owned(),
@@ -89,11 +92,15 @@ fn upstream(port: u16, host: &str, tls: TlsClient) -> StompUpstream {
 }
 
 /// Connects to an upstream that has `certificate`, and returns the client's error if there is one.
-async fn verdict_on(server: Upstream<'_>, certificate: &Issued, tls: TlsClient) -> Result<(), String> {
+async fn try_connect(
+    server: MockTlsUpstream<'_>,
+    certificate: &IssuedTestCertificate,
+    tls: TlsClientSettings,
+) -> Result<(), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let upstream = upstream(port, "localhost", tls);
-    let settings = StompSettings::default();
+    let upstream = upstream_config(port, "localhost", tls);
+    let settings = StompClientSettings::default();
 
     let (result, ()) = tokio::join!(
         async {
@@ -106,36 +113,36 @@ async fn verdict_on(server: Upstream<'_>, certificate: &Issued, tls: TlsClient) 
 }
 
 /// The settings of a client that trusts `ca` and has no certificate of its own.
-fn trusting(ca: &Authority, dir: &Path) -> TlsClient {
-    TlsClient { ca: Some(ca.file(dir, "ca")), identity: None }
+fn client_trusting(ca: &TestCertificateAuthority, dir: &Path) -> TlsClientSettings {
+    TlsClientSettings { ca: Some(ca.write_file(dir, "ca")), identity: None }
 }
 
 /// Checks the client's verification result for a server certificate signed by a trusted CA.
-async fn check(leaf: Leaf, expected: Result<(), &str>) {
+async fn assert_verification(leaf: CertificateSpec, expected: Result<(), &str>) {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
+    let ca = TestCertificateAuthority::new("our ca");
     let certificate = ca.issue(leaf);
 
     assert_eq!(
-        verdict_on(Upstream::default(), &certificate, trusting(&ca, dir.path())).await,
+        try_connect(MockTlsUpstream::default(), &certificate, client_trusting(&ca, dir.path())).await,
         expected.map_err(str::to_owned)
     );
 }
 
 #[tokio::test]
 async fn the_name_of_a_certificate_is_checked() {
-    check(Leaf::named(&["localhost"]), Ok(())).await;
-    check(Leaf::named(&["mq1.test", "localhost"]), Ok(())).await;
-    check(
-        Leaf::named(&["mq1.test", "10.0.0.1"]),
+    assert_verification(CertificateSpec::for_hosts(&["localhost"]), Ok(())).await;
+    assert_verification(CertificateSpec::for_hosts(&["mq1.test", "localhost"]), Ok(())).await;
+    assert_verification(
+        CertificateSpec::for_hosts(&["mq1.test", "10.0.0.1"]),
         Err("its certificate is for mq1.test, 10.0.0.1, not for localhost: \
              use one of these names, or add this one to the certificate"),
     )
     .await;
 
     // A common name alone does not count.
-    check(
-        Leaf { common_name: "localhost".into(), ..Leaf::named(&[]) },
+    assert_verification(
+        CertificateSpec { common_name: "localhost".into(), ..CertificateSpec::for_hosts(&[]) },
         Err("its certificate (CN=localhost) has no subjectAltName, and the common name is ignored: reissue it \
          with openssl's -addext subjectAltName=DNS:localhost"),
     )
@@ -144,51 +151,57 @@ async fn the_name_of_a_certificate_is_checked() {
 
 #[tokio::test]
 async fn the_time_of_a_certificate_is_checked() {
-    check(
-        Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) },
+    assert_verification(
+        CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) },
         Err("its certificate (CN=leaf) has expired: it was valid until 2021-01-01T00:00:00Z"),
     )
     .await;
 
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let certificate = ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) });
-    let error = verdict_on(Upstream::default(), &certificate, trusting(&ca, dir.path())).await.unwrap_err();
+    let ca = TestCertificateAuthority::new("our ca");
+    let certificate = ca.issue(CertificateSpec {
+        validity_years: (2110, 2120),
+        ..CertificateSpec::for_hosts(&["localhost"])
+    });
+    let error = try_connect(MockTlsUpstream::default(), &certificate, client_trusting(&ca, dir.path()))
+        .await
+        .unwrap_err();
     assert!(error.contains("is not valid yet: it becomes valid at 2110-01-01T00:00:00Z"), "{error}");
 }
 
 #[tokio::test]
 async fn a_certificate_of_another_ca_is_rejected() {
     let dir = TempDir::new().unwrap();
-    let our_ca = Authority::new("our ca");
-    let their_ca = Authority::new("their ca");
-    let same_name_ca = Authority::new("our ca");
+    let our_ca = TestCertificateAuthority::new("our ca");
+    let their_ca = TestCertificateAuthority::new("their ca");
+    let same_name_ca = TestCertificateAuthority::new("our ca");
     let file = dir.path().join("ca.pem").display().to_string();
 
     for (certificate, expected) in [
         (
-            their_ca.issue(Leaf::named(&["localhost"])),
+            their_ca.issue(CertificateSpec::for_hosts(&["localhost"])),
             format!(
                 "its certificate (CN=leaf) is not signed by a CA in {file}, but by CN=their ca: add that CA's \
                  certificate to the file, or have the peer send its intermediate certificates"
             ),
         ),
         (
-            same_name_ca.issue(Leaf::named(&["localhost"])),
+            same_name_ca.issue(CertificateSpec::for_hosts(&["localhost"])),
             format!(
                 "its certificate (CN=leaf) claims to be signed by CN=our ca, but not with the key of a CA in {file}: \
                  add that CA's certificate to the file"
             ),
         ),
         (
-            Leaf::named(&["localhost"]).self_signed(),
+            CertificateSpec::for_hosts(&["localhost"]).issue_self_signed(),
             format!(
                 "its certificate (CN=leaf) is self-signed, not signed by a CA in {file}: add that CA's certificate \
                  to the file"
             ),
         ),
     ] {
-        let result = verdict_on(Upstream::default(), &certificate, trusting(&our_ca, dir.path())).await;
+        let result =
+            try_connect(MockTlsUpstream::default(), &certificate, client_trusting(&our_ca, dir.path())).await;
         assert_eq!(result, Err(expected));
     }
 }
@@ -196,28 +209,39 @@ async fn a_certificate_of_another_ca_is_rejected() {
 #[tokio::test]
 async fn a_chain_is_followed_to_a_ca_of_the_file() {
     let dir = TempDir::new().unwrap();
-    let root = Authority::new("root");
-    let intermediate = root.intermediate("middle");
-    let mut certificate = intermediate.issue(Leaf::named(&["localhost"]));
+    let root = TestCertificateAuthority::new("root");
+    let intermediate = root.issue_intermediate("middle");
+    let mut certificate = intermediate.issue(CertificateSpec::for_hosts(&["localhost"]));
 
-    let result = verdict_on(Upstream::default(), &certificate, trusting(&root, dir.path())).await;
+    let result =
+        try_connect(MockTlsUpstream::default(), &certificate, client_trusting(&root, dir.path())).await;
     assert!(result.unwrap_err().contains("but by CN=middle"));
 
     let intermediate_der = CertificateDer::from_pem_slice(intermediate.pem().as_bytes()).unwrap();
     certificate.chain.push(intermediate_der.to_vec());
-    assert_eq!(verdict_on(Upstream::default(), &certificate, trusting(&root, dir.path())).await, Ok(()));
+    assert_eq!(
+        try_connect(MockTlsUpstream::default(), &certificate, client_trusting(&root, dir.path())).await,
+        Ok(())
+    );
 }
 
 #[tokio::test]
 async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
     let dir = TempDir::new().unwrap();
-    let certificate = Leaf::named(&["localhost"]).self_signed();
-    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &certificate.cert_pem)), identity: None };
-    assert_eq!(verdict_on(Upstream::default(), &certificate, tls).await, Ok(()));
+    let certificate = CertificateSpec::for_hosts(&["localhost"]).issue_self_signed();
+    let tls = TlsClientSettings {
+        ca: Some(write_file_atomically(dir.path(), "ca.pem", &certificate.cert_pem)),
+        identity: None,
+    };
+    assert_eq!(try_connect(MockTlsUpstream::default(), &certificate, tls).await, Ok(()));
 
-    let certificate = Leaf { is_ca: true, ..Leaf::named(&["localhost"]) }.self_signed();
-    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &certificate.cert_pem)), identity: None };
-    let error = verdict_on(Upstream::default(), &certificate, tls).await.unwrap_err();
+    let certificate =
+        CertificateSpec { is_ca: true, ..CertificateSpec::for_hosts(&["localhost"]) }.issue_self_signed();
+    let tls = TlsClientSettings {
+        ca: Some(write_file_atomically(dir.path(), "ca.pem", &certificate.cert_pem)),
+        identity: None,
+    };
+    let error = try_connect(MockTlsUpstream::default(), &certificate, tls).await.unwrap_err();
     assert!(error.contains("is a CA certificate, which a server cannot use"), "{error}");
     assert!(error.contains("-addext basicConstraints=critical,CA:FALSE"), "{error}");
 }
@@ -225,12 +249,13 @@ async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
 /// No public CA has signed the test's certificate, wherever the test runs.
 #[tokio::test]
 async fn without_a_file_the_systems_cas_count() {
-    let certificate = Authority::new("our ca").issue(Leaf::named(&["localhost"]));
+    let certificate =
+        TestCertificateAuthority::new("our ca").issue(CertificateSpec::for_hosts(&["localhost"]));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let upstream = upstream(port, "localhost", TlsClient { ca: None, identity: None });
-    let server = Upstream::default();
-    let settings = StompSettings::default();
+    let upstream = upstream_config(port, "localhost", TlsClientSettings { ca: None, identity: None });
+    let server = MockTlsUpstream::default();
+    let settings = StompClientSettings::default();
 
     let error = tokio::select! {
         biased;
@@ -247,34 +272,39 @@ async fn without_a_file_the_systems_cas_count() {
 #[tokio::test]
 async fn a_client_certificate_is_sent_only_on_request() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let certificate = ca.issue(Leaf::named(&["localhost"]));
-    let trusted_client = ca.issue(Leaf::named(&["us-east.test"]));
-    let untrusted_client = Authority::new("strange ca").issue(Leaf::named(&["us-east.test"]));
+    let ca = TestCertificateAuthority::new("our ca");
+    let certificate = ca.issue(CertificateSpec::for_hosts(&["localhost"]));
+    let trusted_client = ca.issue(CertificateSpec::for_hosts(&["us-east.test"]));
+    let untrusted_client =
+        TestCertificateAuthority::new("strange ca").issue(CertificateSpec::for_hosts(&["us-east.test"]));
 
     for only_tls12 in [false, true] {
-        let mutual_tls_server = || Upstream { client_ca: Some(&ca), only_tls12 };
-        let client_with = |certificate: &Issued| TlsClient {
-            identity: Some(certificate.files(dir.path(), "client")),
-            ..trusting(&ca, dir.path())
+        let mutual_tls_server = || MockTlsUpstream { client_ca: Some(&ca), only_tls12 };
+        let client_with = |certificate: &IssuedTestCertificate| TlsClientSettings {
+            identity: Some(certificate.write_files(dir.path(), "client")),
+            ..client_trusting(&ca, dir.path())
         };
-        assert_eq!(verdict_on(mutual_tls_server(), &certificate, client_with(&trusted_client)).await, Ok(()));
+        assert_eq!(
+            try_connect(mutual_tls_server(), &certificate, client_with(&trusted_client)).await,
+            Ok(())
+        );
 
-        let error =
-            verdict_on(mutual_tls_server(), &certificate, trusting(&ca, dir.path())).await.unwrap_err();
+        let error = try_connect(mutual_tls_server(), &certificate, client_trusting(&ca, dir.path()))
+            .await
+            .unwrap_err();
         let remedy = "it requested a client certificate, but the link has none: set tls.cert and tls.key";
         assert!(error.contains(remedy), "{only_tls12}: {error}");
 
         let error =
-            verdict_on(mutual_tls_server(), &certificate, client_with(&untrusted_client)).await.unwrap_err();
+            try_connect(mutual_tls_server(), &certificate, client_with(&untrusted_client)).await.unwrap_err();
         let file = dir.path().join("client.pem");
         let remedy = format!("it may have rejected our client certificate {} (CN=leaf)", file.display());
         assert!(error.contains(&remedy), "{only_tls12}: {error}");
         assert!(error.contains("it does not trust the CA of our certificate"), "{only_tls12}: {error}");
 
-        let server = Upstream { client_ca: None, only_tls12 };
+        let server = MockTlsUpstream { client_ca: None, only_tls12 };
         assert_eq!(
-            verdict_on(server, &certificate, client_with(&trusted_client)).await,
+            try_connect(server, &certificate, client_with(&trusted_client)).await,
             Ok(()),
             "an upstream that does not ask for a certificate"
         );
@@ -282,12 +312,15 @@ async fn a_client_certificate_is_sent_only_on_request() {
 }
 
 /// Returns the client's error about a peer that does not speak TLS.
-async fn without_tls(peer: impl AsyncFnOnce(TcpStream), settings: StompSettings) -> String {
+async fn error_for_plaintext_peer(
+    peer: impl AsyncFnOnce(TcpStream),
+    settings: StompClientSettings,
+) -> String {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
+    let ca = TestCertificateAuthority::new("our ca");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let upstream = upstream(port, "localhost", trusting(&ca, dir.path()));
+    let upstream = upstream_config(port, "localhost", client_trusting(&ca, dir.path()));
 
     let (result, ()) = tokio::join!(stomp::connect(&upstream, None, &settings), async {
         peer(listener.accept().await.unwrap().0).await;
@@ -297,21 +330,21 @@ async fn without_tls(peer: impl AsyncFnOnce(TcpStream), settings: StompSettings)
 
 #[tokio::test]
 async fn a_peer_without_tls_is_recognized() {
-    let error = without_tls(
+    let error = error_for_plaintext_peer(
         async |mut stream: TcpStream| {
             stream.read_u8().await.unwrap();
             stream.write_all(b"ERROR\nmessage:not STOMP\n\n\0\n").await.unwrap();
             drop(stream.read_to_end(&mut Vec::new()).await);
         },
-        StompSettings::default(),
+        StompClientSettings::default(),
     );
     assert_eq!(error.await, "the peer does not speak TLS: use its TLS port, or a scheme without TLS");
 
-    let error = without_tls(
+    let error = error_for_plaintext_peer(
         async |mut stream: TcpStream| {
             stream.read_buf(&mut Vec::with_capacity(10_000)).await.unwrap();
         },
-        StompSettings::default(),
+        StompClientSettings::default(),
     );
     assert_eq!(
         error.await,
@@ -319,9 +352,9 @@ async fn a_peer_without_tls_is_recognized() {
     );
 
     let limit = Duration::from_millis(50);
-    let error = without_tls(
+    let error = error_for_plaintext_peer(
         async |mut stream: TcpStream| drop(stream.read_to_end(&mut Vec::new()).await),
-        StompSettings { handshake_timeout: limit, ..StompSettings::default() },
+        StompClientSettings { handshake_timeout: limit, ..StompClientSettings::default() },
     );
     assert_eq!(error.await, "the TLS handshake timed out after 50ms (is this the TLS port?)");
 }
@@ -329,11 +362,11 @@ async fn a_peer_without_tls_is_recognized() {
 #[tokio::test]
 async fn frames_go_both_ways_over_tls() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let certificate = ca.issue(Leaf::named(&["localhost"]));
+    let ca = TestCertificateAuthority::new("our ca");
+    let certificate = ca.issue(CertificateSpec::for_hosts(&["localhost"]));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let acceptor = TlsAcceptor::from(Upstream::default().config(&certificate));
+    let acceptor = TlsAcceptor::from(MockTlsUpstream::default().config(&certificate));
     let body = bytes::Bytes::from(vec![b'x'; 3_000_000]);
 
     let server = async {
@@ -353,10 +386,12 @@ async fn frames_go_both_ways_over_tls() {
     };
 
     let client = async {
-        let upstream = upstream(port, "localhost", trusting(&ca, dir.path()));
-        let mut connection = stomp::connect(&upstream, None, &StompSettings::default()).await.unwrap();
+        let upstream = upstream_config(port, "localhost", client_trusting(&ca, dir.path()));
+        let mut connection = stomp::connect(&upstream, None, &StompClientSettings::default()).await.unwrap();
         connection.send("/queue/a", [("receipt", "1")].into_iter(), &body);
-        assert!(matches!(connection.next().await, Ok(Incoming::Receipt(receipt)) if receipt.id == "1"));
+        assert!(
+            matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "1")
+        );
     };
 
     tokio::join!(server, client);
@@ -365,9 +400,9 @@ async fn frames_go_both_ways_over_tls() {
 #[tokio::test]
 async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let one = ca.issue(Leaf::named(&["a.test"]));
-    let other = ca.issue(Leaf::named(&["b.test"]));
+    let ca = TestCertificateAuthority::new("our ca");
+    let one = ca.issue(CertificateSpec::for_hosts(&["a.test"]));
+    let other = ca.issue(CertificateSpec::for_hosts(&["b.test"]));
     let chain = format!("{}{}", ca.pem(), one.cert_pem);
     let truncated_pem = &one.cert_pem[..one.cert_pem.len() - 40];
 
@@ -401,11 +436,11 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
         (&chain, &one.key_pem, "KEY belongs to certificate number 2 in CERT: put that one first"),
     ] {
         let files = TlsIdentity {
-            cert: written(dir.path(), "cert.pem", cert),
-            key: written(dir.path(), "cert.key", key),
+            cert: write_file_atomically(dir.path(), "cert.pem", cert),
+            key: write_file_atomically(dir.path(), "cert.key", key),
         };
 
-        let error = Identity::read(&files).await.unwrap_err().to_string();
+        let error = CertificateWithKey::load(&files).await.unwrap_err().to_string();
         let error = error.replace(&files.cert.display().to_string(), "CERT");
         let error = error.replace(&files.key.display().to_string(), "KEY");
         assert!(error.contains(expected), "{error}");
@@ -415,28 +450,31 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
 
 #[tokio::test]
 async fn a_missing_file_and_an_endless_device_are_errors() {
-    let client = |ca: &str| TlsClient { ca: Some(ca.into()), identity: None };
-    let error = TlsFiles::read(&client("/nonexistent/ca.pem")).await.unwrap_err().to_string();
+    let client = |ca: &str| TlsClientSettings { ca: Some(ca.into()), identity: None };
+    let error = TlsClientCredentials::load(&client("/nonexistent/ca.pem")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file /nonexistent/ca.pem cannot be read: "), "{error}");
 
-    let error = TlsFiles::read(&client("/dev/zero")).await.unwrap_err().to_string();
+    let error = TlsClientCredentials::load(&client("/dev/zero")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file /dev/zero is larger than 1 MiB"), "{error}");
 
-    let error = TlsFiles::read(&client("/")).await.unwrap_err().to_string();
+    let error = TlsClientCredentials::load(&client("/")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file / cannot be read: "), "{error}");
 
-    let upstream = upstream(1, "localhost", client("/nonexistent/ca.pem"));
-    let error = stomp::connect(&upstream, None, &StompSettings::default()).await.err().unwrap();
-    assert!(matches!(error, stomp::ConnectError::Files(_)), "no connection was opened");
+    let upstream = upstream_config(1, "localhost", client("/nonexistent/ca.pem"));
+    let error = stomp::connect(&upstream, None, &StompClientSettings::default()).await.err().unwrap();
+    assert!(matches!(error, stomp::StompConnectError::TlsFiles(_)), "no connection was opened");
 }
 
 #[tokio::test]
 async fn no_secret_is_shown() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let certificate = ca.issue(Leaf::named(&["a.test"]));
-    let identity = Some(certificate.files(dir.path(), "client"));
-    let files = TlsFiles::read(&TlsClient { identity, ..trusting(&ca, dir.path()) }).await.unwrap();
+    let ca = TestCertificateAuthority::new("our ca");
+    let certificate = ca.issue(CertificateSpec::for_hosts(&["a.test"]));
+    let identity = Some(certificate.write_files(dir.path(), "client"));
+    let files =
+        TlsClientCredentials::load(&TlsClientSettings { identity, ..client_trusting(&ca, dir.path()) })
+            .await
+            .unwrap();
 
     let debug_text = format!("{files:?}");
     let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).unwrap();
@@ -447,16 +485,16 @@ async fn no_secret_is_shown() {
 #[tokio::test]
 async fn an_invalid_host_name_is_an_error() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new("our ca");
-    let files = TlsFiles::read(&trusting(&ca, dir.path())).await.unwrap();
+    let ca = TestCertificateAuthority::new("our ca");
+    let files = TlsClientCredentials::load(&client_trusting(&ca, dir.path())).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
 
-    let error = files.begin(stream, "not a host").await.unwrap_err();
-    assert_eq!(error, TlsError::Host("not a host".to_owned()));
+    let error = files.connect(stream, "not a host").await.unwrap_err();
+    assert_eq!(error, TlsConnectError::InvalidHost("not a host".to_owned()));
 }
 
 #[test]
 fn a_plain_transport_is_no_larger_than_its_stream() {
-    assert!(size_of::<Transport>() <= size_of::<TcpStream>() + 8);
+    assert!(size_of::<TcpOrTlsStream>() <= size_of::<TcpStream>() + 8);
 }

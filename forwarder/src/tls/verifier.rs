@@ -8,58 +8,58 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
-use super::authorities::Authorities;
-use super::certificate::Certificate;
-use super::{TlsError, expiry, provider};
-use crate::clock::Wall;
+use super::certificate::CertificateInfo;
+use super::trust_store::TrustStore;
+use super::{TlsConnectError, crypto_provider, expiry};
+use crate::clock::WallTime;
 
 /// The verifier of one handshake.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(super) struct ExplainingCertVerifier {
     inner: Arc<WebPkiServerVerifier>,
-    authorities: Authorities,
+    authorities: TrustStore,
     host: String,
-    refusal: OnceLock<String>,
-    expiry: OnceLock<Option<Wall>>,
+    rejection_reason: OnceLock<String>,
+    expiry: OnceLock<Option<WallTime>>,
 }
 
-impl Verifier {
+impl ExplainingCertVerifier {
     /// Accepts certificates for `host` that `authorities` have signed.
-    pub(super) fn new(authorities: &Authorities, host: &str) -> Result<Self, TlsError> {
-        let inner = WebPkiServerVerifier::builder_with_provider(authorities.roots(), provider())
+    pub(super) fn new(authorities: &TrustStore, host: &str) -> Result<Self, TlsConnectError> {
+        let inner = WebPkiServerVerifier::builder_with_provider(authorities.roots(), crypto_provider())
             .build()
-            .map_err(|error| TlsError::Handshake(error.to_string()))?;
+            .map_err(|error| TlsConnectError::Handshake(error.to_string()))?;
 
         let authorities = authorities.clone();
         let host = host.to_owned();
-        Ok(Self { inner, authorities, host, refusal: OnceLock::new(), expiry: OnceLock::new() })
+        Ok(Self { inner, authorities, host, rejection_reason: OnceLock::new(), expiry: OnceLock::new() })
     }
 
     /// Why the certificate was rejected, if it was.
-    pub(super) fn refusal(&self) -> Option<String> {
-        self.refusal.get().cloned()
+    pub(super) fn rejection_reason(&self) -> Option<String> {
+        self.rejection_reason.get().cloned()
     }
 
     /// When the peer's certificate chain expires, whether or not it was accepted.
-    pub(super) fn expiry(&self) -> Option<Wall> {
+    pub(super) fn chain_expiry(&self) -> Option<WallTime> {
         *self.expiry.get()?
     }
 
-    fn explain(&self, error: &Error, certificate: &Certificate, now_seconds: i64) -> String {
+    fn explain_rejection(&self, error: &Error, certificate: &CertificateInfo, now_seconds: i64) -> String {
         let Self { authorities, host, .. } = self;
-        let Certificate { subject, issuer, .. } = certificate;
+        let CertificateInfo { subject, issuer, .. } = certificate;
 
-        if let Some(reason) = certificate.time_fault(now_seconds) {
+        if let Some(reason) = certificate.validity_period_error(now_seconds) {
             return format!("its certificate ({subject}) {reason}");
         }
         let Error::InvalidCertificate(reason) = error else {
             return format!("its certificate ({subject}) was rejected: {error}");
         };
-        if !certificate.names_a_host() {
+        if !certificate.has_alt_names() {
             return format!(
                 "its certificate ({subject}) has no subjectAltName, and the common name is ignored: reissue it \
                  with openssl's -addext subjectAltName={}",
-                alternative(host)
+                format_subject_alt_name(host)
             );
         }
 
@@ -67,23 +67,23 @@ impl Verifier {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => format!(
                 "its certificate is for {}, not for {host}: \
                  use one of these names, or add this one to the certificate",
-                certificate.hosts()
+                certificate.format_hosts()
             ),
             CertificateError::UnknownIssuer if subject == issuer => format!(
                 "its certificate ({subject}) is self-signed, not signed by {}: {}",
-                authorities.source(),
-                authorities.fix()
+                authorities.describe_source(),
+                authorities.untrusted_ca_remedy()
             ),
             CertificateError::UnknownIssuer => format!(
                 "its certificate ({subject}) is not signed by {}, but by {issuer}: {}, or have the peer send its \
                  intermediate certificates",
-                authorities.source(),
-                authorities.fix()
+                authorities.describe_source(),
+                authorities.untrusted_ca_remedy()
             ),
             CertificateError::BadSignature => format!(
                 "its certificate ({subject}) claims to be signed by {issuer}, but not with the key of {}: {}",
-                authorities.source(),
-                authorities.fix()
+                authorities.describe_source(),
+                authorities.untrusted_ca_remedy()
             ),
             CertificateError::Other(_) if certificate.is_ca => format!(
                 "its certificate ({subject}) is a CA certificate, which a server cannot use: sign a new one with it, or \
@@ -94,7 +94,7 @@ impl Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ExplainingCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -108,12 +108,12 @@ impl ServerCertVerifier for Verifier {
         let result = verify_at(now);
 
         self.expiry
-            .get_or_init(|| expiry::of_chain(end_entity, intermediates, |time| verify_at(time).is_ok()));
+            .get_or_init(|| expiry::chain_expiry(end_entity, intermediates, |time| verify_at(time).is_ok()));
 
         if let Err(error) = &result {
             let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-            self.refusal.get_or_init(|| match Certificate::parse(end_entity) {
-                Some(certificate) => self.explain(error, &certificate, now_seconds),
+            self.rejection_reason.get_or_init(|| match CertificateInfo::parse(end_entity) {
+                Some(certificate) => self.explain_rejection(error, &certificate, now_seconds),
                 None => format!("its certificate was rejected: {error}"),
             });
         }
@@ -144,7 +144,7 @@ impl ServerCertVerifier for Verifier {
 }
 
 /// Formats `host` as a subjectAltName in openssl syntax.
-fn alternative(host: &str) -> String {
+fn format_subject_alt_name(host: &str) -> String {
     let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
     format!("{kind}:{host}")
 }

@@ -7,12 +7,15 @@
 
 use std::fmt;
 
-use super::{BACKLOG, FRESH, HOPS, LANE, MESH, SEND_SEQ, SendSeq, WATERMARK};
+use super::{
+    BACKLOG_LANE, FRESH_LANE, HOPS_HEADER, LANE_HEADER, MESH_HEADER, SEND_SEQ_HEADER, SendSeq,
+    WATERMARK_HEADER,
+};
 use crate::batch::Lane;
 
-pub(crate) const ACK: &str = "packetboat-ack";
-const PROMPT: &str = "prompt";
-const LAZY: &str = "lazy";
+pub(crate) const ACK_REQUEST_HEADER: &str = "packetboat-ack";
+const PROMPT_ACK: &str = "prompt";
+const LAZY_ACK: &str = "lazy";
 
 /// Asks the reader of a message to acknowledge it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,25 +23,25 @@ pub struct AckRequest {
     /// Whether a backlog is waiting for the acknowledgement.
     pub is_urgent: bool,
     /// The oldest unacknowledged message of each run. Readers repeat their acknowledgements from there on.
-    pub oldest: Vec<SendSeq>,
+    pub oldest_unacked: Vec<SendSeq>,
 }
 
 impl AckRequest {
     /// Maximum number of runs in a request.
-    pub const RUNS_MAX: usize = 8;
+    pub const MAX_RUNS: usize = 8;
 
     fn parse(text: &str) -> Self {
         let mut words = text.split(',');
-        let is_urgent = words.next() == Some(PROMPT);
-        let oldest = words.filter_map(SendSeq::parse).take(Self::RUNS_MAX).collect();
-        Self { is_urgent, oldest }
+        let is_urgent = words.next() == Some(PROMPT_ACK);
+        let oldest = words.filter_map(SendSeq::parse).take(Self::MAX_RUNS).collect();
+        Self { is_urgent, oldest_unacked: oldest }
     }
 }
 
 impl fmt::Display for AckRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_urgent { PROMPT } else { LAZY })?;
-        for oldest in &self.oldest {
+        f.write_str(if self.is_urgent { PROMPT_ACK } else { LAZY_ACK })?;
+        for oldest in &self.oldest_unacked {
             write!(f, ",{oldest}")?;
         }
         Ok(())
@@ -47,7 +50,7 @@ impl fmt::Display for AckRequest {
 
 /// Identifies a message that an agent has sent through a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Envelope<'a> {
+pub struct MessageEnvelope<'a> {
     /// The agent.
     pub sender: &'a str,
     /// The position of the message among the agent's messages.
@@ -57,39 +60,39 @@ pub struct Envelope<'a> {
     /// Whether the message is a heartbeat, which has no metrics.
     pub is_heartbeat: bool,
     /// `None` if the agent wants no acknowledgement.
-    pub request: Option<AckRequest>,
+    pub ack_request: Option<AckRequest>,
 }
 
-impl<'a> Envelope<'a> {
+impl<'a> MessageEnvelope<'a> {
     /// Returns `None` unless the message is from an agent in `mesh` and has a send sequence number.
-    pub(crate) fn read(header: impl Fn(&'static str) -> Option<&'a str>, mesh: &str) -> Option<Self> {
-        let send_seq = SendSeq::parse(header(SEND_SEQ)?)?;
-        if header(MESH) != Some(mesh) {
+    pub(crate) fn from_headers(header: impl Fn(&'static str) -> Option<&'a str>, mesh: &str) -> Option<Self> {
+        let send_seq = SendSeq::parse(header(SEND_SEQ_HEADER)?)?;
+        if header(MESH_HEADER) != Some(mesh) {
             return None;
         }
 
-        let last_hop = header(HOPS)?.rsplit(',').next()?;
+        let last_hop = header(HOPS_HEADER)?.rsplit(',').next()?;
         Some(Self {
             send_seq,
             sender: last_hop,
-            lane: if header(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
-            is_heartbeat: header(WATERMARK).is_some(),
-            request: header(ACK).map(AckRequest::parse),
+            lane: if header(LANE_HEADER) == Some(BACKLOG_LANE) { Lane::Backlog } else { Lane::Fresh },
+            is_heartbeat: header(WATERMARK_HEADER).is_some(),
+            ack_request: header(ACK_REQUEST_HEADER).map(AckRequest::parse),
         })
     }
 
     /// The headers that turn a watermark message into a heartbeat.
-    pub(crate) fn headers(&self, mesh: &str) -> Vec<(&'static str, String)> {
-        let lane = if self.lane == Lane::Backlog { BACKLOG } else { FRESH };
+    pub(crate) fn heartbeat_headers(&self, mesh: &str) -> Vec<(&'static str, String)> {
+        let lane = if self.lane == Lane::Backlog { BACKLOG_LANE } else { FRESH_LANE };
         let mut headers = vec![
-            (MESH, mesh.to_owned()),
-            (HOPS, self.sender.to_owned()),
-            (LANE, lane.to_owned()),
-            (SEND_SEQ, self.send_seq.to_string()),
+            (MESH_HEADER, mesh.to_owned()),
+            (HOPS_HEADER, self.sender.to_owned()),
+            (LANE_HEADER, lane.to_owned()),
+            (SEND_SEQ_HEADER, self.send_seq.to_string()),
         ];
 
-        if let Some(request) = &self.request {
-            headers.push((ACK, request.to_string()));
+        if let Some(request) = &self.ack_request {
+            headers.push((ACK_REQUEST_HEADER, request.to_string()));
         }
         headers
     }
@@ -103,7 +106,7 @@ mod tests {
     #[test]
     fn a_request_survives_the_wire_and_unknown_words_are_ignored() {
         let request =
-            AckRequest { is_urgent: true, oldest: vec![SendSeq { run: Epoch([1; 16]), number: 7 }] };
+            AckRequest { is_urgent: true, oldest_unacked: vec![SendSeq { run: Epoch([1; 16]), number: 7 }] };
         assert_eq!(AckRequest::parse(&format!("{request},future,1:2")), request);
         assert_eq!(AckRequest::parse(""), AckRequest::default());
     }

@@ -5,33 +5,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::parts::{self, Announced};
+use super::parts::{self, AnnouncedPart};
 use super::*;
-use crate::batch::{Epoch, Part, Trust};
+use crate::batch::{BatchPart, Epoch, FrameTrust};
 
 /// Maximum length of a name.
-const NAME_BYTES_MAX: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// A batch from a node, decoded and checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decoded {
+pub struct DecodedBatch {
     /// The batch as received.
     pub batch: Batch,
     /// The content of all parts: LF-terminated lines, or a remote write chunk. Always lines for a batch from another
     /// mesh.
-    pub lines: Vec<u8>,
+    pub content: Vec<u8>,
     /// The name of the batch's mesh, if it is another mesh. The batch then has no origin, and its lines count
     /// as lines of an ordinary producer.
     pub other_mesh: Option<String>,
     /// The status headers of the sending node.
-    pub news: News,
+    pub sender_status: SenderStatus,
 }
 
-impl Decoded {
+impl DecodedBatch {
     /// Returns the batch with its decoded lines cached, to avoid decoding them again.
     pub fn into_batch(self) -> Batch {
-        let Self { mut batch, lines, .. } = self;
-        if batch.encoding == Encoding::Plain {
+        let Self { mut batch, content: lines, .. } = self;
+        if batch.encoding == BatchEncoding::Plain {
             return batch;
         }
 
@@ -53,159 +53,181 @@ pub fn decode<'h>(
     header: impl Fn(&'static str) -> Option<&'h str>,
     body: &Bytes,
     mesh: &str,
-) -> Result<Option<Decoded>, WireError> {
-    match header(WIRE) {
+) -> Result<Option<DecodedBatch>, WireError> {
+    match header(WIRE_VERSION_HEADER) {
         None => return Ok(None),
-        Some(WIRE_VERSION | REQUEST_VERSION) => {}
-        Some(other) if is_later(other) => return Err(WireError::Version(other.to_owned())),
-        Some(other) => return Err(WireError::Header { name: WIRE, value: Some(other.to_owned()) }),
+        Some(WIRE_VERSION | REQUEST_WIRE_VERSION) => {}
+        Some(other) if is_newer_version(other) => {
+            return Err(WireError::UnsupportedVersion(other.to_owned()));
+        }
+        Some(other) => {
+            return Err(WireError::InvalidHeader {
+                name: WIRE_VERSION_HEADER,
+                value: Some(other.to_owned()),
+            });
+        }
     }
 
-    let headers = RequiredHeaders { lookup: header };
-    let sender_mesh = headers.read(MESH, name)?;
+    let headers = BatchHeaderParser { lookup: header };
+    let sender_mesh = headers.parse_required(MESH_HEADER, parse_name)?;
     let is_own_mesh = *sender_mesh == *mesh;
-    let (encoding, parts) = headers.parts(body)?;
-    let origin = if is_own_mesh { Some(headers.label()?) } else { None };
-    let accepted_ms = headers.read(ACCEPTED, times)?;
-    let mut batch = Batch { label: origin, encoding, parts, accepted_ms };
+    let (encoding, parts) = headers.split_parts(body)?;
+    let origin = if is_own_mesh { Some(headers.origin()?) } else { None };
+    let accepted_ms = headers.parse_required(ACCEPTED_HEADER, parse_time_range)?;
+    let mut batch = Batch { origin, encoding, parts, accepted_ms };
 
     let mut content = Vec::new();
-    batch.append_content_with(Trust::Unchecked, &mut content)?;
+    batch.append_content_with(FrameTrust::Unverified, &mut content)?;
     check_content(&content, &batch)?;
 
-    let is_request = encoding == Encoding::Request;
-    let was_converted_to_lines = headers.get(SENDER).is_some() && !is_request && batch.parts.len() == 1;
+    let is_request = encoding == BatchEncoding::Request;
+    let was_converted_to_lines =
+        headers.get(SENDER_HEADER).is_some() && !is_request && batch.parts.len() == 1;
     if is_request && !is_own_mesh {
         // Another mesh counts as an ordinary producer of lines.
-        let (lines, _) = remote_write::to_lines(&content).map_err(DecodeError::from)?;
+        let (lines, _) = remote_write::chunk_to_lines(&content).map_err(BatchDecodeError::from)?;
         content = lines;
     } else if was_converted_to_lines && is_own_mesh {
         // Restore the request chunk that the previous hop had to send as lines.
-        let sender = headers.read(SENDER, Sender::from_header)?;
-        content = remote_write::from_lines(&sender, &content).map_err(DecodeError::from)?;
-        batch.replace(content.clone(), true);
+        let sender = headers.parse_required(SENDER_HEADER, RemoteWriteSenderInfo::from_header)?;
+        content = remote_write::chunk_from_lines(&sender, &content).map_err(BatchDecodeError::from)?;
+        batch.replace_content(content.clone(), true);
     }
 
     let other_mesh = if is_own_mesh { None } else { Some(sender_mesh.to_string()) };
-    Ok(Some(Decoded { batch, lines: content, other_mesh, news: News::read(&headers.lookup) }))
+    Ok(Some(DecodedBatch {
+        batch,
+        content,
+        other_mesh,
+        sender_status: SenderStatus::from_headers(&headers.lookup),
+    }))
 }
 
 /// Checks that the decoded `content` has the encoding and the metric counts that `batch` announces.
 fn check_content(content: &[u8], batch: &Batch) -> Result<(), WireError> {
-    let is_request = remote_write::is_request(content);
+    let is_request = remote_write::is_remote_write_chunk(content);
     match batch.encoding {
-        Encoding::Request if is_request => check_request(content, batch),
-        Encoding::Plain | Encoding::Zstd if !is_request => parts::check_lines(content, &batch.parts),
-        _ => Err(WireError::Disagree("its content does not match the announced encoding".to_owned())),
+        BatchEncoding::Request if is_request => check_request(content, batch),
+        BatchEncoding::Plain | BatchEncoding::Zstd if !is_request => {
+            parts::check_lines(content, &batch.parts)
+        }
+        _ => Err(WireError::Inconsistent("its content does not match the announced encoding".to_owned())),
     }
 }
 
 fn check_request(chunk: &[u8], batch: &Batch) -> Result<(), WireError> {
-    let metrics = remote_write::Piece::read(chunk).map_err(DecodeError::from)?.metrics();
+    let metrics =
+        remote_write::RemoteWriteChunk::parse_summary(chunk).map_err(BatchDecodeError::from)?.metric_count();
     if batch.parts.len() == 1 && u64::from(metrics) == batch.lines() {
         return Ok(());
     }
-    Err(WireError::Disagree(format!("the request contains {metrics} metrics, not {}", batch.lines())))
+    Err(WireError::Inconsistent(format!("the request contains {metrics} metrics, not {}", batch.lines())))
 }
 
-fn is_later(version: &str) -> bool {
+fn is_newer_version(version: &str) -> bool {
     version.parse::<u32>().is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
 }
 
 /// Parses and validates the headers of one frame.
-struct RequiredHeaders<F> {
+struct BatchHeaderParser<F> {
     lookup: F,
 }
 
-impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
+impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
     fn get(&self, name: &'static str) -> Option<&'h str> {
         (self.lookup)(name)
     }
 
     /// Parses a header that must be present and valid.
-    fn read<T>(&self, name: &'static str, parse: impl Fn(&'h str) -> Option<T>) -> Result<T, WireError> {
+    fn parse_required<T>(
+        &self,
+        name: &'static str,
+        parse: impl Fn(&'h str) -> Option<T>,
+    ) -> Result<T, WireError> {
         let Some(value) = self.get(name) else {
-            return Err(WireError::Header { name, value: None });
+            return Err(WireError::InvalidHeader { name, value: None });
         };
-        parse(value).ok_or_else(|| WireError::Header { name, value: Some(value.to_owned()) })
+        parse(value).ok_or_else(|| WireError::InvalidHeader { name, value: Some(value.to_owned()) })
     }
 
     /// Splits `body` into its parts, and returns them with their encoding.
-    fn parts(&self, body: &Bytes) -> Result<(Encoding, Vec<Part>), WireError> {
+    fn split_parts(&self, body: &Bytes) -> Result<(BatchEncoding, Vec<BatchPart>), WireError> {
         // An encoded frame has its own checksum, and its body is already decoded.
-        if self.get(CONTENT_ENCODING) == Some(SERIES) {
-            let announced_parts = self.announced(Some(body.len() as u64))?;
-            return parts::compress(body, &announced_parts);
+        if self.get(CONTENT_ENCODING_HEADER) == Some(SERIES_ENCODING) {
+            let announced_parts = self.announced_parts(Some(body.len() as u64))?;
+            return parts::split_and_compress(body, &announced_parts);
         }
 
         self.check_crc(body)?;
         let encoding = self.encoding()?;
         let body_bytes = match encoding {
             // A plain body lacks its final LF.
-            Encoding::Plain => Some(body.len() as u64 + 1),
-            Encoding::Zstd | Encoding::Request => frame_size(encoding, body),
+            BatchEncoding::Plain => Some(body.len() as u64 + 1),
+            BatchEncoding::Zstd | BatchEncoding::Request => frame_content_size(encoding, body),
         };
 
-        let announced_parts = self.announced(body_bytes)?;
-        let parts = parts::cut(body, encoding, &announced_parts)?;
+        let announced_parts = self.announced_parts(body_bytes)?;
+        let parts = parts::split_body(body, encoding, &announced_parts)?;
         Ok((encoding, parts))
     }
 
     fn check_crc(&self, body: &[u8]) -> Result<(), WireError> {
-        let announced = self.read(CRC, |text| u32::from_str_radix(text, 16).ok())?;
+        let announced = self.parse_required(CRC_HEADER, |text| u32::from_str_radix(text, 16).ok())?;
         let actual = crc32c(body);
         if announced != actual {
-            return Err(WireError::Crc { announced, found: actual });
+            return Err(WireError::CrcMismatch { announced, found: actual });
         }
         Ok(())
     }
 
-    fn encoding(&self) -> Result<Encoding, WireError> {
-        match self.get(CONTENT_ENCODING) {
-            None => Ok(Encoding::Plain),
-            Some(ZSTD) => Ok(Encoding::Zstd),
-            Some(REMOTE_WRITE) => Ok(Encoding::Request),
-            Some(other) => Err(WireError::Header { name: CONTENT_ENCODING, value: Some(other.to_owned()) }),
+    fn encoding(&self) -> Result<BatchEncoding, WireError> {
+        match self.get(CONTENT_ENCODING_HEADER) {
+            None => Ok(BatchEncoding::Plain),
+            Some(ZSTD_ENCODING) => Ok(BatchEncoding::Zstd),
+            Some(REMOTE_WRITE_ENCODING) => Ok(BatchEncoding::Request),
+            Some(other) => {
+                Err(WireError::InvalidHeader { name: CONTENT_ENCODING_HEADER, value: Some(other.to_owned()) })
+            }
         }
     }
 
-    fn label(&self) -> Result<Label, WireError> {
-        let parse_hops = |text: &str| text.split(',').map(name).collect();
-        Ok(Label {
-            origin: self.read(ORIGIN, name)?,
-            epoch: self.read(EPOCH, Epoch::parse)?,
-            hops: self.read(HOPS, parse_hops)?,
-            lane: if self.get(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
-            is_unawaited: self.get(UNAWAITED) == Some(YES),
+    fn origin(&self) -> Result<BatchOrigin, WireError> {
+        let parse_hops = |text: &str| text.split(',').map(parse_name).collect();
+        Ok(BatchOrigin {
+            node: self.parse_required(ORIGIN_HEADER, parse_name)?,
+            epoch: self.parse_required(EPOCH_HEADER, Epoch::parse)?,
+            hops: self.parse_required(HOPS_HEADER, parse_hops)?,
+            lane: if self.get(LANE_HEADER) == Some(BACKLOG_LANE) { Lane::Backlog } else { Lane::Fresh },
+            is_unawaited: self.get(UNAWAITED_HEADER) == Some(HEADER_VALUE_TRUE),
         })
     }
 
     /// Returns the parts that the headers announce, after checking that their sizes are within the limits and their
     /// sequence numbers are consecutive. `body_bytes` is the decoded size according to the body.
-    fn announced(&self, body_bytes: Option<u64>) -> Result<Vec<Announced>, WireError> {
-        let (first, last) = self.read(SEQ, range)?;
-        let lines: u32 = self.read(COUNT, |text| text.parse().ok())?;
-        let parts = match self.get(PARTS) {
-            Some(_) => self.read(PARTS, parts::read)?,
-            None => vec![Announced { seq: first, raw_bytes: only_part_bytes(body_bytes)?, lines }],
+    fn announced_parts(&self, body_bytes: Option<u64>) -> Result<Vec<AnnouncedPart>, WireError> {
+        let (first, last) = self.parse_required(SEQ_HEADER, parse_range)?;
+        let lines: u32 = self.parse_required(COUNT_HEADER, |text| text.parse().ok())?;
+        let parts = match self.get(PARTS_HEADER) {
+            Some(_) => self.parse_required(PARTS_HEADER, parts::parse_parts_header)?,
+            None => vec![AnnouncedPart { seq: first, raw_bytes: single_part_bytes(body_bytes)?, lines }],
         };
 
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
-        if raw_bytes > BATCH_RAW_BYTES_MAX as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
-            return Err(WireError::Disagree(format!(
-                "a batch must contain 1 to {BATCH_RAW_BYTES_MAX} bytes, not {raw_bytes}"
+        if raw_bytes > MAX_BATCH_RAW_BYTES as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
+            return Err(WireError::Inconsistent(format!(
+                "a batch must contain 1 to {MAX_BATCH_RAW_BYTES} bytes, not {raw_bytes}"
             )));
         }
 
         if !parts.iter().map(|part| part.seq).eq(first..=last) {
-            return Err(WireError::Disagree(format!(
+            return Err(WireError::Inconsistent(format!(
                 "its parts do not match sequence numbers {first} to {last}"
             )));
         }
 
         let total_lines: u64 = parts.iter().map(|part| u64::from(part.lines)).sum();
         if total_lines != u64::from(lines) {
-            return Err(WireError::Disagree(format!("its parts do not add up to {lines} lines")));
+            return Err(WireError::Inconsistent(format!("its parts do not add up to {lines} lines")));
         }
 
         Ok(parts)
@@ -213,37 +235,37 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
 }
 
 /// The decoded size that the first frame of `body` states.
-pub(super) fn frame_size(encoding: Encoding, body: &[u8]) -> Option<u64> {
-    let frame = encoding.frame(body)?;
+pub(super) fn frame_content_size(encoding: BatchEncoding, body: &[u8]) -> Option<u64> {
+    let frame = encoding.zstd_frame(body)?;
     zstd::zstd_safe::get_frame_content_size(frame).ok().flatten()
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
-fn only_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
+fn single_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
     body_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())
-        .ok_or_else(|| WireError::Disagree("the body does not declare its decoded size".to_owned()))
+        .ok_or_else(|| WireError::Inconsistent("the body does not declare its decoded size".to_owned()))
 }
 
-fn name(text: &str) -> Option<Arc<str>> {
-    if text.is_empty() || text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
+fn parse_name(text: &str) -> Option<Arc<str>> {
+    if text.is_empty() || text.len() > MAX_NAME_BYTES || text.contains(char::is_control) {
         return None;
     }
     Some(text.into())
 }
 
-fn range(text: &str) -> Option<(u64, u64)> {
+fn parse_range(text: &str) -> Option<(u64, u64)> {
     let (first, last) = text.split_once('-')?;
-    Some((number(first)?, number(last)?))
+    Some((parse_number(first)?, parse_number(last)?))
 }
 
 /// Parses a number. Both it and its successor must fit in the signed 64-bit integers that a spool stores.
-fn number(text: &str) -> Option<u64> {
+fn parse_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|&number| number < i64::MAX.unsigned_abs())
 }
 
-fn times(text: &str) -> Option<RangeInclusive<i64>> {
-    let (first, last) = range(text)?;
+fn parse_time_range(text: &str) -> Option<RangeInclusive<i64>> {
+    let (first, last) = parse_range(text)?;
     let first_ms = i64::try_from(first).ok()?;
     let last_ms = i64::try_from(last).ok()?;
     Some(first_ms..=last_ms)

@@ -7,14 +7,14 @@ use crate::log_throttle::LogThrottle;
 
 /// Logs that metrics from other meshes were accepted: for the first batch of each mesh, then once per minute.
 #[derive(Debug, Default)]
-pub struct OtherMeshes(Mutex<LogThrottle>);
+pub struct ForeignMeshLogger(Mutex<LogThrottle>);
 
-impl OtherMeshes {
+impl ForeignMeshLogger {
     /// Records that a batch of `mesh` came from `sender`.
-    pub fn came(&self, mesh: &str, sender: &str) {
+    pub fn on_batch_received(&self, mesh: &str, sender: &str) {
         // The state is only counters and strings, so it remains usable after a panic.
         let mut throttle = self.0.lock();
-        if throttle.failed(Instant::now(), mesh).is_some() {
+        if throttle.record_failure(Instant::now(), mesh).is_some() {
             tracing::warn!(
                 ?mesh,
                 ?sender,

@@ -7,18 +7,18 @@ use bytes::Bytes;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
-use super::{BATCH_RAW_BYTES_MAX, WireError};
-use crate::batch::{Encoding, Part};
+use super::{MAX_BATCH_RAW_BYTES, WireError};
+use crate::batch::{BatchEncoding, BatchPart};
 
 /// The header entry for one part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Announced {
+pub(super) struct AnnouncedPart {
     pub(super) seq: u64,
     pub(super) raw_bytes: u32,
     pub(super) lines: u32,
 }
 
-pub(super) fn write(parts: &[Part]) -> String {
+pub(super) fn format_parts_header(parts: &[BatchPart]) -> String {
     let entries: Vec<_> =
         parts.iter().map(|part| format!("{}:{}:{}", part.seq, part.raw_bytes, part.lines)).collect();
     entries.join(",")
@@ -26,7 +26,7 @@ pub(super) fn write(parts: &[Part]) -> String {
 
 /// Parses the header without validating the announced values. Returns `None` if it is malformed. Each part is at least
 /// one byte, so a list with more parts than a batch has bytes is rejected early.
-pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
+pub(super) fn parse_parts_header(text: &str) -> Option<Vec<AnnouncedPart>> {
     let mut parts = Vec::new();
     for item in text.split(',') {
         let (seq, rest) = item.split_once(':')?;
@@ -35,8 +35,8 @@ pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
         let raw_bytes = raw_bytes.parse().ok()?;
         let lines = lines.parse().ok()?;
 
-        parts.push(Announced { seq, raw_bytes, lines });
-        if parts.len() > BATCH_RAW_BYTES_MAX {
+        parts.push(AnnouncedPart { seq, raw_bytes, lines });
+        if parts.len() > MAX_BATCH_RAW_BYTES {
             return None;
         }
     }
@@ -44,34 +44,34 @@ pub(super) fn read(text: &str) -> Option<Vec<Announced>> {
 }
 
 /// Splits `body` into the announced parts.
-pub(super) fn cut(
+pub(super) fn split_body(
     body: &Bytes,
-    encoding: Encoding,
-    announced_parts: &[Announced],
-) -> Result<Vec<Part>, WireError> {
+    encoding: BatchEncoding,
+    announced_parts: &[AnnouncedPart],
+) -> Result<Vec<BatchPart>, WireError> {
     match encoding {
-        Encoding::Plain => cut_plain(body, announced_parts),
-        Encoding::Zstd => cut_zstd(body, announced_parts),
-        Encoding::Request if announced_parts.len() == 1 && Encoding::of(body) == encoding => {
-            Ok(vec![announced_parts[0].with(body.clone())])
+        BatchEncoding::Plain => split_plain_body(body, announced_parts),
+        BatchEncoding::Zstd => split_zstd_body(body, announced_parts),
+        BatchEncoding::Request if announced_parts.len() == 1 && BatchEncoding::detect(body) == encoding => {
+            Ok(vec![announced_parts[0].into_part(body.clone())])
         }
-        Encoding::Request => {
-            Err(WireError::Disagree("the body is not a single remote write batch".to_owned()))
+        BatchEncoding::Request => {
+            Err(WireError::Inconsistent("the body is not a single remote write batch".to_owned()))
         }
     }
 }
 
 /// Splits a plain body, after restoring its final LF.
-fn cut_plain(body: &Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
+fn split_plain_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
     let content = [body.as_ref(), b"\n"].concat();
-    cut_content(content.into(), announced_parts)
+    split_content(content.into(), announced_parts)
 }
 
-fn cut_content(mut rest: Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
+fn split_content(mut rest: Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
     let actual_bytes = rest.len();
     let raw_bytes = announced_parts.iter().map(|part| part.raw_bytes as usize).sum::<usize>();
     if raw_bytes != actual_bytes {
-        return Err(WireError::Disagree(format!(
+        return Err(WireError::Inconsistent(format!(
             "the body contains {actual_bytes} bytes, but {raw_bytes} were announced"
         )));
     }
@@ -79,23 +79,23 @@ fn cut_content(mut rest: Bytes, announced_parts: &[Announced]) -> Result<Vec<Par
     let mut parts = Vec::with_capacity(announced_parts.len());
     for part in announced_parts {
         let body = rest.split_to(part.raw_bytes as usize);
-        parts.push(part.with(body));
+        parts.push(part.into_part(body));
     }
     Ok(parts)
 }
 
 /// Splits the decoded `content` of a batch, and compresses each part as its origin did.
-pub(super) fn compress(
+pub(super) fn split_and_compress(
     content: &Bytes,
-    announced_parts: &[Announced],
-) -> Result<(Encoding, Vec<Part>), WireError> {
-    let mut encoding = Encoding::Zstd;
-    let mut parts = cut_content(content.clone(), announced_parts)?;
+    announced_parts: &[AnnouncedPart],
+) -> Result<(BatchEncoding, Vec<BatchPart>), WireError> {
+    let mut encoding = BatchEncoding::Zstd;
+    let mut parts = split_content(content.clone(), announced_parts)?;
 
     for part in &mut parts {
         // zstd fails only if memory runs out.
-        let frame = zstd_frame(&part.body).map_err(|error| WireError::Disagree(error.to_string()))?;
-        let (part_encoding, compressed_body) = Encoding::pack(content, &frame);
+        let frame = compress_part(&part.body).map_err(|error| WireError::Inconsistent(error.to_string()))?;
+        let (part_encoding, compressed_body) = BatchEncoding::wrap_zstd_frame(content, &frame);
 
         let plain_body = std::mem::replace(&mut part.body, compressed_body);
         part.plain = Some(plain_body);
@@ -104,7 +104,7 @@ pub(super) fn compress(
     Ok((encoding, parts))
 }
 
-fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
+fn compress_part(content: &[u8]) -> io::Result<Vec<u8>> {
     thread_local! {
         static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     }
@@ -119,32 +119,37 @@ fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Splits a zstd body. Each part is one self-delimiting zstd frame.
-fn cut_zstd(body: &Bytes, announced_parts: &[Announced]) -> Result<Vec<Part>, WireError> {
+fn split_zstd_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
     let mut rest = body.clone();
     let mut parts = Vec::with_capacity(announced_parts.len());
     for part in announced_parts {
         let frame_bytes = match zstd::zstd_safe::find_frame_compressed_size(&rest) {
             Ok(frame_bytes) if frame_bytes <= rest.len() => frame_bytes,
-            _ => return Err(WireError::Disagree(format!("part {} is not a complete zstd frame", part.seq))),
+            _ => {
+                return Err(WireError::Inconsistent(format!(
+                    "part {} is not a complete zstd frame",
+                    part.seq
+                )));
+            }
         };
-        parts.push(part.with(rest.split_to(frame_bytes)));
+        parts.push(part.into_part(rest.split_to(frame_bytes)));
     }
 
     if !rest.is_empty() {
         let extra_bytes = rest.len();
-        return Err(WireError::Disagree(format!("{extra_bytes} bytes follow the last announced part")));
+        return Err(WireError::Inconsistent(format!("{extra_bytes} bytes follow the last announced part")));
     }
     Ok(parts)
 }
 
-impl Announced {
-    fn with(self, body: Bytes) -> Part {
-        Part { seq: self.seq, lines: self.lines, raw_bytes: self.raw_bytes, body, plain: None }
+impl AnnouncedPart {
+    fn into_part(self, body: Bytes) -> BatchPart {
+        BatchPart { seq: self.seq, lines: self.lines, raw_bytes: self.raw_bytes, body, plain: None }
     }
 }
 
 /// Checks that the decoded lines of all parts have the announced sizes and line counts.
-pub(super) fn check_lines(lines: &[u8], parts: &[Part]) -> Result<(), WireError> {
+pub(super) fn check_lines(lines: &[u8], parts: &[BatchPart]) -> Result<(), WireError> {
     let mut rest = lines;
     for part in parts {
         let (content, remainder) = rest.split_at_checked(part.raw_bytes as usize).unwrap_or((rest, &[]));
@@ -153,7 +158,7 @@ pub(super) fn check_lines(lines: &[u8], parts: &[Part]) -> Result<(), WireError>
         if content.last() != Some(&b'\n') || actual_lines != part.lines as usize {
             let seq = part.seq;
             let expected_lines = part.lines;
-            return Err(WireError::Disagree(format!(
+            return Err(WireError::Inconsistent(format!(
                 "part {seq} should contain {expected_lines} complete lines, found {actual_lines}"
             )));
         }

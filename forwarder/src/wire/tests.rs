@@ -1,20 +1,20 @@
 use std::collections::HashMap;
 
 use super::*;
-use crate::batch::{BATCH_PARTS_MAX, Epoch, Part};
+use crate::batch::{BatchPart, Epoch, MAX_BATCH_PARTS};
 use proptest::prelude::*;
 
-fn label() -> Label {
-    Label::new("us-east", Epoch([7; 16]))
+fn example_origin() -> BatchOrigin {
+    BatchOrigin::new("us-east", Epoch([7; 16]))
 }
 
-fn part(seq: u64, lines: &[String], encoding: Encoding) -> Part {
+fn build_part(seq: u64, lines: &[String], encoding: BatchEncoding) -> BatchPart {
     let raw: String = lines.iter().map(|line| format!("{line}\n")).collect();
     let body = match encoding {
-        Encoding::Plain => raw.clone().into(),
+        BatchEncoding::Plain => raw.clone().into(),
         _ => zstd::bulk::compress(raw.as_bytes(), 1).unwrap().into(),
     };
-    Part {
+    BatchPart {
         seq,
         lines: u32::try_from(lines.len()).unwrap(),
         raw_bytes: u32::try_from(raw.len()).unwrap(),
@@ -23,20 +23,20 @@ fn part(seq: u64, lines: &[String], encoding: Encoding) -> Part {
     }
 }
 
-fn batch(parts: &[Vec<String>], encoding: Encoding) -> Batch {
-    let parts = (5..).zip(parts).map(|(seq, lines)| part(seq, lines, encoding)).collect();
-    Batch { label: Some(label()), encoding, parts, accepted_ms: 1000..=2000 }
+fn build_batch(parts: &[Vec<String>], encoding: BatchEncoding) -> Batch {
+    let parts = (5..).zip(parts).map(|(seq, lines)| build_part(seq, lines, encoding)).collect();
+    Batch { origin: Some(example_origin()), encoding, parts, accepted_ms: 1000..=2000 }
 }
 
-fn two_parts(encoding: Encoding) -> Batch {
-    batch(&[vec!["a 1 1".into(), "b 2 2".into()], vec!["c 3 3".into()]], encoding)
+fn two_part_batch(encoding: BatchEncoding) -> Batch {
+    build_batch(&[vec!["a 1 1".into(), "b 2 2".into()], vec!["c 3 3".into()]], encoding)
 }
 
-fn sent(batch: &Batch, link_encoding: model::Encoding) -> Encoded {
+fn encode_batch(batch: &Batch, link_encoding: model::LinkEncoding) -> EncodedBatch {
     encode(batch, "acme", "us-east", link_encoding).unwrap()
 }
 
-fn taken(encoded: &Encoded) -> Result<Option<Batch>, WireError> {
+fn decode_batch(encoded: &EncodedBatch) -> Result<Option<Batch>, WireError> {
     let headers: HashMap<_, _> =
         encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let Some(decoded) = decode(|name| headers.get(name).copied(), &encoded.body, "acme")? else {
@@ -45,18 +45,18 @@ fn taken(encoded: &Encoded) -> Result<Option<Batch>, WireError> {
 
     let mut content = Vec::new();
     decoded.batch.append_content(&mut content).unwrap();
-    assert_eq!(decoded.lines, content);
+    assert_eq!(decoded.content, content);
     Ok(Some(decoded.batch))
 }
 
-fn lines_of(batch: &Batch) -> Vec<u8> {
+fn decoded_lines(batch: &Batch) -> Vec<u8> {
     let mut lines = Vec::new();
     batch.append_lines(&mut lines).unwrap();
     lines
 }
 
 /// Replaces the header `name`, or removes it.
-fn changed(mut encoded: Encoded, name: &'static str, value: Option<&str>) -> Encoded {
+fn with_header(mut encoded: EncodedBatch, name: &'static str, value: Option<&str>) -> EncodedBatch {
     encoded.headers.retain(|(key, _)| *key != name);
     if let Some(value) = value {
         encoded.headers.push((name, value.to_owned()));
@@ -64,14 +64,14 @@ fn changed(mut encoded: Encoded, name: &'static str, value: Option<&str>) -> Enc
     encoded
 }
 
-fn with_body(encoded: Encoded, body: Bytes) -> Encoded {
+fn with_body(encoded: EncodedBatch, body: Bytes) -> EncodedBatch {
     let crc = format!("{:08x}", crc32c(&body));
-    changed(Encoded { body, ..encoded }, CRC, Some(&crc))
+    with_header(EncodedBatch { body, ..encoded }, CRC_HEADER, Some(&crc))
 }
 
 #[test]
 fn a_batch_has_the_documented_headers() {
-    let encoded = sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
+    let encoded = encode_batch(&two_part_batch(BatchEncoding::Zstd), model::LinkEncoding::Zstd);
 
     let crc = format!("{:08x}", crc32c(&encoded.body));
     let expected = [
@@ -96,11 +96,14 @@ fn a_batch_has_the_documented_headers() {
 #[test]
 fn only_a_fresh_batch_reports_that_nobody_waited_for_it() {
     for (lane, has_header) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
-        let label = Some(Label { lane, is_unawaited: true, ..label() });
-        let encoded = sent(&Batch { label, ..two_parts(Encoding::Zstd) }, model::Encoding::Zstd);
+        let label = Some(BatchOrigin { lane, is_unawaited: true, ..example_origin() });
+        let encoded = encode_batch(
+            &Batch { origin: label, ..two_part_batch(BatchEncoding::Zstd) },
+            model::LinkEncoding::Zstd,
+        );
 
         assert_eq!(encoded.headers.contains(&("packetboat-unawaited", "1".into())), has_header);
-        assert_eq!(taken(&encoded).unwrap().unwrap().label.unwrap().is_unawaited, has_header);
+        assert_eq!(decode_batch(&encoded).unwrap().unwrap().origin.unwrap().is_unawaited, has_header);
     }
 }
 
@@ -108,8 +111,8 @@ fn only_a_fresh_batch_reports_that_nobody_waited_for_it() {
 #[test]
 fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
     let line = |bytes: usize| format!("{} 1 1700000000", "a".repeat(bytes - 14));
-    let lines = vec![vec![line(BATCH_RAW_BYTES_MAX / BATCH_PARTS_MAX)]; BATCH_PARTS_MAX];
-    let mut batch = batch(&lines, Encoding::Zstd);
+    let lines = vec![vec![line(MAX_BATCH_RAW_BYTES / MAX_BATCH_PARTS)]; MAX_BATCH_PARTS];
+    let mut batch = build_batch(&lines, BatchEncoding::Zstd);
     let last = i64::MAX.unsigned_abs() - 1;
     for (part, seq) in batch.parts.iter_mut().rev().zip((0..=last).rev()) {
         part.seq = seq;
@@ -117,11 +120,14 @@ fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
     }
 
     let name = "n".repeat(64);
-    batch.label =
-        Some(Label { origin: name.as_str().into(), hops: vec![name.as_str().into(); 8], ..label() });
+    batch.origin = Some(BatchOrigin {
+        node: name.as_str().into(),
+        hops: vec![name.as_str().into(); 8],
+        ..example_origin()
+    });
     batch.accepted_ms = i64::MAX..=i64::MAX;
 
-    let encoded = encode(&batch, &name, "eu", model::Encoding::Zstd).unwrap();
+    let encoded = encode(&batch, &name, "eu", model::LinkEncoding::Zstd).unwrap();
 
     // A colon is sent as two bytes.
     let escaped = |text: &str| text.len() + text.matches(':').count();
@@ -133,120 +139,140 @@ fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
 
 #[test]
 fn a_plain_body_never_has_a_final_lf() {
-    for encoding in [Encoding::Plain, Encoding::Zstd] {
-        let encoded = sent(&two_parts(encoding), model::Encoding::Plain);
+    for encoding in [BatchEncoding::Plain, BatchEncoding::Zstd] {
+        let encoded = encode_batch(&two_part_batch(encoding), model::LinkEncoding::Plain);
         assert_eq!(encoded.body, "a 1 1\nb 2 2\nc 3 3");
-        assert!(!encoded.headers.iter().any(|(name, _)| *name == CONTENT_ENCODING));
+        assert!(!encoded.headers.iter().any(|(name, _)| *name == CONTENT_ENCODING_HEADER));
 
-        let single_part = batch(&[vec!["a 1 1".into()]], encoding);
-        assert_eq!(sent(&single_part, model::Encoding::Plain).body, "a 1 1");
+        let single_part = build_batch(&[vec!["a 1 1".into()]], encoding);
+        assert_eq!(encode_batch(&single_part, model::LinkEncoding::Plain).body, "a 1 1");
     }
 }
 
 #[test]
-fn a_batch_without_a_label_has_no_identity_to_send() {
-    let foreign = Batch { label: None, ..two_parts(Encoding::Plain) };
-    let encoded = sent(&foreign, model::Encoding::Zstd);
+fn a_batch_without_an_origin_has_no_identity_to_send() {
+    let foreign = Batch { origin: None, ..two_part_batch(BatchEncoding::Plain) };
+    let encoded = encode_batch(&foreign, model::LinkEncoding::Zstd);
 
     assert_eq!(
         encoded,
-        Encoded {
+        EncodedBatch {
             headers: Vec::new(),
             body: "a 1 1\nb 2 2\nc 3 3".into(),
-            left_out: LeftOut::default(),
-            is_for_code: false
+            omitted: OmittedDataCounts::default(),
+            needs_encoded_frame: false
         }
     );
-    assert!(taken(&encoded).unwrap().is_none());
+    assert!(decode_batch(&encoded).unwrap().is_none());
 }
 
 #[test]
 fn a_node_is_named_once_among_the_hops() {
-    let mut batch = two_parts(Encoding::Plain);
+    let mut batch = two_part_batch(BatchEncoding::Plain);
     for (hops, expected) in [(vec![], "eu"), (vec!["us"], "us,eu"), (vec!["us", "eu"], "us,eu")] {
         let hops = hops.into_iter().map(Into::into).collect();
-        batch.label = Some(Label { hops, ..label() });
+        batch.origin = Some(BatchOrigin { hops, ..example_origin() });
 
-        let encoded = encode(&batch, "acme", "eu", model::Encoding::Plain).unwrap();
-        assert!(encoded.headers.contains(&(HOPS, expected.to_owned())));
+        let encoded = encode(&batch, "acme", "eu", model::LinkEncoding::Plain).unwrap();
+        assert!(encoded.headers.contains(&(HOPS_HEADER, expected.to_owned())));
     }
 }
 
 #[test]
 fn a_zstd_body_without_a_parts_header_is_one_part() {
-    let single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
-    let encoded = sent(&single_part, model::Encoding::Zstd);
-    assert!(encoded.headers.iter().all(|(name, _)| *name != PARTS), "{encoded:?}");
+    let single_part = build_batch(&[vec!["a 1 1".into()]], BatchEncoding::Zstd);
+    let encoded = encode_batch(&single_part, model::LinkEncoding::Zstd);
+    assert!(encoded.headers.iter().all(|(name, _)| *name != PARTS_HEADER), "{encoded:?}");
 
-    let received_batch = taken(&encoded).unwrap().unwrap();
+    let received_batch = decode_batch(&encoded).unwrap().unwrap();
     assert_eq!(received_batch.parts, single_part.parts);
 }
 
 #[test]
 fn a_zstd_frame_without_its_size_needs_a_parts_header() {
-    let mut single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+    let mut single_part = build_batch(&[vec!["a 1 1".into()]], BatchEncoding::Zstd);
     let raw: &[u8] = b"a 1 1\n";
     // A stream encoder writes the frame's header before it knows the size.
     single_part.parts[0].body = zstd::stream::encode_all(raw, 1).unwrap().into();
-    assert_eq!(decode::frame_size(Encoding::Zstd, &single_part.parts[0].body), None);
+    assert_eq!(decode::frame_content_size(BatchEncoding::Zstd, &single_part.parts[0].body), None);
 
-    let encoded = sent(&single_part, model::Encoding::Zstd);
-    assert!(encoded.headers.contains(&(PARTS, "5:6:1".to_owned())), "{encoded:?}");
+    let encoded = encode_batch(&single_part, model::LinkEncoding::Zstd);
+    assert!(encoded.headers.contains(&(PARTS_HEADER, "5:6:1".to_owned())), "{encoded:?}");
 
-    let received_batch = taken(&encoded).unwrap().unwrap();
+    let received_batch = decode_batch(&encoded).unwrap().unwrap();
     assert_eq!(received_batch.parts, single_part.parts);
 }
 
 #[track_caller]
-fn check_refused(encoded: Encoded, expected: &str) {
-    let error = taken(&encoded).unwrap_err().to_string();
+fn assert_rejected(encoded: EncodedBatch, expected: &str) {
+    let error = decode_batch(&encoded).unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
 
 #[test]
 fn each_header_is_checked() {
-    let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
+    let zstd = || encode_batch(&two_part_batch(BatchEncoding::Zstd), model::LinkEncoding::Zstd);
     for (name, bad_value, expected) in [
-        (WIRE, "3", "wire version `3` is not supported"),
-        (MESH, "", "header packetboat-mesh is invalid: ``"),
-        (ORIGIN, "", "header packetboat-origin is invalid: ``"),
-        (EPOCH, "07", "header packetboat-epoch is invalid: `07`"),
-        (EPOCH, "+7070707070707070707070707070707", "header packetboat-epoch is invalid"),
-        (SEQ, "5", "header packetboat-seq is invalid: `5`"),
-        (SEQ, "5-7", "its parts do not match sequence numbers 5 to 7"),
-        (SEQ, "6-5", "its parts do not match sequence numbers 6 to 5"),
-        (SEQ, "0-9223372036854775806", "its parts do not match sequence numbers"),
-        (SEQ, "9223372036854775807-9223372036854775807", "header packetboat-seq is invalid"),
-        (SEQ, "0-18446744073709551615", "header packetboat-seq is invalid"),
-        (COUNT, "4", "its parts do not add up to 4 lines"),
-        (COUNT, "-1", "header packetboat-count is invalid: `-1`"),
-        (ACCEPTED, "2000", "header packetboat-accepted is invalid"),
-        (ACCEPTED, "99999999999999999999-0", "header packetboat-accepted is invalid"),
-        (ACCEPTED, "0-9223372036854775807", "header packetboat-accepted is invalid"),
-        (HOPS, "us,,eu", "header packetboat-hops is invalid: `us,,eu`"),
-        (CRC, "00000000", "but 00000000 was announced"),
-        (PARTS, "", "header packetboat-parts is invalid"),
-        (PARTS, "5:12:2", "its parts do not match sequence numbers 5 to 6"),
-        (PARTS, "5:12:2,7:6:1", "its parts do not match sequence numbers 5 to 6"),
-        (PARTS, "5:12:1,6:6:2", "part 5 should contain 1 complete lines, found 2"),
-        (PARTS, "5:11:2,6:7:1", "part 5"),
-        (PARTS, "5:13:2,6:6:1", "part 5"),
-        (PARTS, "5:0:2,6:6:1", "a batch must contain 1 to 65536 bytes"),
-        (PARTS, "5:4294967295:2,6:4294967295:1", "a batch must contain 1 to 65536 bytes, not 8589934590"),
-        (CONTENT_ENCODING, "gzip", "header content-encoding is invalid: `gzip`"),
+        (WIRE_VERSION_HEADER, "3", "wire version `3` is not supported"),
+        (MESH_HEADER, "", "header packetboat-mesh is invalid: ``"),
+        (ORIGIN_HEADER, "", "header packetboat-origin is invalid: ``"),
+        (EPOCH_HEADER, "07", "header packetboat-epoch is invalid: `07`"),
+        (EPOCH_HEADER, "+7070707070707070707070707070707", "header packetboat-epoch is invalid"),
+        (SEQ_HEADER, "5", "header packetboat-seq is invalid: `5`"),
+        (SEQ_HEADER, "5-7", "its parts do not match sequence numbers 5 to 7"),
+        (SEQ_HEADER, "6-5", "its parts do not match sequence numbers 6 to 5"),
+        (SEQ_HEADER, "0-9223372036854775806", "its parts do not match sequence numbers"),
+        (SEQ_HEADER, "9223372036854775807-9223372036854775807", "header packetboat-seq is invalid"),
+        (SEQ_HEADER, "0-18446744073709551615", "header packetboat-seq is invalid"),
+        (COUNT_HEADER, "4", "its parts do not add up to 4 lines"),
+        (COUNT_HEADER, "-1", "header packetboat-count is invalid: `-1`"),
+        (ACCEPTED_HEADER, "2000", "header packetboat-accepted is invalid"),
+        (ACCEPTED_HEADER, "99999999999999999999-0", "header packetboat-accepted is invalid"),
+        (ACCEPTED_HEADER, "0-9223372036854775807", "header packetboat-accepted is invalid"),
+        (HOPS_HEADER, "us,,eu", "header packetboat-hops is invalid: `us,,eu`"),
+        (CRC_HEADER, "00000000", "but 00000000 was announced"),
+        (PARTS_HEADER, "", "header packetboat-parts is invalid"),
+        (PARTS_HEADER, "5:12:2", "its parts do not match sequence numbers 5 to 6"),
+        (PARTS_HEADER, "5:12:2,7:6:1", "its parts do not match sequence numbers 5 to 6"),
+        (PARTS_HEADER, "5:12:1,6:6:2", "part 5 should contain 1 complete lines, found 2"),
+        (PARTS_HEADER, "5:11:2,6:7:1", "part 5"),
+        (PARTS_HEADER, "5:13:2,6:6:1", "part 5"),
+        (PARTS_HEADER, "5:0:2,6:6:1", "a batch must contain 1 to 65536 bytes"),
+        (
+            PARTS_HEADER,
+            "5:4294967295:2,6:4294967295:1",
+            "a batch must contain 1 to 65536 bytes, not 8589934590",
+        ),
+        (CONTENT_ENCODING_HEADER, "gzip", "header content-encoding is invalid: `gzip`"),
     ] {
-        check_refused(changed(zstd(), name, Some(bad_value)), expected);
+        assert_rejected(with_header(zstd(), name, Some(bad_value)), expected);
     }
 
-    for name in [MESH, ORIGIN, EPOCH, SEQ, COUNT, ACCEPTED, HOPS, CRC] {
-        check_refused(changed(zstd(), name, None), &format!("header {name} is missing"));
+    for name in [
+        MESH_HEADER,
+        ORIGIN_HEADER,
+        EPOCH_HEADER,
+        SEQ_HEADER,
+        COUNT_HEADER,
+        ACCEPTED_HEADER,
+        HOPS_HEADER,
+        CRC_HEADER,
+    ] {
+        assert_rejected(with_header(zstd(), name, None), &format!("header {name} is missing"));
     }
-    check_refused(changed(zstd(), PARTS, None), "its parts do not match sequence numbers 5 to 6");
+    assert_rejected(
+        with_header(zstd(), PARTS_HEADER, None),
+        "its parts do not match sequence numbers 5 to 6",
+    );
 }
 
 #[test]
-fn a_batch_of_another_mesh_is_lines_without_a_label() {
-    let encoded = changed(sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd), MESH, Some("other"));
+fn a_batch_of_another_mesh_is_lines_without_an_origin() {
+    let encoded = with_header(
+        encode_batch(&two_part_batch(BatchEncoding::Zstd), model::LinkEncoding::Zstd),
+        MESH_HEADER,
+        Some("other"),
+    );
     let header = |name: &'static str| {
         encoded.headers.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str())
     };
@@ -254,35 +280,35 @@ fn a_batch_of_another_mesh_is_lines_without_a_label() {
     let decoded = decode(header, &encoded.body, "acme").unwrap().unwrap();
 
     let mut lines = Vec::new();
-    two_parts(Encoding::Zstd).append_lines(&mut lines).unwrap();
+    two_part_batch(BatchEncoding::Zstd).append_lines(&mut lines).unwrap();
     assert_eq!(decoded.other_mesh.as_deref(), Some("other"));
-    assert_eq!(decoded.batch.label, None);
-    assert_eq!(decoded.lines, lines);
+    assert_eq!(decoded.batch.origin, None);
+    assert_eq!(decoded.content, lines);
 }
 
 #[test]
 fn a_body_that_contradicts_its_headers_is_rejected() {
-    let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
+    let zstd = || encode_batch(&two_part_batch(BatchEncoding::Zstd), model::LinkEncoding::Zstd);
     let body = zstd().body;
-    check_refused(with_body(zstd(), body.slice(..body.len() - 1)), "part 6 is not a complete zstd frame");
-    check_refused(
+    assert_rejected(with_body(zstd(), body.slice(..body.len() - 1)), "part 6 is not a complete zstd frame");
+    assert_rejected(
         with_body(zstd(), [&body[..], b"x"].concat().into()),
         "1 bytes follow the last announced part",
     );
-    check_refused(with_body(zstd(), Bytes::new()), "part 5 is not a complete zstd frame");
-    check_refused(Encoded { body: body.slice(1..), ..zstd() }, "CRC32C");
+    assert_rejected(with_body(zstd(), Bytes::new()), "part 5 is not a complete zstd frame");
+    assert_rejected(EncodedBatch { body: body.slice(1..), ..zstd() }, "CRC32C");
 
-    let plain = || sent(&two_parts(Encoding::Plain), model::Encoding::Plain);
-    check_refused(
+    let plain = || encode_batch(&two_part_batch(BatchEncoding::Plain), model::LinkEncoding::Plain);
+    assert_rejected(
         with_body(plain(), "a 1 1\nb 2 2\nc 3 ".into()),
         "the body contains 17 bytes, but 18 were announced",
     );
-    check_refused(
+    assert_rejected(
         with_body(plain(), "a 1 1 b 2 2\nc 3 3".into()),
         "part 5 should contain 2 complete lines, found 1",
     );
-    check_refused(
-        with_body(changed(plain(), PARTS, None), Bytes::new()),
+    assert_rejected(
+        with_body(with_header(plain(), PARTS_HEADER, None), Bytes::new()),
         "its parts do not match sequence numbers",
     );
 }
@@ -290,30 +316,30 @@ fn a_body_that_contradicts_its_headers_is_rejected() {
 #[test]
 fn a_zstd_bomb_is_rejected_without_decoding_it() {
     let bomb = zstd::bulk::compress(&vec![b'\n'; 100_000_000], 1).unwrap();
-    let single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
-    let encoded = || with_body(sent(&single_part, model::Encoding::Zstd), bomb.clone().into());
+    let single_part = build_batch(&[vec!["a 1 1".into()]], BatchEncoding::Zstd);
+    let encoded = || with_body(encode_batch(&single_part, model::LinkEncoding::Zstd), bomb.clone().into());
 
-    check_refused(changed(encoded(), PARTS, Some("5:6:1")), "does not decode to 6 bytes");
-    check_refused(encoded(), "a batch must contain 1 to 65536 bytes, not 100000000");
+    assert_rejected(with_header(encoded(), PARTS_HEADER, Some("5:6:1")), "does not decode to 6 bytes");
+    assert_rejected(encoded(), "a batch must contain 1 to 65536 bytes, not 100000000");
 }
 
 fn any_batch() -> impl Strategy<Value = Batch> {
     let line = "[a-z.;=]{1,40} [0-9]{1,9} [0-9]{10}";
     let parts = prop::collection::vec(prop::collection::vec(line, 1..20), 1..8);
-    let encoding = prop::sample::select(vec![Encoding::Plain, Encoding::Zstd]);
-    (parts, encoding).prop_map(|(parts, encoding)| batch(&parts, encoding))
+    let encoding = prop::sample::select(vec![BatchEncoding::Plain, BatchEncoding::Zstd]);
+    (parts, encoding).prop_map(|(parts, encoding)| build_batch(&parts, encoding))
 }
 
 proptest! {
     #[test]
     fn decode_reverses_encode(batch in any_batch(), is_zstd in any::<bool>()) {
-        let link_encoding = if is_zstd { model::Encoding::Zstd } else { model::Encoding::Plain };
-        let received_batch = taken(&sent(&batch, link_encoding)).unwrap().unwrap();
+        let link_encoding = if is_zstd { model::LinkEncoding::Zstd } else { model::LinkEncoding::Plain };
+        let received_batch = decode_batch(&encode_batch(&batch, link_encoding)).unwrap().unwrap();
 
-        prop_assert_eq!(lines_of(&received_batch), lines_of(&batch));
+        prop_assert_eq!(decoded_lines(&received_batch), decoded_lines(&batch));
         prop_assert_eq!(received_batch.accepted_ms.clone(), batch.accepted_ms.clone());
         let hops = vec!["us-east".into()];
-        prop_assert_eq!(received_batch.label.clone(), Some(Label { hops, ..label() }));
+        prop_assert_eq!(received_batch.origin.clone(), Some(BatchOrigin { hops, ..example_origin() }));
 
         let numbers = |batch: &Batch| {
             batch.parts.iter().map(|part| (part.seq, part.lines, part.raw_bytes)).collect::<Vec<_>>()
@@ -333,14 +359,14 @@ proptest! {
         times in any::<(u64, u64)>(),
     ) {
         let seq = if is_near { (1 << 63) + 1 - from_end } else { any_seq };
-        let mut single_part = batch(&[vec!["a 1 1".into()]], Encoding::Zstd);
+        let mut single_part = build_batch(&[vec!["a 1 1".into()]], BatchEncoding::Zstd);
         single_part.parts[0].seq = seq;
 
-        let encoded = sent(&single_part, model::Encoding::Zstd);
-        prop_assert_eq!(taken(&encoded).is_ok(), seq < (1 << 63) - 1);
+        let encoded = encode_batch(&single_part, model::LinkEncoding::Zstd);
+        prop_assert_eq!(decode_batch(&encoded).is_ok(), seq < (1 << 63) - 1);
 
         let times = format!("{}-{}", times.0, times.1);
-        if let Ok(Some(received_batch)) = taken(&changed(encoded, ACCEPTED, Some(&times))) {
+        if let Ok(Some(received_batch)) = decode_batch(&with_header(encoded, ACCEPTED_HEADER, Some(&times))) {
             prop_assert!(i64::try_from(received_batch.parts[0].seq + 1).is_ok());
             prop_assert!(*received_batch.accepted_ms.start().min(received_batch.accepted_ms.end()) >= 0);
             prop_assert!(*received_batch.accepted_ms.start().max(received_batch.accepted_ms.end()) < i64::MAX);
@@ -349,65 +375,65 @@ proptest! {
 
     #[test]
     fn no_flipped_bit_passes(batch in any_batch(), bit in any::<prop::sample::Index>()) {
-        let encoded = sent(&batch, model::Encoding::Zstd);
+        let encoded = encode_batch(&batch, model::LinkEncoding::Zstd);
         let mut body = encoded.body.to_vec();
         let bit = bit.index(body.len() * 8);
         body[bit / 8] ^= 1 << (bit % 8);
 
-        let result = taken(&Encoded { body: body.into(), ..encoded });
-        let is_crc_error = matches!(result, Err(WireError::Crc { .. }));
+        let result = decode_batch(&EncodedBatch { body: body.into(), ..encoded });
+        let is_crc_error = matches!(result, Err(WireError::CrcMismatch { .. }));
         prop_assert!(is_crc_error);
     }
 
     /// An invalid body with a correct CRC still decodes to either an error or complete lines.
     #[test]
     fn any_body_under_good_headers_is_safe(batch in any_batch(), body in prop::collection::vec(any::<u8>(), 0..300)) {
-        let encoded = with_body(sent(&batch, model::Encoding::Zstd), body.into());
-        if let Ok(Some(received_batch)) = taken(&encoded) {
-            prop_assert_eq!(lines_of(&received_batch).len(), received_batch.raw_bytes());
+        let encoded = with_body(encode_batch(&batch, model::LinkEncoding::Zstd), body.into());
+        if let Ok(Some(received_batch)) = decode_batch(&encoded) {
+            prop_assert_eq!(decoded_lines(&received_batch).len(), received_batch.raw_bytes());
         }
     }
 }
 
 #[test]
 fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_lines() {
-    let sender = Sender { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
-    let mut batch = two_parts(Encoding::Plain);
-    batch.replace(remote_write::tests::piece(&sender), true);
-    let header = |encoded: &Encoded, name| {
+    let sender = RemoteWriteSenderInfo { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
+    let mut batch = two_part_batch(BatchEncoding::Plain);
+    batch.replace_content(remote_write::tests::example_chunk(&sender), true);
+    let header = |encoded: &EncodedBatch, name| {
         let (_, value) = encoded.headers.iter().find(|(key, _)| *key == name).unwrap();
         value.clone()
     };
 
-    let request = sent(&batch, model::Encoding::RemoteWrite);
-    assert_eq!(&*header(&request, WIRE), "2");
-    assert_eq!(request.left_out, LeftOut::default());
-    assert_eq!(taken(&request).unwrap().unwrap().parts[0].body, batch.parts[0].body);
+    let request = encode_batch(&batch, model::LinkEncoding::RemoteWrite);
+    assert_eq!(&*header(&request, WIRE_VERSION_HEADER), "2");
+    assert_eq!(request.omitted, OmittedDataCounts::default());
+    assert_eq!(decode_batch(&request).unwrap().unwrap().parts[0].body, batch.parts[0].body);
 
-    let lines = sent(&batch, model::Encoding::Plain);
-    assert_eq!(&*header(&lines, WIRE), "1");
+    let lines = encode_batch(&batch, model::LinkEncoding::Plain);
+    assert_eq!(&*header(&lines, WIRE_VERSION_HEADER), "1");
     assert_eq!(&*lines.body, &b"f 1.5 1700000000.001"[..]);
-    assert_eq!(lines.left_out.histograms, 1);
+    assert_eq!(lines.omitted.histograms, 1);
 
-    for encoded in [lines, sent(&batch, model::Encoding::Zstd)] {
+    for encoded in [lines, encode_batch(&batch, model::LinkEncoding::Zstd)] {
         let mut chunk = Vec::new();
-        taken(&encoded).unwrap().unwrap().append_content(&mut chunk).unwrap();
-        assert_eq!(Ok(chunk), remote_write::from_lines(&sender, b"f 1.5 1700000000.001\n"));
+        decode_batch(&encoded).unwrap().unwrap().append_content(&mut chunk).unwrap();
+        assert_eq!(Ok(chunk), remote_write::chunk_from_lines(&sender, b"f 1.5 1700000000.001\n"));
     }
 }
 
 #[test]
 fn a_batch_that_came_in_an_encoded_frame_is_compressed_again() {
-    for original in [two_parts(Encoding::Zstd), two_parts(Encoding::Plain)] {
-        let encoded = encode_for_code(&original, "acme", "us-east").unwrap();
-        assert!(encoded.is_for_code && encoded.body == lines_of(&original));
+    for original in [two_part_batch(BatchEncoding::Zstd), two_part_batch(BatchEncoding::Plain)] {
+        let encoded = encode_for_series_codec(&original, "acme", "us-east").unwrap();
+        assert!(encoded.needs_encoded_frame && encoded.body == decoded_lines(&original));
 
-        let mut received_batch = taken(&encoded).unwrap().unwrap();
-        received_batch.forget_plain();
-        assert_eq!(received_batch.encoding, Encoding::Zstd);
+        let mut received_batch = decode_batch(&encoded).unwrap().unwrap();
+        received_batch.drop_plain_content();
+        assert_eq!(received_batch.encoding, BatchEncoding::Zstd);
         assert_eq!(received_batch.parts.len(), 2);
-        assert_eq!(lines_of(&received_batch), lines_of(&original));
+        assert_eq!(decoded_lines(&received_batch), decoded_lines(&original));
 
-        check_refused(Encoded { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
+        assert_rejected(EncodedBatch { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
     }
 }

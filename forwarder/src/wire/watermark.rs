@@ -20,53 +20,53 @@ use crate::batch::Epoch;
 pub use crate::batch::SendSeq;
 
 /// The name of the watermark header.
-pub const WATERMARK: &str = "packetboat-mark";
+pub const WATERMARK_HEADER: &str = "packetboat-mark";
 /// The capability name for watermark support.
-pub const WATERMARKS: &str = "marks";
-pub(crate) const SEND_SEQ: &str = "packetboat-ticket";
+pub const WATERMARK_CAPABILITY: &str = "marks";
+pub(crate) const SEND_SEQ_HEADER: &str = "packetboat-ticket";
 /// The maximum watermark size. In base64 it fits in ActiveMQ's 10 KiB header limit.
-pub const WATERMARK_BYTES_MAX: usize = 7 * 1024;
+pub const MAX_WATERMARK_BYTES: usize = 7 * 1024;
 /// The highest valid send sequence number. No run reaches it, and it keeps sums from overflowing.
-pub const SEND_SEQ_MAX: u64 = 1 << 48;
+pub const MAX_SEND_SEQ: u64 = 1 << 48;
 
-/// Encodes `watermark` as a [`WATERMARK`] header value.
-pub fn watermark_header(watermark: &[u8]) -> String {
+/// Encodes `watermark` as a [`WATERMARK_HEADER`] header value.
+pub fn encode_watermark_header(watermark: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(watermark)
 }
 
-/// Decodes a [`WATERMARK`] header value. The result is empty if the value is invalid.
-pub fn read_watermark(header: &[u8]) -> Bytes {
+/// Decodes a [`WATERMARK_HEADER`] header value. The result is empty if the value is invalid.
+pub fn decode_watermark_header(header: &[u8]) -> Bytes {
     match BASE64_URL_SAFE_NO_PAD.decode(header) {
-        Ok(watermark) if watermark.len() <= WATERMARK_BYTES_MAX => watermark.into(),
+        Ok(watermark) if watermark.len() <= MAX_WATERMARK_BYTES => watermark.into(),
         _ => Bytes::new(),
     }
 }
 
 /// The latest watermark messages of a backlog. There are several if the origins do not fit in one message.
-pub type Watermarks = Arc<[Bytes]>;
+pub type WatermarkMessages = Arc<[Bytes]>;
 
 /// Supplies the watermarks of one backlog to one connection. Each connection needs its own clone.
 #[derive(Debug, Clone, Default)]
-pub struct WatermarkFeed(Option<watch::Receiver<Watermarks>>);
+pub struct WatermarkFeed(Option<watch::Receiver<WatermarkMessages>>);
 
 impl WatermarkFeed {
     /// A feed that starts with the current `watermarks`.
-    pub fn of(watermarks: &watch::Sender<Watermarks>) -> Self {
+    pub fn subscribe(watermarks: &watch::Sender<WatermarkMessages>) -> Self {
         let mut receiver = watermarks.subscribe();
         receiver.mark_changed();
         Self(Some(receiver))
     }
 
     /// The current watermarks, even if they have been returned before.
-    pub(crate) fn latest(&self) -> Watermarks {
+    pub(crate) fn latest(&self) -> WatermarkMessages {
         match &self.0 {
             Some(receiver) => Arc::clone(&receiver.borrow()),
-            None => Watermarks::default(),
+            None => WatermarkMessages::default(),
         }
     }
 
     /// Waits for watermarks that this feed has not returned yet. Cancel-safe.
-    pub async fn next(&mut self) -> Watermarks {
+    pub async fn next(&mut self) -> WatermarkMessages {
         let Some(receiver) = &mut self.0 else { return pending().await };
         if receiver.changed().await.is_err() {
             // The publisher is gone, so no more watermarks will come.
@@ -89,7 +89,7 @@ impl SendSeq {
         let (run, number) = text.split_once(':')?;
         let run = Epoch::parse(run)?;
         let number = number.parse().ok()?;
-        if number > SEND_SEQ_MAX {
+        if number > MAX_SEND_SEQ {
             return None;
         }
 
@@ -99,12 +99,12 @@ impl SendSeq {
 
 /// Issues the send sequence numbers of one run. Clones share the counter.
 #[derive(Debug, Clone)]
-pub struct SendSequence {
+pub struct SendSeqCounter {
     run: Epoch,
     last: Arc<AtomicU64>,
 }
 
-impl SendSequence {
+impl SendSeqCounter {
     /// Begins a new run.
     pub fn new(run: Epoch) -> Self {
         Self { run, last: Arc::default() }
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn send_seqs_follow_each_other_and_survive_their_header() {
-        let send_seqs = SendSequence::new(Epoch([7; 16]));
+        let send_seqs = SendSeqCounter::new(Epoch([7; 16]));
         let first = send_seqs.next();
         let second = send_seqs.clone().next();
 
@@ -144,8 +144,8 @@ mod tests {
 
     #[test]
     fn each_connection_gets_the_present_watermarks_once() {
-        let watermarks = watch::Sender::new(Watermarks::from([Bytes::from("a")]));
-        let link = WatermarkFeed::of(&watermarks);
+        let watermarks = watch::Sender::new(WatermarkMessages::from([Bytes::from("a")]));
+        let link = WatermarkFeed::subscribe(&watermarks);
 
         for mut session in [link.clone(), link] {
             assert_eq!(session.next().now_or_never(), Some(watermarks.borrow().clone()));

@@ -21,7 +21,7 @@ const METRICS: [&str; 8] = [
 ];
 
 /// `count` lines as most producers write them. The agent stores them unchanged. Each has about 58 bytes.
-pub(crate) fn usual(count: usize) -> Vec<u8> {
+pub(crate) fn canonical_lines(count: usize) -> Vec<u8> {
     let mut lines = Vec::new();
     let mut rng = Rng::with_seed(1);
 
@@ -42,7 +42,7 @@ pub(crate) fn usual(count: usize) -> Vec<u8> {
 }
 
 /// Generates `count` lines in unusual formats. The agent normalizes nine out of ten, and rejects the tenth.
-pub(crate) fn odd(count: usize) -> Vec<u8> {
+pub(crate) fn unusual_lines(count: usize) -> Vec<u8> {
     let mut lines = Vec::new();
     for number in 0..count {
         let name = format!("bench.host{:04}.cpu.percent-user.c{number:06}", number / 10);
@@ -66,8 +66,8 @@ pub(crate) fn odd(count: usize) -> Vec<u8> {
 }
 
 /// A batch of usual lines in SENDs of `lines_per_send`, each with a receipt.
-pub(crate) fn sends(lines_per_send: usize) -> Vec<u8> {
-    let lines = usual(BATCH_LINES);
+pub(crate) fn send_frames(lines_per_send: usize) -> Vec<u8> {
+    let lines = canonical_lines(BATCH_LINES);
     let lines: Vec<&[u8]> = lines.split_inclusive(|&byte| byte == b'\n').collect();
 
     let mut bytes = Vec::new();

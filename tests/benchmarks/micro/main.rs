@@ -29,7 +29,7 @@
 #![expect(clippy::expect_used, reason = "an instrument that does not work ends at once and with its reason")]
 
 mod lines;
-mod store;
+mod spool_fixture;
 mod workloads;
 
 use std::hint::black_box;
@@ -37,7 +37,7 @@ use std::hint::black_box;
 use divan::Bencher;
 use divan::counter::ItemsCount;
 
-use crate::workloads::{ALL, Work, Workload};
+use crate::workloads::{MeasuredWork, WORKLOADS, Workload};
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -45,13 +45,14 @@ fn main() {
 
     match arguments[..] {
         ["names"] => {
-            for workload in &ALL {
+            for workload in &WORKLOADS {
                 println!("{workload} {}", workload.lines);
             }
         }
         ["once", name] => {
-            let workload = ALL.iter().find(|workload| workload.name == name).expect("one of `micro names`");
-            measured(&mut workload.prepared());
+            let workload =
+                WORKLOADS.iter().find(|workload| workload.name == name).expect("one of `micro names`");
+            measured(&mut workload.prepare_work());
         }
         _ => divan::main(),
     }
@@ -59,16 +60,16 @@ fn main() {
 
 /// Callgrind finds the work by the name of this function.
 #[inline(never)]
-fn measured(work: &mut Work) -> usize {
+fn measured(work: &mut MeasuredWork) -> usize {
     // `black_box` prevents a tail call, which would leave this function before the work begins.
     black_box(work())
 }
 
 // Each sample is one iteration. It prepares its own spool, and takes long enough for the clock.
-#[divan::bench(args = ALL, sample_size = 1)]
+#[divan::bench(args = WORKLOADS, sample_size = 1)]
 fn lines(bencher: Bencher<'_, '_>, workload: &Workload) {
     let lines = ItemsCount::new(workload.lines);
-    bencher.counter(lines).with_inputs(|| workload.prepared()).bench_local_refs(measured);
+    bencher.counter(lines).with_inputs(|| workload.prepare_work()).bench_local_refs(measured);
 }
 
 #[cfg(test)]
@@ -77,8 +78,8 @@ mod tests {
 
     #[test]
     fn every_workload_does_all_its_lines() {
-        for workload in ALL {
-            assert_eq!(measured(&mut workload.prepared()), workload.lines, "{workload}");
+        for workload in WORKLOADS {
+            assert_eq!(measured(&mut workload.prepare_work()), workload.lines, "{workload}");
         }
     }
 
@@ -87,6 +88,6 @@ mod tests {
         let recorded = include_str!("instructions.txt").lines();
         let recorded = recorded.filter(|line| !line.starts_with('#'));
         let recorded: Vec<&str> = recorded.filter_map(|line| line.split(' ').next()).collect();
-        assert_eq!(recorded, ALL.map(|workload| workload.name));
+        assert_eq!(recorded, WORKLOADS.map(|workload| workload.name));
     }
 }

@@ -5,64 +5,70 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
-use agent::ingest::route::Router;
-use agent::ingest::rules::Rules;
-use agent::metrics::Metrics;
-use agent::stomp::Settings;
-use agent::stomp::probe::Probe;
+use agent::ingest::route::LineRouter;
+use agent::ingest::rules::NodeRules;
+use agent::metrics::NodeMetrics;
+use agent::stomp::StompServerSettings;
+use agent::stomp::probe::SessionProbe;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
-use line::{Checked, check};
-use line::{Input, Sender};
+use line::{InputKind, SenderIdentity};
+use line::{ValidatedLines, validate_lines};
 use topology::Topology;
-use topology::model::Encoding;
+use topology::model::LinkEncoding;
 
 use crate::lines::{self, BATCH_LINES, QUEUE};
-use crate::store::{self, BATCHES, Store};
+use crate::spool_fixture::{self, BATCHES_PER_TRANSACTION, SpoolFixture};
 
 /// The work that is measured. It runs once and returns how many lines it processed.
-pub(crate) type Work = Box<dyn FnMut() -> usize>;
+pub(crate) type MeasuredWork = Box<dyn FnMut() -> usize>;
 
 /// One processing step.
 #[derive(Clone, Copy)]
 pub(crate) struct Workload {
     pub(crate) name: &'static str,
     pub(crate) lines: usize,
-    prepare: fn() -> Work,
+    prepare: fn() -> MeasuredWork,
 }
 
-const STORED_LINES: usize = BATCHES * BATCH_LINES;
+const STORED_LINES: usize = BATCHES_PER_TRANSACTION * BATCH_LINES;
 /// Less than a full batch.
 const INTAKE_LINES: usize = 900;
 
-pub(crate) const ALL: [Workload; 19] = [
-    workload("check-usual", BATCH_LINES, || checking(lines::usual(BATCH_LINES))),
-    workload("check-odd", BATCH_LINES, || checking(lines::odd(BATCH_LINES))),
-    workload("rules-idle", BATCH_LINES, || ruling("{ drop: none.** }")),
-    workload("rules-drop-all", BATCH_LINES, || ruling("{ drop: bench.** }")),
-    workload("rules-rename-all", BATCH_LINES, || ruling("{ rename: bench.*.**, to: $2.$1 }")),
-    workload("stomp-decode-500", BATCH_LINES, || decoding(500)),
-    workload("stomp-decode-1", BATCH_LINES, || decoding(1)),
-    workload("stomp-session-500", BATCH_LINES, || session(500)),
-    workload("stomp-session-1", BATCH_LINES, || session(1)),
-    workload("intake", INTAKE_LINES, || intake(1, INTAKE_LINES)),
-    workload("intake-known", INTAKE_LINES / 2, || intake(INTAKE_LINES / 2, INTAKE_LINES / 2)),
-    workload("seal", BATCH_LINES, sealing),
-    workload("commit", STORED_LINES, committing),
-    workload("lease", STORED_LINES, || leasing(Store::store)),
-    workload("lease-fresh", STORED_LINES, || leasing(Store::keep)),
-    workload("encode-plain", STORED_LINES, || encoding(Encoding::Plain, Store::store)),
-    workload("encode-plain-fresh", STORED_LINES, || encoding(Encoding::Plain, Store::keep)),
-    workload("encode-zstd", STORED_LINES, || encoding(Encoding::Zstd, Store::store)),
-    workload("confirm", STORED_LINES, confirming),
+pub(crate) const WORKLOADS: [Workload; 19] = [
+    workload("check-usual", BATCH_LINES, || prepare_validation(lines::canonical_lines(BATCH_LINES))),
+    workload("check-odd", BATCH_LINES, || prepare_validation(lines::unusual_lines(BATCH_LINES))),
+    workload("rules-idle", BATCH_LINES, || prepare_rules("{ drop: none.** }")),
+    workload("rules-drop-all", BATCH_LINES, || prepare_rules("{ drop: bench.** }")),
+    workload("rules-rename-all", BATCH_LINES, || prepare_rules("{ rename: bench.*.**, to: $2.$1 }")),
+    workload("stomp-decode-500", BATCH_LINES, || prepare_stomp_decode(500)),
+    workload("stomp-decode-1", BATCH_LINES, || prepare_stomp_decode(1)),
+    workload("stomp-session-500", BATCH_LINES, || prepare_stomp_session(500)),
+    workload("stomp-session-1", BATCH_LINES, || prepare_stomp_session(1)),
+    workload("intake", INTAKE_LINES, || prepare_intake(1, INTAKE_LINES)),
+    workload("intake-known", INTAKE_LINES / 2, || prepare_intake(INTAKE_LINES / 2, INTAKE_LINES / 2)),
+    workload("seal", BATCH_LINES, prepare_seal),
+    workload("commit", STORED_LINES, prepare_commit),
+    workload("lease", STORED_LINES, || prepare_lease(SpoolFixture::commit_uncached)),
+    workload("lease-fresh", STORED_LINES, || prepare_lease(SpoolFixture::commit_cached)),
+    workload("encode-plain", STORED_LINES, || {
+        prepare_encode(LinkEncoding::Plain, SpoolFixture::commit_uncached)
+    }),
+    workload("encode-plain-fresh", STORED_LINES, || {
+        prepare_encode(LinkEncoding::Plain, SpoolFixture::commit_cached)
+    }),
+    workload("encode-zstd", STORED_LINES, || {
+        prepare_encode(LinkEncoding::Zstd, SpoolFixture::commit_uncached)
+    }),
+    workload("confirm", STORED_LINES, prepare_confirm),
 ];
 
-const fn workload(name: &'static str, lines: usize, prepare: fn() -> Work) -> Workload {
+const fn workload(name: &'static str, lines: usize, prepare: fn() -> MeasuredWork) -> Workload {
     Workload { name, lines, prepare }
 }
 
 impl Workload {
-    pub(crate) fn prepared(&self) -> Work {
+    pub(crate) fn prepare_work(&self) -> MeasuredWork {
         (self.prepare)()
     }
 }
@@ -73,77 +79,77 @@ impl fmt::Display for Workload {
     }
 }
 
-fn checking(body: Vec<u8>) -> Work {
-    let mut checked = Checked::default();
-    again(move || {
+fn prepare_validation(body: Vec<u8>) -> MeasuredWork {
+    let mut checked = ValidatedLines::default();
+    warm_up(move || {
         checked.clear();
-        check(&body, 1_700_000_000, &mut checked);
-        checked.count() as usize + checked.refused.len()
+        validate_lines(&body, 1_700_000_000, &mut checked);
+        checked.valid_count() as usize + checked.rejected.len()
     })
 }
 
 /// Applies 49 rules that match nothing, followed by the `last` rule.
-fn ruling(last: &str) -> Work {
+fn prepare_rules(last: &str) -> MeasuredWork {
     let unmatched_rules: Vec<_> =
         (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
     let yaml = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", unmatched_rules.join(", "));
-    let rules = Rules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
+    let rules = NodeRules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
 
-    let mut batches = [Checked::default(), Checked::default()];
+    let mut batches = [ValidatedLines::default(), ValidatedLines::default()];
     for batch in &mut batches {
-        check(&lines::usual(BATCH_LINES), 0, batch);
+        validate_lines(&lines::canonical_lines(BATCH_LINES), 0, batch);
     }
 
     let mut batches = batches.into_iter();
-    again(move || {
+    warm_up(move || {
         let mut checked = batches.next().expect("it is done twice");
-        let lines = checked.count() as usize;
+        let lines = checked.valid_count() as usize;
         rules.apply(&mut checked);
         lines
     })
 }
 
-fn decoding(lines_per_send: usize) -> Work {
-    let mut probe = probe();
-    let bytes = lines::sends(lines_per_send);
-    again(move || probe.decode(&bytes) * lines_per_send)
+fn prepare_stomp_decode(lines_per_send: usize) -> MeasuredWork {
+    let mut probe = new_stomp_probe();
+    let bytes = lines::send_frames(lines_per_send);
+    warm_up(move || probe.decode_frames(&bytes) * lines_per_send)
 }
 
-fn session(lines_per_send: usize) -> Work {
-    let mut probe = probe();
-    let bytes = lines::sends(lines_per_send);
-    again(move || {
-        let (lines, receipt_bytes) = probe.take(&bytes);
+fn prepare_stomp_session(lines_per_send: usize) -> MeasuredWork {
+    let mut probe = new_stomp_probe();
+    let bytes = lines::send_frames(lines_per_send);
+    warm_up(move || {
+        let (lines, receipt_bytes) = probe.process_frames(&bytes);
         assert!(receipt_bytes > 0);
         lines as usize
     })
 }
 
-fn probe() -> Probe {
-    Probe::new(Settings::new("micro", "micro", vec![QUEUE.to_owned()]))
+fn new_stomp_probe() -> SessionProbe {
+    SessionProbe::new(StompServerSettings::new("micro", "micro", vec![QUEUE.to_owned()]))
 }
 
 /// Runs the work once before it is measured.
-fn again(mut work: impl FnMut() -> usize + 'static) -> Work {
+fn warm_up(mut work: impl FnMut() -> usize + 'static) -> MeasuredWork {
     work();
     Box::new(work)
 }
 
 /// Ingests one line for each of `series` series. The first `known` series have been seen before.
-fn intake(known: usize, series: usize) -> Work {
-    let (spool, spool_guard) = store::handle();
-    let metrics = Arc::new(Metrics::new().expect("metrics"));
-    let intake = Intake::new(Router::to_one_link(), spool, metrics, Clock::system(), None);
-    let sender = Sender { input: Input::Stomp, peer: "192.0.2.1".into() };
+fn prepare_intake(known: usize, series: usize) -> MeasuredWork {
+    let (spool, spool_guard) = spool_fixture::handle_without_thread();
+    let metrics = Arc::new(NodeMetrics::new().expect("metrics"));
+    let intake = Intake::new(LineRouter::with_one_link(), spool, metrics, Clock::system(), None);
+    let sender = SenderIdentity { input: InputKind::Stomp, peer: "192.0.2.1".into() };
 
     let checked = |count| {
-        let mut checked = Checked::default();
-        check(&lines::usual(count), 0, &mut checked);
+        let mut checked = ValidatedLines::default();
+        validate_lines(&lines::canonical_lines(count), 0, &mut checked);
         checked
     };
-    let ingest = move |checked: &mut Checked| {
-        let lines = checked.count() as usize;
-        let pending = intake.take(&sender, DEFAULT_QUEUE, checked).now_or_never();
+    let ingest = move |checked: &mut ValidatedLines| {
+        let lines = checked.valid_count() as usize;
+        let pending = intake.accept_without_backpressure(&sender, DEFAULT_QUEUE, checked).now_or_never();
         black_box(pending.expect("it does not wait while no batch is full"));
         lines
     };
@@ -156,10 +162,10 @@ fn intake(known: usize, series: usize) -> Work {
     })
 }
 
-fn sealing() -> Work {
-    black_box(store::batch().seal(0));
+fn prepare_seal() -> MeasuredWork {
+    black_box(spool_fixture::full_batch().seal(0));
 
-    let mut batch = Some(store::batch());
+    let mut batch = Some(spool_fixture::full_batch());
     Box::new(move || {
         let batch = batch.take().expect("it is done once");
         let lines = batch.lines as usize;
@@ -168,44 +174,44 @@ fn sealing() -> Work {
     })
 }
 
-fn committing() -> Work {
-    let mut store = Store::used();
+fn prepare_commit() -> MeasuredWork {
+    let mut store = SpoolFixture::warmed_up();
     Box::new(move || store.commit())
 }
 
-fn leasing(commit: fn(&mut Store)) -> Work {
-    let mut store = Store::used();
+fn prepare_lease(commit: fn(&mut SpoolFixture)) -> MeasuredWork {
+    let mut store = SpoolFixture::warmed_up();
     commit(&mut store);
-    Box::new(move || black_box(store.lease()).iter().map(store::lines).sum())
+    Box::new(move || black_box(store.lease_all()).iter().map(spool_fixture::line_count).sum())
 }
 
-fn encoding(form: Encoding, commit: fn(&mut Store)) -> Work {
-    let mut store = Store::used();
+fn prepare_encode(form: LinkEncoding, commit: fn(&mut SpoolFixture)) -> MeasuredWork {
+    let mut store = SpoolFixture::warmed_up();
     commit(&mut store);
-    let mut leased = store.lease();
+    let mut leased = store.lease_all();
 
     // Use a fixed epoch, because the instruction count for formatting a random epoch depends on its digits.
     for lease in &mut leased {
-        if let Some(origin) = &mut lease.batch.label {
+        if let Some(origin) = &mut lease.batch.origin {
             origin.epoch = Epoch([0xab; 16]);
         }
     }
 
-    again(move || {
+    warm_up(move || {
         let line_counts = leased.iter().map(|leased| {
             black_box(wire::encode(&leased.batch, "micro", "micro", form).expect("what was sealed"));
-            store::lines(leased)
+            spool_fixture::line_count(leased)
         });
         line_counts.sum()
     })
 }
 
-fn confirming() -> Work {
-    let mut store = Store::used();
-    store.store();
-    let leased = store.lease();
+fn prepare_confirm() -> MeasuredWork {
+    let mut store = SpoolFixture::warmed_up();
+    store.commit_uncached();
+    let leased = store.lease_all();
     Box::new(move || {
         store.confirm(&leased);
-        leased.iter().map(store::lines).sum()
+        leased.iter().map(spool_fixture::line_count).sum()
     })
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use memchr::{memchr, memmem};
 
 use crate::lines::count_body_lines;
-use crate::producer::{Sent, connect, open_session};
+use crate::producer::{TransferStats, connect, open_session};
 
 /// The maximum number of unacknowledged messages.
 const PREFETCH: usize = 256;
@@ -18,7 +18,7 @@ const READ_BYTES: usize = 1024 * 1024;
 
 /// Consumes messages until `lines` lines have arrived. The elapsed time runs from the first message to the
 /// last.
-pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<Sent> {
+pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<TransferStats> {
     let mut connection = connect(broker)?;
     open_session(&mut connection)?;
     write!(connection, "SUBSCRIBE\nid:0\ndestination:{queue}\nack:client\nprefetch-count:{PREFETCH}\n\n\0")?;
@@ -36,7 +36,7 @@ pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<Sen
 
         let mut parsed_bytes = 0;
         let mut acks = Vec::new();
-        while let Some(Frame { head, body, length }) = frame(&buffer[parsed_bytes..filled])? {
+        while let Some(ConsumedFrame { head, body, length }) = parse_frame(&buffer[parsed_bytes..filled])? {
             ensure!(
                 head.starts_with(b"MESSAGE\n"),
                 "a MESSAGE was due, but there came {}",
@@ -46,7 +46,7 @@ pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<Sen
             received_lines += count_body_lines(body);
 
             if messages % MESSAGES_PER_ACK == 0 || received_lines >= lines {
-                let id = header(head, b"\nack:").context("a MESSAGE without an ack")?;
+                let id = header_value(head, b"\nack:").context("a MESSAGE without an ack")?;
                 acks.extend_from_slice(b"ACK\nid:");
                 acks.extend_from_slice(id);
                 acks.extend_from_slice(b"\n\n\0");
@@ -64,17 +64,17 @@ pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<Sen
 
     let elapsed =
         first_message_at.map_or_else(Default::default, |first_message_at| first_message_at.elapsed());
-    leave(&mut connection, &mut buffer[..READ_BYTES])?;
-    Ok(Sent { lines: received_lines, elapsed, cpu_seconds: 0.0 })
+    disconnect(&mut connection, &mut buffer[..READ_BYTES])?;
+    Ok(TransferStats { lines: received_lines, elapsed, cpu_seconds: 0.0 })
 }
 
 /// Consumes and discards all `lines` lines of a queue.
-pub(crate) fn empty(broker: SocketAddr, queue: &str, lines: u64) -> Result<()> {
+pub(crate) fn drain_queue(broker: SocketAddr, queue: &str, lines: u64) -> Result<()> {
     consume(broker, queue, lines).map(drop)
 }
 
 /// Sends DISCONNECT and waits for its receipt, which confirms that the broker has processed the last ACK.
-fn leave(connection: &mut std::net::TcpStream, buffer: &mut [u8]) -> Result<()> {
+fn disconnect(connection: &mut std::net::TcpStream, buffer: &mut [u8]) -> Result<()> {
     connection.write_all(b"DISCONNECT\nreceipt:bye\n\n\0")?;
 
     let mut response = Vec::new();
@@ -91,7 +91,7 @@ fn leave(connection: &mut std::net::TcpStream, buffer: &mut [u8]) -> Result<()> 
     Ok(())
 }
 
-struct Frame<'a> {
+struct ConsumedFrame<'a> {
     head: &'a [u8],
     body: &'a [u8],
     /// The length of the frame in bytes, from the blank lines before it to its NUL.
@@ -99,14 +99,14 @@ struct Frame<'a> {
 }
 
 /// The first frame in `bytes`, or `None` while it is incomplete.
-fn frame(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
+fn parse_frame(bytes: &[u8]) -> Result<Option<ConsumedFrame<'_>>> {
     let head_start = bytes.iter().take_while(|&&byte| byte == b'\n' || byte == b'\r').count();
     let Some(head_length) = memmem::find(&bytes[head_start..], b"\n\n") else { return Ok(None) };
     let head = &bytes[head_start..head_start + head_length + 1];
 
     let body_start = head_start + head_length + 2;
     let rest = &bytes[body_start..];
-    let body_length = match header(head, b"\ncontent-length:") {
+    let body_length = match header_value(head, b"\ncontent-length:") {
         Some(length) => Some(std::str::from_utf8(length)?.parse::<usize>()?),
         None => memchr(0, rest),
     };
@@ -114,14 +114,14 @@ fn frame(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
     match body_length {
         // The frame is complete once the NUL after its body has arrived.
         Some(length) if rest.len() > length => {
-            Ok(Some(Frame { head, body: &rest[..length], length: body_start + length + 1 }))
+            Ok(Some(ConsumedFrame { head, body: &rest[..length], length: body_start + length + 1 }))
         }
         _ => Ok(None),
     }
 }
 
 /// The value of a header, still escaped.
-fn header<'a>(head: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
+fn header_value<'a>(head: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
     let value = &head[memmem::find(head, key)? + key.len()..];
     value.split(|&byte| byte == b'\n').next()
 }
@@ -134,10 +134,10 @@ mod tests {
     fn a_frame_is_read_once_it_is_complete() {
         let bytes = b"\nMESSAGE\nack:7\\c1\ncontent-length:3\n\na\0b\0next";
         for cut in 0..bytes.len() - 4 {
-            assert!(frame(&bytes[..cut]).unwrap().is_none(), "cut at {cut}");
+            assert!(parse_frame(&bytes[..cut]).unwrap().is_none(), "cut at {cut}");
         }
-        let Frame { head, body, length } = frame(bytes).unwrap().unwrap();
-        assert_eq!((header(head, b"\nack:"), body), (Some(&b"7\\c1"[..]), &b"a\0b"[..]));
+        let ConsumedFrame { head, body, length } = parse_frame(bytes).unwrap().unwrap();
+        assert_eq!((header_value(head, b"\nack:"), body), (Some(&b"7\\c1"[..]), &b"a\0b"[..]));
         assert_eq!(&bytes[length..], b"next");
     }
 }

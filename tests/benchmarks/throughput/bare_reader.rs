@@ -7,19 +7,19 @@ use std::thread;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
-use crate::lines::Payload;
-use crate::producer::{self, Sent};
+use crate::lines::BenchPayload;
+use crate::producer::{self, TransferStats};
 use crate::usage::cpu_seconds_of_this_thread;
 
 const READ_BYTES: usize = 64 * 1024;
 
 /// Sends at least `lines` lines of `payload` to the reader. The CPU time in the result is the reader's.
-pub(crate) fn measure(payload: &Payload, lines: usize) -> Result<Sent> {
+pub(crate) fn measure_loopback(payload: &BenchPayload, lines: usize) -> Result<TransferStats> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port for the reader")?;
     let address = listener.local_addr()?;
     let reader = thread::spawn(move || count_lines(&listener));
 
-    let mut sent = producer::plaintext(address, payload, lines)?;
+    let mut sent = producer::send_plaintext(address, payload, lines)?;
     let (counted, cpu_seconds) = reader.join().map_err(|_| anyhow!("the reader panicked"))??;
     ensure!(counted == sent.lines, "the reader counted {counted} of {} lines", sent.lines);
 

@@ -7,27 +7,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ::tests::wait::{until, when};
+use ::tests::wait::{ok_if, poll_until};
 use anyhow::{Context as _, Result};
 
 const READ_BYTES: usize = 256 * 1024;
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(300);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A stub that listens until it is dropped.
-pub(crate) struct Graphite {
+pub(crate) struct CountingGraphite {
     address: SocketAddr,
-    counts: Arc<Mutex<Counts>>,
+    counts: Arc<Mutex<LineArrivalStats>>,
     stopped: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct LineArrivalStats {
     lines: u64,
-    first: Option<Instant>,
-    last: Option<Instant>,
+    first_read_at: Option<Instant>,
+    last_read_at: Option<Instant>,
 }
 
-impl Graphite {
+impl CountingGraphite {
     pub(crate) fn start() -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port for a Graphite")?;
         let graphite =
@@ -39,7 +39,7 @@ impl Graphite {
             for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)).flatten() {
                 let counts = Arc::clone(&counts);
                 // An error only means that the connection has no more lines.
-                thread::spawn(move || count(connection, &counts).ok());
+                thread::spawn(move || count_lines(connection, &counts).ok());
             }
         });
 
@@ -52,20 +52,20 @@ impl Graphite {
 
     /// Waits until `lines` lines have arrived. Returns the time between the first read and the last.
     pub(crate) fn wait_for_lines(&self, lines: u64) -> Duration {
-        until(ARRIVAL_LIMIT, "all lines at the Graphite", || {
+        poll_until(ARRIVAL_TIMEOUT, "all lines at the Graphite", || {
             let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-            when(counts.lines >= lines, format!("{} of {lines}", counts.lines))
+            ok_if(counts.lines >= lines, format!("{} of {lines}", counts.lines))
         });
 
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        match (counts.first, counts.last) {
+        match (counts.first_read_at, counts.last_read_at) {
             (Some(first), Some(last)) => last - first,
             _ => Duration::ZERO,
         }
     }
 }
 
-impl Drop for Graphite {
+impl Drop for CountingGraphite {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
         // Wake the accept thread so that it exits. An error means that it has already exited.
@@ -73,7 +73,7 @@ impl Drop for Graphite {
     }
 }
 
-fn count(mut connection: TcpStream, counts: &Mutex<Counts>) -> Result<()> {
+fn count_lines(mut connection: TcpStream, counts: &Mutex<LineArrivalStats>) -> Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let read = connection.read(&mut buffer)?;
@@ -85,7 +85,7 @@ fn count(mut connection: TcpStream, counts: &Mutex<Counts>) -> Result<()> {
         let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         counts.lines += lines;
-        counts.first.get_or_insert(now);
-        counts.last = Some(now);
+        counts.first_read_at.get_or_insert(now);
+        counts.last_read_at = Some(now);
     }
 }

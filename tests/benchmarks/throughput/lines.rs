@@ -6,13 +6,13 @@ use std::io::Write as _;
 const HOSTS: usize = 500;
 const FIRST_TIMESTAMP: usize = 1_700_000_000;
 /// The approximate size of one write.
-const PIECE_BYTES: usize = 128 * 1024;
+const CHUNK_BYTES: usize = 128 * 1024;
 /// The destination of messages, unless another queue is given.
 pub(crate) const QUEUE: &str = "/queue/graphite";
 
 /// How the values of a metric change.
 #[derive(Clone, Copy)]
-enum Kind {
+enum ValuePattern {
     /// Anywhere between 0 and 100, with three decimals.
     Percent,
     /// Grows, with a different step for each series.
@@ -25,27 +25,27 @@ enum Kind {
     Zero,
 }
 
-const METRICS: [(&str, Kind); 20] = [
-    ("cpu.percent-user", Kind::Percent),
-    ("cpu.percent-system", Kind::Percent),
-    ("cpu.percent-idle", Kind::Percent),
-    ("load.shortterm", Kind::Percent),
-    ("load.midterm", Kind::Percent),
-    ("df.root.percent-used", Kind::Percent),
-    ("memory.used", Kind::Bytes),
-    ("memory.cached", Kind::Bytes),
-    ("memory.free", Kind::Bytes),
-    ("swap.used", Kind::Zero),
-    ("processes.blocked", Kind::Zero),
-    ("disk.vda.read-ops", Kind::Counter),
-    ("disk.vda.write-ops", Kind::Counter),
-    ("disk.vda.io-time", Kind::Counter),
-    ("net.eth0.rx-octets", Kind::Counter),
-    ("net.eth0.tx-octets", Kind::Counter),
-    ("net.eth0.rx-packets", Kind::Counter),
-    ("net.eth0.tx-packets", Kind::Counter),
-    ("uptime.seconds", Kind::Counter),
-    ("tcp.conns-estab", Kind::Small),
+const METRICS: [(&str, ValuePattern); 20] = [
+    ("cpu.percent-user", ValuePattern::Percent),
+    ("cpu.percent-system", ValuePattern::Percent),
+    ("cpu.percent-idle", ValuePattern::Percent),
+    ("load.shortterm", ValuePattern::Percent),
+    ("load.midterm", ValuePattern::Percent),
+    ("df.root.percent-used", ValuePattern::Percent),
+    ("memory.used", ValuePattern::Bytes),
+    ("memory.cached", ValuePattern::Bytes),
+    ("memory.free", ValuePattern::Bytes),
+    ("swap.used", ValuePattern::Zero),
+    ("processes.blocked", ValuePattern::Zero),
+    ("disk.vda.read-ops", ValuePattern::Counter),
+    ("disk.vda.write-ops", ValuePattern::Counter),
+    ("disk.vda.io-time", ValuePattern::Counter),
+    ("net.eth0.rx-octets", ValuePattern::Counter),
+    ("net.eth0.tx-octets", ValuePattern::Counter),
+    ("net.eth0.rx-packets", ValuePattern::Counter),
+    ("net.eth0.tx-packets", ValuePattern::Counter),
+    ("uptime.seconds", ValuePattern::Counter),
+    ("tcp.conns-estab", ValuePattern::Small),
 ];
 const SERIES: usize = HOSTS * METRICS.len();
 /// A name ends in the number of its series.
@@ -53,20 +53,20 @@ const SERIES_DIGITS: usize = 6;
 
 /// Bytes that are written in chunks. Each chunk consists of whole messages, or of whole lines in plaintext.
 #[derive(Debug)]
-pub(crate) struct Payload {
+pub(crate) struct BenchPayload {
     bytes: Vec<u8>,
-    pieces: Vec<Piece>,
+    chunks: Vec<PayloadChunk>,
     lines_per_message: usize,
 }
 
 /// The part of a payload that goes into one write.
 #[derive(Debug, Clone, Copy)]
-struct Piece {
+struct PayloadChunk {
     end: usize,
     messages: usize,
 }
 
-impl Payload {
+impl BenchPayload {
     /// `lines` lines of plaintext.
     pub(crate) fn plaintext(lines: usize) -> Self {
         Self::new(1, lines, append_line)
@@ -74,17 +74,17 @@ impl Payload {
 
     /// `lines` lines in SENDs of `lines_per_message`, each with a receipt.
     pub(crate) fn stomp(lines: usize, lines_per_message: usize) -> Self {
-        Self::stomp_to(QUEUE, lines, lines_per_message)
+        Self::stomp_for_queue(QUEUE, lines, lines_per_message)
     }
 
-    /// As [`Payload::stomp`], to the queue of a broker.
-    pub(crate) fn stomp_to(queue: &str, lines: usize, lines_per_message: usize) -> Self {
+    /// As [`BenchPayload::stomp`], to the queue of a broker.
+    pub(crate) fn stomp_for_queue(queue: &str, lines: usize, lines_per_message: usize) -> Self {
         Self::new(lines_per_message, lines / lines_per_message, |number, buffer| {
             let mut body = Vec::new();
             for line in number * lines_per_message..(number + 1) * lines_per_message {
                 append_line(line, &mut body);
             }
-            append_send_to(queue, number, &body, buffer);
+            append_send_frame(queue, number, &body, buffer);
         })
     }
 
@@ -97,12 +97,12 @@ impl Payload {
 
     /// The average over the whole payload.
     pub(crate) fn bytes_per_line(&self) -> f64 {
-        let messages: usize = self.pieces.iter().map(|chunk| chunk.messages).sum();
+        let messages: usize = self.chunks.iter().map(|chunk| chunk.messages).sum();
         self.bytes.len() as f64 / (messages * self.lines_per_message) as f64
     }
 
     fn new(lines_per_message: usize, messages: usize, append: impl Fn(usize, &mut Vec<u8>)) -> Self {
-        let mut payload = Self { bytes: Vec::new(), pieces: Vec::new(), lines_per_message };
+        let mut payload = Self { bytes: Vec::new(), chunks: Vec::new(), lines_per_message };
         let mut chunk_start = 0;
         let mut chunk_messages = 0;
 
@@ -112,8 +112,8 @@ impl Payload {
 
             let end = payload.bytes.len();
             let is_last = number + 1 == messages;
-            if end - chunk_start >= PIECE_BYTES || is_last {
-                payload.pieces.push(Piece { end, messages: chunk_messages });
+            if end - chunk_start >= CHUNK_BYTES || is_last {
+                payload.chunks.push(PayloadChunk { end, messages: chunk_messages });
                 chunk_start = end;
                 chunk_messages = 0;
             }
@@ -129,10 +129,10 @@ impl Payload {
 
     /// Repeats the chunks until they have at least `lines` lines in total. Each chunk comes with its number
     /// of messages.
-    pub(crate) fn pieces(&self, lines: usize) -> impl Iterator<Item = (&[u8], usize)> {
-        let ends = self.pieces.iter().map(|chunk| chunk.end);
+    pub(crate) fn chunks(&self, lines: usize) -> impl Iterator<Item = (&[u8], usize)> {
+        let ends = self.chunks.iter().map(|chunk| chunk.end);
         let starts = std::iter::once(0).chain(ends);
-        let mut chunks = starts.zip(&self.pieces).cycle();
+        let mut chunks = starts.zip(&self.chunks).cycle();
         let mut remaining_messages = lines.div_ceil(self.lines_per_message);
 
         std::iter::from_fn(move || {
@@ -161,7 +161,7 @@ pub(crate) fn count_body_lines(body: &[u8]) -> u64 {
     }
 }
 
-pub(crate) fn append_send_to(queue: &str, number: usize, body: &[u8], buffer: &mut Vec<u8>) {
+pub(crate) fn append_send_frame(queue: &str, number: usize, body: &[u8], buffer: &mut Vec<u8>) {
     let length = body.len();
     let head =
         format!("SEND\ndestination:{queue}\npersistent:true\nreceipt:{number}\ncontent-length:{length}\n\n");
@@ -176,13 +176,15 @@ pub(crate) fn append_line(number: usize, buffer: &mut Vec<u8>) {
     let tick = number / SERIES;
     let (name, kind) = METRICS[series % METRICS.len()];
 
-    let noise = mixed(number);
+    let noise = splitmix_hash(number);
     let value = match kind {
-        Kind::Percent => format!("{}.{:03}", noise / 1000 % 100, noise % 1000),
-        Kind::Counter => (series * 7919 + tick * (series % 977 + 1) * 10 + noise % 8).to_string(),
-        Kind::Bytes => (4_000_000_000 + mixed(series) % 1_000_000 * 1000 + noise % 10_000).to_string(),
-        Kind::Small => (100 + noise % 64).to_string(),
-        Kind::Zero => "0".to_owned(),
+        ValuePattern::Percent => format!("{}.{:03}", noise / 1000 % 100, noise % 1000),
+        ValuePattern::Counter => (series * 7919 + tick * (series % 977 + 1) * 10 + noise % 8).to_string(),
+        ValuePattern::Bytes => {
+            (4_000_000_000 + splitmix_hash(series) % 1_000_000 * 1000 + noise % 10_000).to_string()
+        }
+        ValuePattern::Small => (100 + noise % 64).to_string(),
+        ValuePattern::Zero => "0".to_owned(),
     };
 
     let host = series / METRICS.len();
@@ -212,7 +214,7 @@ fn append_tagged_line(number: usize, value: f64, buffer: &mut Vec<u8>) {
     let pod = series / NAMES.len();
     let service = pod % 40;
     let node = pod % 97;
-    let instance = mixed(pod) % 0x1_0000_0000;
+    let instance = splitmix_hash(pod) % 0x1_0000_0000;
     let timestamp = FIRST_TIMESTAMP + tick;
 
     writeln!(
@@ -227,21 +229,21 @@ fn append_tagged_line(number: usize, value: f64, buffer: &mut Vec<u8>) {
 }
 
 /// Recovers the number that was passed to [`append_line`] to generate this line.
-pub(crate) fn number_of(line: &[u8]) -> Option<usize> {
+pub(crate) fn parse_line_number(line: &[u8]) -> Option<usize> {
     let name_end = memchr::memchr(b' ', line)?;
     let timestamp_at = memchr::memrchr(b' ', line)? + 1;
-    number_of_point(&line[..name_end], digits(&line[timestamp_at..])?)
+    line_number_of_sample(&line[..name_end], parse_digits(&line[timestamp_at..])?)
 }
 
-/// As [`number_of`], for a name and a timestamp that are already parsed.
-pub(crate) fn number_of_point(name: &[u8], timestamp: usize) -> Option<usize> {
+/// As [`parse_line_number`], for a name and a timestamp that are already parsed.
+pub(crate) fn line_number_of_sample(name: &[u8], timestamp: usize) -> Option<usize> {
     let series_start = name.len().checked_sub(SERIES_DIGITS)?;
-    let series = digits(name.get(series_start..)?)?;
+    let series = parse_digits(name.get(series_start..)?)?;
     let tick = timestamp.checked_sub(FIRST_TIMESTAMP)?;
     Some(tick * SERIES + series)
 }
 
-fn digits(text: &[u8]) -> Option<usize> {
+fn parse_digits(text: &[u8]) -> Option<usize> {
     let mut number = 0;
     for byte in text {
         if !byte.is_ascii_digit() {
@@ -253,7 +255,7 @@ fn digits(text: &[u8]) -> Option<usize> {
 }
 
 /// Hashes a number with the splitmix64 finalizer.
-fn mixed(number: usize) -> usize {
+fn splitmix_hash(number: usize) -> usize {
     let mut bits = (number as u64).wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -265,9 +267,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_hold_whole_lines_and_enough_of_them() {
-        let payload = Payload::plaintext(10_000);
-        let chunks: Vec<_> = payload.pieces(25_000).collect();
+    fn chunks_hold_whole_lines_and_enough_of_them() {
+        let payload = BenchPayload::plaintext(10_000);
+        let chunks: Vec<_> = payload.chunks(25_000).collect();
         let lines: usize = chunks.iter().map(|(_, lines)| lines).sum();
         assert!((25_000..30_000).contains(&lines), "{lines}");
         for (bytes, lines) in chunks {
@@ -278,14 +280,14 @@ mod tests {
 
     #[test]
     fn a_line_is_as_long_as_those_of_a_real_fleet() {
-        let payload = Payload::plaintext(SERIES);
+        let payload = BenchPayload::plaintext(SERIES);
         let bytes = payload.bytes.len() / SERIES;
         assert!((55..=62).contains(&bytes), "{bytes} bytes a line");
     }
 
     #[test]
     fn a_tagged_line_is_long() {
-        let bytes = Payload::tagged(100).bytes_per_line();
+        let bytes = BenchPayload::tagged(100).bytes_per_line();
         assert!((200.0..300.0).contains(&bytes), "{bytes} bytes a line");
     }
 
@@ -294,16 +296,16 @@ mod tests {
         for number in [0, 1, SERIES - 1, SERIES, 3 * SERIES + 77] {
             let mut line = Vec::new();
             append_line(number, &mut line);
-            assert_eq!(number_of(line.trim_ascii_end()), Some(number));
+            assert_eq!(parse_line_number(line.trim_ascii_end()), Some(number));
         }
         for line in ["", "a b", "bench.c000001 1 x", "short 1 1700000000", "bench.c000001 1 1699999999"] {
-            assert_eq!(number_of(line.as_bytes()), None, "{line}");
+            assert_eq!(parse_line_number(line.as_bytes()), None, "{line}");
         }
     }
 
     #[test]
     fn a_message_is_a_frame_with_its_lines() {
-        let payload = Payload::stomp(4, 2);
+        let payload = BenchPayload::stomp(4, 2);
         let frames: Vec<_> = payload.bytes.split_inclusive(|&byte| byte == 0).collect();
         assert_eq!(frames.len(), 2);
 

@@ -1,6 +1,6 @@
 //! Benchmarks the agent's throughput and resource usage. `tests/bench` runs this program.
 //!
-//! Each scenario in [`rows`] adds its results to a [`report::Report`], which compares the results of all runs with
+//! Each scenario in [`rows`] adds its results to a [`report::BenchReport`], which compares the results of all runs with
 //! their targets and prints a table or JSON lines.
 //!
 //! The baseline ("yardstick" in the output) is [`simplest_spool`], running as a separate process. It receives the same
@@ -13,21 +13,21 @@
 )]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress of a command")]
 
+mod agent_under_test;
 mod bare_consumer;
 mod bare_reader;
 mod graphite;
+mod latency_probes;
 mod lines;
 mod machine;
 mod paced;
+mod process_under_test;
 mod producer;
 mod report;
 mod rivals;
 mod rows;
 mod settings;
 mod simplest_spool;
-mod spool;
-mod subject;
-mod timed_lines;
 mod upstream;
 mod usage;
 
@@ -37,49 +37,54 @@ use std::time::Instant;
 use anyhow::{Result, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 
-use crate::machine::Machine;
-use crate::report::Report;
-use crate::rows::Row;
-use crate::settings::{Bench, Settings};
+use crate::machine::MachineInfo;
+use crate::report::BenchReport;
+use crate::rows::BenchScenario;
+use crate::settings::{BenchContext, BenchOptions};
 
 /// Measures the agent on loopback.
 #[derive(Debug, Parser)]
 #[command(name = "tests/bench", args_conflicts_with_subcommands = true)]
-struct Arguments {
+struct BenchArgs {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<BenchCommand>,
     #[command(flatten)]
-    settings: Settings,
+    settings: BenchOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
-    Rivals(rivals::Settings),
+enum BenchCommand {
+    Rivals(rivals::RivalOptions),
     /// Runs the baseline spool.
     #[command(hide = true)]
-    SimplestSpool(simplest_spool::Options),
+    SimplestSpool(simplest_spool::BaselineOptions),
 }
 
 fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+    let arguments = BenchArgs::parse();
     match &arguments.command {
-        None => measure(arguments.settings),
-        Some(Command::Rivals(settings)) => rivals::measure_all(settings),
-        Some(Command::SimplestSpool(options)) => simplest_spool::run(options),
+        None => run_benchmarks(arguments.settings),
+        Some(BenchCommand::Rivals(settings)) => rivals::measure_all(settings),
+        Some(BenchCommand::SimplestSpool(options)) => simplest_spool::run(options),
     }
 }
 
-fn measure(settings: Settings) -> Result<()> {
+fn run_benchmarks(settings: BenchOptions) -> Result<()> {
     let start = Instant::now();
-    let machine = Machine::seen(&settings);
-    let bench = Bench::new(settings);
-    let rows: Vec<&Row> = rows::ALL.iter().filter(|row| bench.settings.wants(row)).collect();
-    ensure!(!rows.is_empty(), "no row's name contains that; there are: {}", rows::names().join(", "));
+    let machine = MachineInfo::detect(&settings);
+    let bench = BenchContext::new(settings);
+    let rows: Vec<&BenchScenario> =
+        rows::SCENARIOS.iter().filter(|row| bench.settings.is_selected(row)).collect();
+    ensure!(
+        !rows.is_empty(),
+        "no row's name contains that; there are: {}",
+        rows::scenario_names().join(", ")
+    );
 
-    let mut report = Report::default();
+    let mut report = BenchReport::default();
     let mut failures = 0;
     for run in 1..=bench.settings.runs.get() {
-        for row in rows.iter().filter(|row| run <= row.runs_max) {
+        for row in rows.iter().filter(|row| run <= row.max_runs) {
             eprint!("run {run} of {}: {} ... ", bench.settings.runs, row.name);
             let start = Instant::now();
             match measure_row(row, &bench, &mut report) {
@@ -93,9 +98,9 @@ fn measure(settings: Settings) -> Result<()> {
     }
 
     if bench.settings.json {
-        println!("{}\n{}", machine.took(start.elapsed()).json_line(), report.json_lines());
+        println!("{}\n{}", machine.with_duration(start.elapsed()).json_line(), report.json_lines());
     } else {
-        println!("{}", report.table());
+        println!("{}", report.format_table());
     }
 
     if failures > 0 {
@@ -105,7 +110,7 @@ fn measure(settings: Settings) -> Result<()> {
 }
 
 /// Measures one row. A panic becomes an error, so that the other rows still run.
-fn measure_row(row: &Row, bench: &Bench, report: &mut Report) -> Result<()> {
+fn measure_row(row: &BenchScenario, bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
     let outcome = catch_unwind(AssertUnwindSafe(|| (row.measure)(bench, report)));
     outcome.unwrap_or_else(|_| Err(anyhow!("it panicked")))
 }

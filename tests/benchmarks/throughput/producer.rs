@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
-use crate::lines::Payload;
+use crate::lines::BenchPayload;
 
 /// How long a producer waits for the receiver.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of unacknowledged lines, large enough to fill the next group commit while the current one runs.
 const WINDOW_LINES: usize = 200_000;
-const ELAPSED_MIN: Duration = Duration::from_millis(1);
+const MIN_ELAPSED: Duration = Duration::from_millis(1);
 /// The maximum number of messages in flight without a receipt.
 const WINDOW_MESSAGES: usize = 20_000;
 
 /// How many lines were transferred, and how long that took.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sent {
+pub(crate) struct TransferStats {
     pub(crate) lines: u64,
     pub(crate) elapsed: Duration,
     /// The CPU time of the receiver.
     pub(crate) cpu_seconds: f64,
 }
 
-impl Sent {
+impl TransferStats {
     /// Lines that arrive in a single read take no measurable time, so the rate assumes at least
-    /// `ELAPSED_MIN`.
-    pub(crate) fn per_second(&self) -> f64 {
-        self.lines_f64() / self.elapsed.max(ELAPSED_MIN).as_secs_f64()
+    /// `MIN_ELAPSED`.
+    pub(crate) fn lines_per_second(&self) -> f64 {
+        self.lines_f64() / self.elapsed.max(MIN_ELAPSED).as_secs_f64()
     }
 
     pub(crate) fn cpu_seconds_per_million(&self) -> f64 {
@@ -44,12 +44,12 @@ impl Sent {
 }
 
 /// Writes at least `lines` lines in plaintext, half-closes, and waits for the receiver's FIN.
-pub(crate) fn plaintext(to: SocketAddr, payload: &Payload, lines: usize) -> Result<Sent> {
+pub(crate) fn send_plaintext(to: SocketAddr, payload: &BenchPayload, lines: usize) -> Result<TransferStats> {
     let mut stream = connect(to)?;
 
     let start = Instant::now();
     let mut sent_lines = 0;
-    for (bytes, lines) in payload.pieces(lines) {
+    for (bytes, lines) in payload.chunks(lines) {
         stream.write_all(bytes)?;
         sent_lines += lines as u64;
     }
@@ -57,19 +57,19 @@ pub(crate) fn plaintext(to: SocketAddr, payload: &Payload, lines: usize) -> Resu
     stream.shutdown(Shutdown::Write)?;
     let response_bytes = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
     ensure!(response_bytes == 0, "a plaintext receiver answered by bytes");
-    Ok(Sent { lines: sent_lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
+    Ok(TransferStats { lines: sent_lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
 }
 
 /// Sends at least `lines` lines in SENDs over one session, and waits for the last receipt.
-pub(crate) fn stomp(to: SocketAddr, payload: &Payload, lines: usize) -> Result<Sent> {
+pub(crate) fn send_stomp(to: SocketAddr, payload: &BenchPayload, lines: usize) -> Result<TransferStats> {
     let mut stream = connect(to)?;
     open_session(&mut stream)?;
-    let receipts = Receipts::default();
+    let receipts = ReceiptCounter::default();
     let responses = stream.try_clone()?;
 
     let start = Instant::now();
     let (messages, elapsed) = thread::scope(|threads| {
-        threads.spawn(|| receipts.count_in(responses));
+        threads.spawn(|| receipts.count_until_closed(responses));
 
         let result = send_within_window(&mut stream, payload, lines, &receipts);
         if result.is_err() {
@@ -78,26 +78,26 @@ pub(crate) fn stomp(to: SocketAddr, payload: &Payload, lines: usize) -> Result<S
         }
         let messages = result?;
 
-        receipts.wait_for(messages)?;
+        receipts.wait_for_receipts(messages)?;
         let elapsed = start.elapsed();
         stream.shutdown(Shutdown::Both)?;
         Ok::<_, anyhow::Error>((messages, elapsed))
     })?;
 
     let lines = (messages * payload.lines_per_message()) as u64;
-    Ok(Sent { lines, elapsed, cpu_seconds: 0.0 })
+    Ok(TransferStats { lines, elapsed, cpu_seconds: 0.0 })
 }
 
 fn send_within_window(
     stream: &mut TcpStream,
-    payload: &Payload,
+    payload: &BenchPayload,
     lines: usize,
-    receipts: &Receipts,
+    receipts: &ReceiptCounter,
 ) -> Result<usize> {
     let window = (WINDOW_LINES / payload.lines_per_message()).min(WINDOW_MESSAGES);
     let mut sent_messages = 0;
-    for (bytes, messages) in payload.pieces(lines) {
-        receipts.wait_for((sent_messages + messages).saturating_sub(window))?;
+    for (bytes, messages) in payload.chunks(lines) {
+        receipts.wait_for_receipts((sent_messages + messages).saturating_sub(window))?;
         stream.write_all(bytes)?;
         sent_messages += messages;
     }
@@ -108,8 +108,8 @@ fn send_within_window(
 pub(crate) fn connect(to: SocketAddr) -> Result<TcpStream> {
     let stream = TcpStream::connect(to).with_context(|| format!("nobody listens on {to}"))?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-    stream.set_write_timeout(Some(ANSWER_LIMIT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
 /// Counts a session's receipts by counting NUL bytes. This works because every frame ends in a NUL, and any frame other
 /// than a receipt closes the session.
 #[derive(Debug, Default)]
-struct Receipts {
+struct ReceiptCounter {
     state: Mutex<ReceiptCounterState>,
     changed: Condvar,
 }
@@ -142,8 +142,8 @@ struct ReceiptCounterState {
     close_reason: Option<String>,
 }
 
-impl Receipts {
-    fn count_in(&self, mut responses: impl Read) {
+impl ReceiptCounter {
+    fn count_until_closed(&self, mut responses: impl Read) {
         let mut buffer = vec![0; 64 * 1024];
         let close_reason = loop {
             match responses.read(&mut buffer) {
@@ -168,10 +168,10 @@ impl Receipts {
     }
 
     /// Waits until `target` receipts have arrived.
-    fn wait_for(&self, target: usize) -> Result<()> {
+    fn wait_for_receipts(&self, target: usize) -> Result<()> {
         let (state, _) = self
             .changed
-            .wait_timeout_while(self.lock(), ANSWER_LIMIT, |state| {
+            .wait_timeout_while(self.lock(), RESPONSE_TIMEOUT, |state| {
                 state.count < target && state.close_reason.is_none()
             })
             .map_err(|_| anyhow!("the thread that counts receipts panicked"))?;

@@ -19,16 +19,16 @@
 
 mod arrivals;
 mod carbon_c_relay;
-mod figures;
 mod measure;
 mod ours;
-mod patience;
+mod process_tree;
 mod rabbitmq;
+mod results;
 mod rival;
 mod sender;
 mod sink;
-mod tree;
 mod vmagent;
+mod wait;
 
 use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,13 +36,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 
-use figures::Figures;
-use rival::Rival;
-use sender::Payloads;
+use results::RivalResults;
+use rival::RivalConfig;
+use sender::PayloadCache;
 
 /// Measures the rivals, side by side with the agent.
 #[derive(Debug, Args)]
-pub(crate) struct Settings {
+pub(crate) struct RivalOptions {
     /// Only the rivals whose name contains this, ignoring case; may be repeated.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
@@ -55,47 +55,52 @@ pub(crate) struct Settings {
 }
 
 /// Measures all chosen rivals and prints the tables or the JSON lines.
-pub(crate) fn measure_all(settings: &Settings) -> Result<()> {
-    let rivals: Vec<Rival> = all().into_iter().filter(|rival| settings.chooses(rival)).collect();
+pub(crate) fn measure_all(settings: &RivalOptions) -> Result<()> {
+    let rivals: Vec<RivalConfig> =
+        all_rivals().into_iter().filter(|rival| settings.is_selected(rival)).collect();
     ensure!(!rivals.is_empty(), "no rival is called {}", settings.only.join(" or "));
 
-    let mut payloads = Payloads::default();
-    let mut results = Figures::default();
+    let mut payloads = PayloadCache::default();
+    let mut results = RivalResults::default();
     for run in 1..=settings.runs.get() {
         for rival in &rivals {
             eprintln!("run {run} of {}: {}", settings.runs, rival.name);
-            if let Err(error) = look_at(rival, &mut payloads, &mut results) {
+            if let Err(error) = measure_if_installed(rival, &mut payloads, &mut results) {
                 eprintln!("  not measured: {error:#}");
-                results.fault(rival, format!("{error:#}"));
+                results.record_error(rival, format!("{error:#}"));
             }
         }
     }
 
-    print!("{}", if settings.json { results.json_lines() } else { results.tables() });
+    print!("{}", if settings.json { results.json_lines() } else { results.format_tables() });
     Ok(())
 }
 
-fn all() -> Vec<Rival> {
+fn all_rivals() -> Vec<RivalConfig> {
     let mut all = ours::RIVALS.to_vec();
     all.extend(rabbitmq::RIVALS);
     all.extend([vmagent::RIVAL, carbon_c_relay::RIVAL]);
     all
 }
 
-impl Settings {
-    fn chooses(&self, rival: &Rival) -> bool {
+impl RivalOptions {
+    fn is_selected(&self, rival: &RivalConfig) -> bool {
         let name = rival.name.to_lowercase();
         self.only.is_empty() || self.only.iter().any(|only| name.contains(&only.to_lowercase()))
     }
 }
 
-fn look_at(rival: &Rival, payloads: &mut Payloads, results: &mut Figures) -> Result<()> {
+fn measure_if_installed(
+    rival: &RivalConfig,
+    payloads: &mut PayloadCache,
+    results: &mut RivalResults,
+) -> Result<()> {
     let version = rival.version();
-    results.introduce(rival, version.as_deref().unwrap_or("not installed").to_owned());
+    results.add_rival(rival, version.as_deref().unwrap_or("not installed").to_owned());
     version.context("it is skipped")?;
 
     // The harness panics if a rival fails to start. Catch the panic so that the other rivals are still measured.
-    catch_unwind(AssertUnwindSafe(|| measure::measure(rival, payloads, results)))
+    catch_unwind(AssertUnwindSafe(|| measure::measure_rival(rival, payloads, results)))
         .unwrap_or_else(|_| Err(anyhow!("the harness gave up, see above")))
 }
 
@@ -105,18 +110,18 @@ mod tests {
 
     #[test]
     fn each_rival_has_a_unique_name_and_a_durability() {
-        let all = all();
+        let all = all_rivals();
         for rival in &all {
             assert!(!rival.durability.is_empty(), "{}", rival.name);
             assert_eq!(all.iter().filter(|other| other.name == rival.name).count(), 1, "{}", rival.name);
-            assert_eq!(rival.lines % rival.way_in.lines_per_message(), 0, "{}", rival.name);
+            assert_eq!(rival.lines % rival.input.lines_per_message(), 0, "{}", rival.name);
         }
     }
 
     #[test]
     fn rivals_are_selected_by_a_part_of_their_name() {
-        let settings = Settings { only: vec!["rabbit".to_owned()], runs: NonZeroUsize::MIN, json: false };
-        let chosen = all().into_iter().filter(|rival| settings.chooses(rival)).count();
+        let settings = RivalOptions { only: vec!["rabbit".to_owned()], runs: NonZeroUsize::MIN, json: false };
+        let chosen = all_rivals().into_iter().filter(|rival| settings.is_selected(rival)).count();
         assert_eq!(chosen, rabbitmq::RIVALS.len());
     }
 }

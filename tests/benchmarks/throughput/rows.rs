@@ -13,8 +13,8 @@ mod live;
 mod outage;
 mod outage_lengths;
 mod producers;
+mod reconnect_storm;
 mod recovery;
-mod returning;
 mod stomp;
 mod wan;
 
@@ -22,56 +22,56 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
 
 /// The default target for peak memory, in MiB.
-const PEAK_RSS: Mark = Mark::AtMost(32.0);
+const PEAK_RSS_TARGET: BenchTarget = BenchTarget::AtMost(32.0);
 /// The timeout for a single wait.
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A benchmark scenario.
-pub(crate) struct Row {
+pub(crate) struct BenchScenario {
     pub(crate) name: &'static str,
     /// The maximum number of runs of this row. Rows that take long and vary little have fewer runs.
-    pub(crate) runs_max: usize,
-    pub(crate) measure: fn(&Bench, &mut Report) -> Result<()>,
+    pub(crate) max_runs: usize,
+    pub(crate) measure: fn(&BenchContext, &mut BenchReport) -> Result<()>,
 }
 
-impl Row {
-    const fn new(name: &'static str, measure: fn(&Bench, &mut Report) -> Result<()>) -> Self {
-        Self { name, runs_max: usize::MAX, measure }
+impl BenchScenario {
+    const fn new(name: &'static str, measure: fn(&BenchContext, &mut BenchReport) -> Result<()>) -> Self {
+        Self { name, max_runs: usize::MAX, measure }
     }
 
-    const fn at_most(self, runs_max: usize) -> Self {
-        Self { runs_max, ..self }
+    const fn with_max_runs(self, runs_max: usize) -> Self {
+        Self { max_runs: runs_max, ..self }
     }
 }
 
 /// All rows, in the order of measurement.
-pub(crate) const ALL: [Row; 19] = [
-    Row::new("plaintext in, drain", outage::measure),
-    Row::new("STOMP in, 500 lines", |bench, report| stomp::measure(500, bench, report)),
-    Row::new("STOMP in, 1 line", |bench, report| stomp::measure(1, bench, report)),
-    Row::new("live", live::measure),
-    Row::new("latency", latency::measure),
-    Row::new("disk", disk::measure),
-    Row::new("backlog, start, growth", backlog::measure).at_most(3),
-    Row::new("idle", idle::measure),
-    Row::new("connections", connections::measure),
-    Row::new("producers", producers::measure),
-    Row::new("returning producers", returning::measure),
-    Row::new("agent to agent", agents::measure),
-    Row::new("after an outage, fresh beside a backlog", recovery::measure).at_most(1),
-    Row::new("after an outage, slow receiver", recovery::measure_slowdown).at_most(1),
-    Row::new("after an outage, carbon", broker_recovery::measure).at_most(1),
-    Row::new("short and long outages", outage_lengths::measure).at_most(1),
-    Row::new("brokers", brokers::measure),
-    Row::new("consumer", consumer::measure).at_most(3),
-    Row::new("WAN", wan::measure).at_most(1),
+pub(crate) const SCENARIOS: [BenchScenario; 19] = [
+    BenchScenario::new("plaintext in, drain", outage::measure),
+    BenchScenario::new("STOMP in, 500 lines", |bench, report| stomp::measure(500, bench, report)),
+    BenchScenario::new("STOMP in, 1 line", |bench, report| stomp::measure(1, bench, report)),
+    BenchScenario::new("live", live::measure),
+    BenchScenario::new("latency", latency::measure),
+    BenchScenario::new("disk", disk::measure),
+    BenchScenario::new("backlog, start, growth", backlog::measure).with_max_runs(3),
+    BenchScenario::new("idle", idle::measure),
+    BenchScenario::new("connections", connections::measure),
+    BenchScenario::new("producers", producers::measure),
+    BenchScenario::new("returning producers", reconnect_storm::measure),
+    BenchScenario::new("agent to agent", agents::measure),
+    BenchScenario::new("after an outage, fresh beside a backlog", recovery::measure).with_max_runs(1),
+    BenchScenario::new("after an outage, slow receiver", recovery::measure_slowdown).with_max_runs(1),
+    BenchScenario::new("after an outage, carbon", broker_recovery::measure).with_max_runs(1),
+    BenchScenario::new("short and long outages", outage_lengths::measure).with_max_runs(1),
+    BenchScenario::new("brokers", brokers::measure),
+    BenchScenario::new("consumer", consumer::measure).with_max_runs(3),
+    BenchScenario::new("WAN", wan::measure).with_max_runs(1),
 ];
 
 /// The names of all rows.
-pub(crate) fn names() -> Vec<&'static str> {
-    ALL.iter().map(|row| row.name).collect()
+pub(crate) fn scenario_names() -> Vec<&'static str> {
+    SCENARIOS.iter().map(|row| row.name).collect()
 }

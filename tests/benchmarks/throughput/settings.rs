@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::lines::Payload;
-use crate::rows::Row;
+use crate::lines::BenchPayload;
+use crate::rows::BenchScenario;
 
 /// The benchmark cycles through this many lines. Batches are compressed independently, so repetition does not improve
 /// the compression ratio.
@@ -15,7 +15,7 @@ const DISTINCT_LINES: usize = 500_000;
 
 /// Command-line options.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Settings {
+pub(crate) struct BenchOptions {
     /// Number of runs; the table shows the median.
     #[arg(long, default_value = "5")]
     pub(crate) runs: NonZeroUsize,
@@ -33,32 +33,32 @@ pub(crate) struct Settings {
     pub(crate) json: bool,
 }
 
-impl Settings {
+impl BenchOptions {
     /// Whether the options select this row.
-    pub(crate) fn wants(&self, row: &Row) -> bool {
+    pub(crate) fn is_selected(&self, row: &BenchScenario) -> bool {
         self.only.is_empty() || self.only.iter().any(|filter| row.name.contains(filter))
     }
 }
 
 /// The settings, and the lines to send.
-pub(crate) struct Bench {
-    pub(crate) settings: Settings,
-    plaintext: OnceLock<Payload>,
+pub(crate) struct BenchContext {
+    pub(crate) settings: BenchOptions,
+    plaintext: OnceLock<BenchPayload>,
 }
 
-impl Bench {
-    pub(crate) fn new(settings: Settings) -> Self {
+impl BenchContext {
+    pub(crate) fn new(settings: BenchOptions) -> Self {
         Self { settings, plaintext: OnceLock::new() }
     }
 
     /// The lines as plaintext. The first call generates them.
-    pub(crate) fn plaintext(&self) -> &Payload {
-        self.plaintext.get_or_init(|| Payload::plaintext(self.count(DISTINCT_LINES)))
+    pub(crate) fn plaintext_payload(&self) -> &BenchPayload {
+        self.plaintext.get_or_init(|| BenchPayload::plaintext(self.scaled_count(DISTINCT_LINES)))
     }
 
     /// The lines as STOMP messages of `lines_per_message` lines.
-    pub(crate) fn stomp(&self, lines_per_message: usize) -> Payload {
-        Payload::stomp(self.count(DISTINCT_LINES).max(lines_per_message), lines_per_message)
+    pub(crate) fn stomp_payload(&self, lines_per_message: usize) -> BenchPayload {
+        BenchPayload::stomp(self.scaled_count(DISTINCT_LINES).max(lines_per_message), lines_per_message)
     }
 
     /// Multiplies a count by the scale.
@@ -67,12 +67,12 @@ impl Bench {
         clippy::cast_sign_loss,
         reason = "a count times a small factor"
     )]
-    pub(crate) fn count(&self, full: usize) -> usize {
+    pub(crate) fn scaled_count(&self, full: usize) -> usize {
         ((full as f64 * self.settings.scale) as usize).max(1)
     }
 
     /// Fails if the backlog ran out during a measurement that depends on it. Scaled-down runs are exempt.
-    pub(crate) fn lasted(&self, backlog: u64, drained: f64) -> Result<()> {
+    pub(crate) fn ensure_backlog_remains(&self, backlog: u64, drained: f64) -> Result<()> {
         ensure!(
             drained < backlog as f64 || self.settings.scale < 1.0,
             "the backlog was drained before the end"
@@ -81,7 +81,7 @@ impl Bench {
     }
 
     /// Multiplies a duration by the scale.
-    pub(crate) fn time(&self, full: Duration) -> Duration {
+    pub(crate) fn scaled_duration(&self, full: Duration) -> Duration {
         full.mul_f64(self.settings.scale).max(Duration::from_millis(50))
     }
 }

@@ -22,22 +22,22 @@ use rusqlite::{Connection, params};
 
 use crate::lines::QUEUE;
 
-const LINES_OF_A_BLOB: usize = 1000;
+const MAX_LINES_PER_BLOB: usize = 1000;
 const BLOB_BYTES: usize = 80 * 1024;
-const BLOBS_QUEUED: usize = 128;
-const BLOBS_OF_A_COMMIT: usize = 32;
+const MAX_QUEUED_BLOBS: usize = 128;
+const MAX_BLOBS_PER_COMMIT: usize = 32;
 /// Blobs read and sent per write. The same number of earlier blobs may still be unacknowledged.
-const BLOBS_OF_A_WRITE: usize = 16;
+const MAX_BLOBS_PER_WRITE: usize = 16;
 const READ_BYTES: usize = 256 * 1024;
-const BLOB_RAW_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MAX_RAW_BLOB_BYTES: usize = 8 * 1024 * 1024;
 /// After this time without a new blob, the writer deletes confirmed ones.
-const IDLE: Duration = Duration::from_millis(20);
-const PAGES_GIVEN_BACK: &str = "PRAGMA incremental_vacuum(2000)";
-const RECONNECT: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
+const VACUUM_SQL: &str = "PRAGMA incremental_vacuum(2000)";
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// The addresses and the database of the process.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct BaselineOptions {
     #[arg(long)]
     listen: SocketAddr,
     #[arg(long)]
@@ -47,19 +47,19 @@ pub(crate) struct Options {
 }
 
 #[derive(Default)]
-struct Blob {
+struct LineBlob {
     bytes: Vec<u8>,
     lines: usize,
 }
 
 /// Commit and delivery progress, shared by all threads.
-struct Progress {
-    marks: Mutex<Marks>,
+struct BaselineProgress {
+    counters: Mutex<ProgressCounters>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Marks {
+struct ProgressCounters {
     /// Blobs waiting to be committed.
     queued: usize,
     /// The last row that is committed.
@@ -68,53 +68,58 @@ struct Marks {
     confirmed: i64,
 }
 
-impl Progress {
-    fn marks(&self) -> MutexGuard<'_, Marks> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+impl BaselineProgress {
+    fn lock_counters(&self) -> MutexGuard<'_, ProgressCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Marks)) {
-        change(&mut self.marks());
+    fn update_and_notify(&self, change: impl FnOnce(&mut ProgressCounters)) {
+        change(&mut self.lock_counters());
         self.changed.notify_all();
     }
 
-    fn wait_while(&self, condition: impl FnMut(&mut Marks) -> bool) -> MutexGuard<'_, Marks> {
-        self.changed.wait_while(self.marks(), condition).unwrap_or_else(PoisonError::into_inner)
+    fn wait_while(
+        &self,
+        condition: impl FnMut(&mut ProgressCounters) -> bool,
+    ) -> MutexGuard<'_, ProgressCounters> {
+        self.changed.wait_while(self.lock_counters(), condition).unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Runs until the process is killed.
-pub(crate) fn run(options: &Options) -> Result<()> {
-    let database = open(&options.database)?;
+pub(crate) fn run(options: &BaselineOptions) -> Result<()> {
+    let database = open_database(&options.database)?;
     let last_row_sql = "SELECT coalesce(max(id), 0) FROM blobs";
     let committed = database.query_row(last_row_sql, [], |row| row.get(0))?;
-    let progress =
-        Progress { marks: Mutex::new(Marks { committed, ..Marks::default() }), changed: Condvar::new() };
-    let progress: &'static Progress = Box::leak(Box::new(progress));
+    let progress = BaselineProgress {
+        counters: Mutex::new(ProgressCounters { committed, ..ProgressCounters::default() }),
+        changed: Condvar::new(),
+    };
+    let progress: &'static BaselineProgress = Box::leak(Box::new(progress));
 
-    let (blobs, receiver) = sync_channel(BLOBS_QUEUED);
-    thread::spawn(move || or_end(commit(database, &receiver, progress)));
+    let (blobs, receiver) = sync_channel(MAX_QUEUED_BLOBS);
+    thread::spawn(move || exit_on_error(run_commit_loop(database, &receiver, progress)));
     let upstream = options.upstream;
-    let reader = open(&options.database)?;
-    thread::spawn(move || or_end(forward(upstream, &reader, progress)));
+    let reader = open_database(&options.database)?;
+    thread::spawn(move || exit_on_error(run_forward_loop(upstream, &reader, progress)));
 
     for connection in TcpListener::bind(options.listen)?.incoming() {
         let connection = connection?;
         let blobs = blobs.clone();
         // An error closes only this connection.
-        thread::spawn(move || take(connection, &blobs, progress));
+        thread::spawn(move || ingest_connection(connection, &blobs, progress));
     }
     Ok(())
 }
 
-fn or_end(result: Result<()>) {
+fn exit_on_error(result: Result<()>) {
     if let Err(error) = result {
         eprintln!("the simplest spool: {error:#}");
         std::process::exit(1);
     }
 }
 
-fn open(path: &Path) -> Result<Connection> {
+fn open_database(path: &Path) -> Result<Connection> {
     let database = Connection::open(path)?;
     database.busy_timeout(Duration::from_secs(10))?;
     database.execute_batch(
@@ -126,16 +131,20 @@ fn open(path: &Path) -> Result<Connection> {
 }
 
 /// Reads the lines of a connection. Closes it once all of them are committed.
-fn take(mut connection: TcpStream, blobs: &SyncSender<Blob>, progress: &Progress) -> Result<()> {
-    let enqueue = |blob: &mut Blob| {
-        let next = Blob { bytes: Vec::with_capacity(BLOB_BYTES), lines: 0 };
-        progress.marks().queued += 1;
+fn ingest_connection(
+    mut connection: TcpStream,
+    blobs: &SyncSender<LineBlob>,
+    progress: &BaselineProgress,
+) -> Result<()> {
+    let enqueue = |blob: &mut LineBlob| {
+        let next = LineBlob { bytes: Vec::with_capacity(BLOB_BYTES), lines: 0 };
+        progress.lock_counters().queued += 1;
         blobs.send(mem::replace(blob, next)).context("the writer has ended")
     };
 
     let mut buffer = vec![0; READ_BYTES];
     let mut filled = 0;
-    let mut blob = Blob::default();
+    let mut blob = LineBlob::default();
     loop {
         let read = connection.read(&mut buffer[filled..])?;
         if read == 0 {
@@ -154,7 +163,7 @@ fn take(mut connection: TcpStream, blobs: &SyncSender<Blob>, progress: &Progress
                 valid_start = end + 1;
             }
             start = end + 1;
-            if blob.lines == LINES_OF_A_BLOB {
+            if blob.lines == MAX_LINES_PER_BLOB {
                 blob.bytes.extend_from_slice(&buffer[valid_start..start]);
                 valid_start = start;
                 enqueue(&mut blob)?;
@@ -165,7 +174,7 @@ fn take(mut connection: TcpStream, blobs: &SyncSender<Blob>, progress: &Progress
         buffer.copy_within(start..filled, 0);
         filled -= start;
 
-        if blob.lines > 0 && progress.marks().queued == 0 {
+        if blob.lines > 0 && progress.lock_counters().queued == 0 {
             enqueue(&mut blob)?;
         }
     }
@@ -191,29 +200,33 @@ fn is_metric(line: &[u8]) -> bool {
         && timestamp.iter().all(u8::is_ascii_digit)
 }
 
-fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress) -> Result<()> {
+fn run_commit_loop(
+    mut database: Connection,
+    blobs: &Receiver<LineBlob>,
+    progress: &BaselineProgress,
+) -> Result<()> {
     let mut compressor = zstd::bulk::Compressor::new(1)?;
     let mut deleted = 0;
     let mut may_shrink = false;
 
     loop {
-        let first = match blobs.recv_timeout(IDLE) {
+        let first = match blobs.recv_timeout(IDLE_TIMEOUT) {
             Ok(blob) => Some(blob),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         };
 
-        let confirmed = progress.marks().confirmed;
+        let confirmed = progress.lock_counters().confirmed;
         if first.is_none() && confirmed == deleted {
             if may_shrink {
-                may_shrink = shrink(&database)?;
+                may_shrink = vacuum_pages(&database)?;
             }
             continue;
         }
 
         let transaction = database.transaction()?;
         let mut count = 0;
-        for blob in first.into_iter().chain(blobs.try_iter()).take(BLOBS_OF_A_COMMIT) {
+        for blob in first.into_iter().chain(blobs.try_iter()).take(MAX_BLOBS_PER_COMMIT) {
             let lines = compressor.compress(&blob.bytes)?;
             transaction.prepare_cached("INSERT INTO blobs (lines) VALUES (?1)")?.execute([lines])?;
             count += 1;
@@ -227,7 +240,7 @@ fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress)
         }
         transaction.commit()?;
 
-        progress.change(|counters| {
+        progress.update_and_notify(|counters| {
             counters.queued -= count;
             if count > 0 {
                 counters.committed = last_row;
@@ -237,8 +250,8 @@ fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress)
 }
 
 /// Returns some free pages to the disk. The result is `true` if there may be more.
-fn shrink(database: &Connection) -> Result<bool> {
-    let mut statement = database.prepare_cached(PAGES_GIVEN_BACK)?;
+fn vacuum_pages(database: &Connection) -> Result<bool> {
+    let mut statement = database.prepare_cached(VACUUM_SQL)?;
     let mut rows = statement.query([])?;
     let mut may_have_more = false;
     while rows.next()?.is_some() {
@@ -248,19 +261,23 @@ fn shrink(database: &Connection) -> Result<bool> {
 }
 
 /// Forwards blobs indefinitely, reconnecting whenever the session fails.
-fn forward(upstream: SocketAddr, database: &Connection, progress: &'static Progress) -> Result<()> {
+fn run_forward_loop(
+    upstream: SocketAddr,
+    database: &Connection,
+    progress: &'static BaselineProgress,
+) -> Result<()> {
     loop {
         if let Ok(connection) = TcpStream::connect(upstream) {
-            send(connection, database, progress)?;
+            send_blobs(connection, database, progress)?;
         }
-        thread::sleep(RECONNECT);
+        thread::sleep(RECONNECT_DELAY);
     }
 }
 
 /// The state that a session's sending thread shares with its receipt thread.
 #[derive(Default)]
-struct Session {
-    open: Mutex<InFlightRows>,
+struct BaselineSession {
+    in_flight: Mutex<InFlightRows>,
     changed: Condvar,
 }
 
@@ -271,46 +288,50 @@ struct InFlightRows {
     has_failed: bool,
 }
 
-impl Session {
-    fn open(&self) -> MutexGuard<'_, InFlightRows> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+impl BaselineSession {
+    fn lock_in_flight(&self) -> MutexGuard<'_, InFlightRows> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Sends blobs until the session fails. Only database failures are returned as errors.
-fn send(mut connection: TcpStream, database: &Connection, progress: &'static Progress) -> Result<()> {
+fn send_blobs(
+    mut connection: TcpStream,
+    database: &Connection,
+    progress: &'static BaselineProgress,
+) -> Result<()> {
     if crate::producer::open_session(&mut connection).is_err() {
         return Ok(());
     }
 
-    let session = Arc::new(Session::default());
+    let session = Arc::new(BaselineSession::default());
     let Ok(mut receipts) = connection.try_clone() else { return Ok(()) };
     let receipt_thread = thread::spawn({
         let session = Arc::clone(&session);
         move || {
             count_receipts(&mut receipts, &session, progress);
-            session.open().has_failed = true;
+            session.lock_in_flight().has_failed = true;
             session.changed.notify_all();
-            progress.change(|_| ());
+            progress.update_and_notify(|_| ());
         }
     });
 
-    let mut last_sent_row = progress.marks().confirmed;
+    let mut last_sent_row = progress.lock_counters().confirmed;
     let mut frames = Vec::new();
     let mut decompressor = zstd::bulk::Decompressor::new()?;
     loop {
-        drop(
-            progress.wait_while(|counters| counters.committed <= last_sent_row && !session.open().has_failed),
-        );
+        drop(progress.wait_while(|counters| {
+            counters.committed <= last_sent_row && !session.lock_in_flight().has_failed
+        }));
 
         frames.clear();
         let mut rows = VecDeque::new();
         let mut statement =
             database.prepare_cached("SELECT id, lines FROM blobs WHERE id > ?1 ORDER BY id LIMIT ?2")?;
-        let mut query = statement.query(params![last_sent_row, BLOBS_OF_A_WRITE as u64])?;
+        let mut query = statement.query(params![last_sent_row, MAX_BLOBS_PER_WRITE as u64])?;
         while let Some(row) = query.next()? {
             last_sent_row = row.get(0)?;
-            let lines = decompressor.decompress(row.get_ref(1)?.as_blob()?, BLOB_RAW_BYTES_MAX)?;
+            let lines = decompressor.decompress(row.get_ref(1)?.as_blob()?, MAX_RAW_BLOB_BYTES)?;
             write!(
                 frames,
                 "SEND\ndestination:{QUEUE}\npersistent:true\nreceipt:{last_sent_row}\ncontent-length:{}\n\n",
@@ -324,14 +345,14 @@ fn send(mut connection: TcpStream, database: &Connection, progress: &'static Pro
         // Wait for free space in the send window.
         let mut in_flight = session
             .changed
-            .wait_while(session.open(), |in_flight| {
-                in_flight.rows.len() > BLOBS_OF_A_WRITE && !in_flight.has_failed
+            .wait_while(session.lock_in_flight(), |in_flight| {
+                in_flight.rows.len() > MAX_BLOBS_PER_WRITE && !in_flight.has_failed
             })
             .unwrap_or_else(PoisonError::into_inner);
         in_flight.rows.append(&mut rows);
         drop(in_flight);
 
-        if session.open().has_failed || connection.write_all(&frames).is_err() {
+        if session.lock_in_flight().has_failed || connection.write_all(&frames).is_err() {
             break;
         }
     }
@@ -343,7 +364,7 @@ fn send(mut connection: TcpStream, database: &Connection, progress: &'static Pro
 }
 
 /// Counts receipts until the session breaks. They arrive in the order of their SENDs.
-fn count_receipts(receipts: &mut TcpStream, session: &Session, progress: &Progress) {
+fn count_receipts(receipts: &mut TcpStream, session: &BaselineSession, progress: &BaselineProgress) {
     let receipt = memmem::Finder::new("\nreceipt-id:");
     let mut buffer = vec![0; 64 * 1024];
     let mut filled = 0;
@@ -355,10 +376,10 @@ fn count_receipts(receipts: &mut TcpStream, session: &Session, progress: &Progre
         buffer.copy_within(complete_bytes..filled, 0);
         filled -= complete_bytes;
 
-        let last = session.open().rows.drain(..receipt_count).next_back();
+        let last = session.lock_in_flight().rows.drain(..receipt_count).next_back();
         session.changed.notify_all();
         if let Some(confirmed) = last {
-            progress.marks().confirmed = confirmed;
+            progress.lock_counters().confirmed = confirmed;
         }
     }
 }

@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result};
 /// `USER_HZ`, the unit of CPU time in `/proc`. Linux shows 100 on every architecture.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A process is idle if it uses no more than `REST_CPU_SECONDS` in this time.
-const REST: Duration = Duration::from_millis(150);
-const REST_CPU_SECONDS: f64 = 0.011;
-const REST_LIMIT: Duration = Duration::from_secs(10);
+/// A process is idle if it uses no more than `MAX_IDLE_CPU_SECONDS` in this time.
+const IDLE_WINDOW: Duration = Duration::from_millis(150);
+const MAX_IDLE_CPU_SECONDS: f64 = 0.011;
+const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The user and system time of process `id`, including threads that have exited.
 pub(crate) fn cpu_seconds(id: u32) -> Result<f64> {
@@ -20,14 +20,14 @@ pub(crate) fn cpu_seconds(id: u32) -> Result<f64> {
 }
 
 /// As [`cpu_seconds`], but waits until the process is idle, so that postponed work counts too.
-pub(crate) fn cpu_seconds_at_rest(id: u32) -> Result<f64> {
-    let deadline = Instant::now() + REST_LIMIT;
+pub(crate) fn cpu_seconds_when_idle(id: u32) -> Result<f64> {
+    let deadline = Instant::now() + IDLE_WAIT_TIMEOUT;
     let mut previous_cpu = cpu_seconds(id)?;
 
     loop {
-        thread::sleep(REST);
+        thread::sleep(IDLE_WINDOW);
         let current_cpu = cpu_seconds(id)?;
-        if current_cpu - previous_cpu <= REST_CPU_SECONDS || Instant::now() >= deadline {
+        if current_cpu - previous_cpu <= MAX_IDLE_CPU_SECONDS || Instant::now() >= deadline {
             return Ok(current_cpu);
         }
         previous_cpu = current_cpu;
@@ -35,7 +35,7 @@ pub(crate) fn cpu_seconds_at_rest(id: u32) -> Result<f64> {
 }
 
 /// As [`cpu_seconds`], but exact to the nanosecond, and only for threads that still run.
-pub(crate) fn fine_cpu_seconds(id: u32) -> Result<f64> {
+pub(crate) fn precise_cpu_seconds(id: u32) -> Result<f64> {
     let folder = format!("/proc/{id}/task");
     let mut nanoseconds = 0.0;
     for task in fs::read_dir(&folder).context(folder)? {
@@ -62,28 +62,28 @@ fn read_cpu_seconds(path: &str) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// The peak resident memory of process `id` since [`forget_peak_rss`], or since its start.
+/// The peak resident memory of process `id` since [`reset_peak_rss`], or since its start.
 pub(crate) fn peak_rss_mib(id: u32) -> Result<f64> {
-    status_mib(id, "VmHWM:")
+    read_proc_status_mib(id, "VmHWM:")
 }
 
 /// The resident memory of process `id`.
 pub(crate) fn rss_mib(id: u32) -> Result<f64> {
-    status_mib(id, "VmRSS:")
+    read_proc_status_mib(id, "VmRSS:")
 }
 
 /// The anonymous resident memory of process `id`, which excludes the mapped executable.
-pub(crate) fn own_mib(id: u32) -> Result<f64> {
-    status_mib(id, "RssAnon:")
+pub(crate) fn anonymous_rss_mib(id: u32) -> Result<f64> {
+    read_proc_status_mib(id, "RssAnon:")
 }
 
 /// Resets the peak of the resident memory.
-pub(crate) fn forget_peak_rss(id: u32) -> Result<()> {
+pub(crate) fn reset_peak_rss(id: u32) -> Result<()> {
     let path = format!("/proc/{id}/clear_refs");
     fs::write(&path, "5").context(path)
 }
 
-fn status_mib(id: u32, key: &str) -> Result<f64> {
+fn read_proc_status_mib(id: u32, key: &str) -> Result<f64> {
     let path = format!("/proc/{id}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
 

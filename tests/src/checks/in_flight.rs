@@ -6,11 +6,11 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The maximum time a sender needs to process a receipt. If it is killed sooner, it may also resend confirmed batches.
-pub const WORD_LIMIT: Duration = Duration::from_secs(2);
+pub const MAX_RECEIPT_PROCESSING_TIME: Duration = Duration::from_secs(2);
 
 /// Totals for a set of batches.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Load {
+pub struct InFlightTotals {
     /// SENDs.
     pub batches: u64,
     /// Lines in them.
@@ -19,7 +19,7 @@ pub struct Load {
     pub bytes: u64,
 }
 
-impl Load {
+impl InFlightTotals {
     /// The larger value of each field.
     fn max_per_field(self, other: Self) -> Self {
         Self {
@@ -34,117 +34,125 @@ impl Load {
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct EndedSession {
     /// Batches without a receipt.
-    pub open: Load,
-    /// Batches whose receipt came so late that a killed sender may not have acted on it ([`WORD_LIMIT`]).
-    pub late: Load,
+    pub unconfirmed: InFlightTotals,
+    /// Batches whose receipt came so late that a killed sender may not have acted on it ([`MAX_RECEIPT_PROCESSING_TIME`]).
+    pub recently_confirmed: InFlightTotals,
 }
 
 /// The record of all sessions of one link.
 #[derive(Debug, Default)]
-pub struct Flight(Mutex<Totals>);
+pub struct InFlightMonitor(Mutex<InFlightHistory>);
 
 #[derive(Debug, Default)]
-struct Totals {
-    ended: Vec<EndedSession>,
-    widest: Load,
+struct InFlightHistory {
+    ended_sessions: Vec<EndedSession>,
+    peak: InFlightTotals,
 }
 
-impl Flight {
+impl InFlightMonitor {
     /// The sessions that have ended, in this order.
-    pub fn ended(&self) -> Vec<EndedSession> {
-        self.totals().ended.clone()
+    pub fn ended_sessions(&self) -> Vec<EndedSession> {
+        self.lock_history().ended_sessions.clone()
     }
 
     /// The peak unacknowledged totals. Each field's maximum is tracked independently.
-    pub fn widest(&self) -> Load {
-        self.totals().widest
+    pub fn peak(&self) -> InFlightTotals {
+        self.lock_history().peak
     }
 
-    fn totals(&self) -> MutexGuard<'_, Totals> {
+    fn lock_history(&self) -> MutexGuard<'_, InFlightHistory> {
         self.0.lock().expect("no code panics while it holds the lock")
     }
 }
 
 /// One session of a link.
 #[derive(Debug, Default)]
-pub(crate) struct Session {
+pub(crate) struct TrackedSession {
     /// Frames forwarded to the upstream.
-    sent: Frames,
+    to_upstream: FrameSplitter,
     /// Frames read from the upstream.
-    said: Frames,
+    from_upstream: FrameSplitter,
     /// Frames forwarded to the sender.
-    heard: Frames,
+    to_sender: FrameSplitter,
     /// The SENDs whose sender has not received a RECEIPT, by their `receipt` header.
-    open: HashMap<String, Load>,
+    unconfirmed_at_sender: HashMap<String, InFlightTotals>,
     /// The SENDs for which the upstream has not sent a RECEIPT.
-    unanswered: HashMap<String, Load>,
+    unconfirmed_at_upstream: HashMap<String, InFlightTotals>,
     /// The SENDs whose RECEIPT was recently forwarded, oldest first.
-    receipted: VecDeque<(Instant, Load)>,
+    recent_receipts: VecDeque<(Instant, InFlightTotals)>,
     /// When a frame was last forwarded, in either direction.
-    moved_at: Option<Instant>,
+    last_frame_at: Option<Instant>,
 }
 
-impl Session {
+impl TrackedSession {
     /// Records bytes forwarded to the upstream.
-    pub(crate) fn went_up(&mut self, bytes: &[u8], monitor: &Flight) {
-        for Frame { head, body_lines, body_bytes } in self.sent.take(bytes) {
-            self.moved_at = Some(Instant::now());
+    pub(crate) fn on_forwarded_to_upstream(&mut self, bytes: &[u8], monitor: &InFlightMonitor) {
+        for FrameSummary { head, body_lines, body_bytes } in self.to_upstream.feed(bytes) {
+            self.last_frame_at = Some(Instant::now());
             let Some(receipt) = header(&head, "SEND", "receipt") else { continue };
 
-            let batch = Load { batches: 1, lines: body_lines, bytes: body_bytes };
-            self.open.insert(receipt.to_owned(), batch);
-            self.unanswered.insert(receipt.to_owned(), batch);
+            let batch = InFlightTotals { batches: 1, lines: body_lines, bytes: body_bytes };
+            self.unconfirmed_at_sender.insert(receipt.to_owned(), batch);
+            self.unconfirmed_at_upstream.insert(receipt.to_owned(), batch);
 
-            let in_flight = sum(self.unanswered.values());
-            let mut totals = monitor.totals();
-            totals.widest = totals.widest.max_per_field(in_flight);
+            let in_flight = sum(self.unconfirmed_at_upstream.values());
+            let mut totals = monitor.lock_history();
+            totals.peak = totals.peak.max_per_field(in_flight);
         }
     }
 
     /// Records bytes that have come from the upstream. The sender may react to them before
-    /// [`Session::went_down`] has recorded them.
-    pub(crate) fn came_down(&mut self, bytes: &[u8]) {
-        for Frame { head, .. } in self.said.take(bytes) {
+    /// [`TrackedSession::on_forwarded_to_sender`] has recorded them.
+    pub(crate) fn on_read_from_upstream(&mut self, bytes: &[u8]) {
+        for FrameSummary { head, .. } in self.from_upstream.feed(bytes) {
             if let Some(id) = header(&head, "RECEIPT", "receipt-id") {
-                self.unanswered.remove(id);
+                self.unconfirmed_at_upstream.remove(id);
             }
         }
     }
 
     /// Records bytes forwarded to the sender.
-    pub(crate) fn went_down(&mut self, bytes: &[u8]) {
+    pub(crate) fn on_forwarded_to_sender(&mut self, bytes: &[u8]) {
         let now = Instant::now();
-        for Frame { head, .. } in self.heard.take(bytes) {
-            self.moved_at = Some(now);
+        for FrameSummary { head, .. } in self.to_sender.feed(bytes) {
+            self.last_frame_at = Some(now);
             let Some(id) = header(&head, "RECEIPT", "receipt-id") else { continue };
-            if let Some(batch) = self.open.remove(id) {
-                self.receipted.push_back((now, batch));
+            if let Some(batch) = self.unconfirmed_at_sender.remove(id) {
+                self.recent_receipts.push_back((now, batch));
             }
         }
 
-        while self.receipted.front().is_some_and(|(receipt_at, _)| *receipt_at + WORD_LIMIT < now) {
-            self.receipted.pop_front();
+        while self
+            .recent_receipts
+            .front()
+            .is_some_and(|(receipt_at, _)| *receipt_at + MAX_RECEIPT_PROCESSING_TIME < now)
+        {
+            self.recent_receipts.pop_front();
         }
     }
 
     /// Records the end of the session.
-    pub(crate) fn end(&self, monitor: &Flight) {
+    pub(crate) fn on_close(&self, monitor: &InFlightMonitor) {
         let late_batches = self
-            .receipted
+            .recent_receipts
             .iter()
             .filter(|(receipt_at, _)| self.is_late_receipt(*receipt_at))
             .map(|(_, batch)| batch);
-        monitor.totals().ended.push(EndedSession { open: sum(self.open.values()), late: sum(late_batches) });
+        monitor.lock_history().ended_sessions.push(EndedSession {
+            unconfirmed: sum(self.unconfirmed_at_sender.values()),
+            recently_confirmed: sum(late_batches),
+        });
     }
 
     /// Whether a receipt came so shortly before the last frame that the sender may not have processed it.
     fn is_late_receipt(&self, receipt_at: Instant) -> bool {
-        self.moved_at.is_none_or(|last_frame_at| receipt_at + WORD_LIMIT >= last_frame_at)
+        self.last_frame_at
+            .is_none_or(|last_frame_at| receipt_at + MAX_RECEIPT_PROCESSING_TIME >= last_frame_at)
     }
 }
 
-fn sum<'a>(batches: impl Iterator<Item = &'a Load>) -> Load {
-    let mut total = Load::default();
+fn sum<'a>(batches: impl Iterator<Item = &'a InFlightTotals>) -> InFlightTotals {
+    let mut total = InFlightTotals::default();
     for batch in batches {
         total.batches += batch.batches;
         total.lines += batch.lines;
@@ -155,7 +163,7 @@ fn sum<'a>(batches: impl Iterator<Item = &'a Load>) -> Load {
 
 /// A complete frame.
 #[derive(Debug, PartialEq, Eq)]
-struct Frame {
+struct FrameSummary {
     /// Its command and headers, each ended by LF.
     head: String,
     body_lines: u64,
@@ -174,16 +182,16 @@ fn numeric_header(head: &str, command: &str, name: &str) -> Option<usize> {
 
 /// Splits the bytes of one direction into frames.
 #[derive(Debug, Default)]
-struct Frames(Vec<u8>);
+struct FrameSplitter(Vec<u8>);
 
-impl Frames {
+impl FrameSplitter {
     /// Adds `bytes` and returns the frames that are complete now.
-    fn take(&mut self, bytes: &[u8]) -> Vec<Frame> {
+    fn feed(&mut self, bytes: &[u8]) -> Vec<FrameSummary> {
         self.0.extend_from_slice(bytes);
 
         let mut frames = Vec::new();
         let mut offset = 0;
-        while let Some((frame, length)) = first(&self.0[offset..]) {
+        while let Some((frame, length)) = parse_first_frame(&self.0[offset..]) {
             frames.push(frame);
             offset += length;
         }
@@ -194,7 +202,7 @@ impl Frames {
 }
 
 /// The first frame, and where it ends.
-fn first(bytes: &[u8]) -> Option<(Frame, usize)> {
+fn parse_first_frame(bytes: &[u8]) -> Option<(FrameSummary, usize)> {
     // Heartbeats may precede the frame.
     let head_start = bytes.iter().position(|byte| !b"\r\n".contains(byte))?;
     let head_end = head_start + bytes[head_start..].windows(2).position(|pair| pair == b"\n\n")? + 1;
@@ -219,7 +227,7 @@ fn first(bytes: &[u8]) -> Option<(Frame, usize)> {
         None => body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count(),
     };
 
-    let frame = Frame { head, body_lines: body_lines as u64, body_bytes: body.len() as u64 };
+    let frame = FrameSummary { head, body_lines: body_lines as u64, body_bytes: body.len() as u64 };
     Some((frame, body_end + 1))
 }
 
@@ -227,55 +235,62 @@ fn first(bytes: &[u8]) -> Option<(Frame, usize)> {
 mod tests {
     use super::*;
 
-    fn send(receipt: u32, body: &str) -> String {
+    fn send_frame(receipt: u32, body: &str) -> String {
         format!("SEND\nreceipt:{receipt}\ncontent-length:{}\n\n{body}\0", body.len())
     }
 
-    fn load(batches: u64, lines: u64, bytes: u64) -> Load {
-        Load { batches, lines, bytes }
+    fn totals(batches: u64, lines: u64, bytes: u64) -> InFlightTotals {
+        InFlightTotals { batches, lines, bytes }
     }
 
     #[test]
     fn a_frame_counts_once_it_has_passed_completely() {
-        let monitor = Flight::default();
-        let mut session = Session::default();
-        let wire = format!("CONNECT\nhost:/\n\n\0\n\n{}{}", send(1, "a 1 1\nb 2 2"), send(2, "c 3 3\0\n"));
+        let monitor = InFlightMonitor::default();
+        let mut session = TrackedSession::default();
+        let wire = format!(
+            "CONNECT\nhost:/\n\n\0\n\n{}{}",
+            send_frame(1, "a 1 1\nb 2 2"),
+            send_frame(2, "c 3 3\0\n")
+        );
 
         for byte in wire.as_bytes() {
-            session.went_up(&[*byte], &monitor);
+            session.on_forwarded_to_upstream(&[*byte], &monitor);
         }
-        session.went_up(&send(3, "half of it").as_bytes()[..40], &monitor);
-        assert_eq!(monitor.widest(), load(2, 3, 18));
+        session.on_forwarded_to_upstream(&send_frame(3, "half of it").as_bytes()[..40], &monitor);
+        assert_eq!(monitor.peak(), totals(2, 3, 18));
 
-        session.went_down(b"CONNECTED\nversion:1.2\n\n\0\n");
-        session.end(&monitor);
-        assert_eq!(monitor.ended(), [EndedSession { open: load(2, 3, 18), late: Load::default() }]);
+        session.on_forwarded_to_sender(b"CONNECTED\nversion:1.2\n\n\0\n");
+        session.on_close(&monitor);
+        assert_eq!(
+            monitor.ended_sessions(),
+            [EndedSession { unconfirmed: totals(2, 3, 18), recently_confirmed: InFlightTotals::default() }]
+        );
     }
 
     #[test]
     fn a_receipt_shrinks_the_window_when_sent_and_the_load_when_received() {
-        let monitor = Flight::default();
-        let mut session = Session::default();
+        let monitor = InFlightMonitor::default();
+        let mut session = TrackedSession::default();
         let receipt = b"RECEIPT\nreceipt-id:1\n\n\0";
 
-        session.went_up(send(1, "a 1 1").as_bytes(), &monitor);
-        session.came_down(receipt);
-        session.went_up(send(2, "b 2 2").as_bytes(), &monitor);
-        assert_eq!(monitor.widest(), load(1, 1, 5));
+        session.on_forwarded_to_upstream(send_frame(1, "a 1 1").as_bytes(), &monitor);
+        session.on_read_from_upstream(receipt);
+        session.on_forwarded_to_upstream(send_frame(2, "b 2 2").as_bytes(), &monitor);
+        assert_eq!(monitor.peak(), totals(1, 1, 5));
 
         // End the session before the receipt is forwarded, just after it, and long after it.
-        session.end(&monitor);
-        session.went_down(receipt);
-        session.end(&monitor);
-        session.moved_at = Some(Instant::now() + WORD_LIMIT * 2);
-        session.end(&monitor);
+        session.on_close(&monitor);
+        session.on_forwarded_to_sender(receipt);
+        session.on_close(&monitor);
+        session.last_frame_at = Some(Instant::now() + MAX_RECEIPT_PROCESSING_TIME * 2);
+        session.on_close(&monitor);
 
-        let late = Load::default();
+        let late = InFlightTotals::default();
         let expected = [
-            EndedSession { open: load(2, 2, 10), late },
-            EndedSession { open: load(1, 1, 5), late: load(1, 1, 5) },
-            EndedSession { open: load(1, 1, 5), late },
+            EndedSession { unconfirmed: totals(2, 2, 10), recently_confirmed: late },
+            EndedSession { unconfirmed: totals(1, 1, 5), recently_confirmed: totals(1, 1, 5) },
+            EndedSession { unconfirmed: totals(1, 1, 5), recently_confirmed: late },
         ];
-        assert_eq!(monitor.ended(), expected);
+        assert_eq!(monitor.ended_sessions(), expected);
     }
 }

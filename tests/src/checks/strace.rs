@@ -7,14 +7,14 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::wait::{until, when};
+use crate::wait::{ok_if, poll_until};
 
 /// strace truncates longer strings. SQLite pages and the largest session write both fit.
-const STRING_BYTES_MAX: &str = "70000";
+const MAX_STRING_BYTES: &str = "70000";
 
 /// One call of the traced process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct Syscall {
     /// Such as `fdatasync`.
     pub name: String,
     /// The target of its first file descriptor: a path, or `socket:[NUMBER]`.
@@ -22,41 +22,41 @@ pub struct Call {
     /// The bytes that it writes, over all its buffers.
     pub bytes: Vec<u8>,
     /// The line on which it began.
-    pub began: usize,
+    pub entry_line: usize,
     /// The line on which it ended and its return value. `None` if it did not end.
-    pub ended: Option<(usize, i64)>,
+    pub exit: Option<(usize, i64)>,
 }
 
 /// Returns a command prefix that traces a program's `calls` to `file`. The program keeps its process ID, and strace
 /// exits with it.
-pub fn wrapper(file: &Path, calls: &str) -> Vec<String> {
+pub fn command_prefix(file: &Path, calls: &str) -> Vec<String> {
     let filter = format!("trace={calls}");
     let file = file.display().to_string();
 
     // `-D` makes the tracer the child, `-y` shows the target of a descriptor, and `-xx` writes all strings in
     // hex.
-    let words = ["strace", "-D", "-f", "-y", "-xx", "-s", STRING_BYTES_MAX, "-e", &filter, "-o", &file];
+    let words = ["strace", "-D", "-f", "-y", "-xx", "-s", MAX_STRING_BYTES, "-e", &filter, "-o", &file];
     words.map(str::to_owned).to_vec()
 }
 
 /// Waits for the end of a trace, and reads it.
-pub fn read(file: &PathBuf, timeout: Duration) -> Vec<Call> {
-    let trace = until(timeout, "the end of the trace", || {
+pub fn wait_for_trace(file: &PathBuf, timeout: Duration) -> Vec<Syscall> {
+    let trace = poll_until(timeout, "the end of the trace", || {
         let trace = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
         let last_line = trace.lines().next_back().unwrap_or_default().to_owned();
         let has_exited = last_line.contains("+++");
-        when(has_exited, last_line).map(|()| trace)
+        ok_if(has_exited, last_line).map(|()| trace)
     });
-    parse(&trace)
+    parse_trace(&trace)
 }
 
-/// Parses a trace that was written with the options of [`wrapper`]. The calls are in the order in which they
+/// Parses a trace that was written with the options of [`command_prefix`]. The calls are in the order in which they
 /// began. An interrupted call counts as one that did not end.
 ///
 /// # Panics
 /// If a line is not from strace.
-pub fn parse(trace: &str) -> Vec<Call> {
-    let mut calls: Vec<Call> = Vec::new();
+pub fn parse_trace(trace: &str) -> Vec<Syscall> {
+    let mut calls: Vec<Syscall> = Vec::new();
     // For each thread, the call that has begun and not ended.
     let mut unfinished_calls: HashMap<&str, usize> = HashMap::new();
 
@@ -70,23 +70,23 @@ pub fn parse(trace: &str) -> Vec<Call> {
 
         if let Some(result) = event.strip_prefix("<... ") {
             if let Some(index) = unfinished_calls.remove(thread) {
-                calls[index].ended = parse_exit(line_number, result);
+                calls[index].exit = parse_exit(line_number, result);
             }
             continue;
         }
 
         let (name, arguments) = event.split_once('(').unwrap_or_else(|| panic!("not of strace: {line}"));
-        let mut call = Call {
+        let mut call = Syscall {
             name: name.to_owned(),
-            target: target(arguments).unwrap_or_default(),
-            bytes: strings(arguments),
-            began: line_number,
-            ended: None,
+            target: descriptor_target(arguments).unwrap_or_default(),
+            bytes: quoted_bytes(arguments),
+            entry_line: line_number,
+            exit: None,
         };
         if event.ends_with("<unfinished ...>") {
             unfinished_calls.insert(thread, calls.len());
         } else {
-            call.ended = parse_exit(line_number, arguments);
+            call.exit = parse_exit(line_number, arguments);
         }
         calls.push(call);
     }
@@ -102,20 +102,20 @@ fn parse_exit(line_number: usize, text: &str) -> Option<(usize, i64)> {
 }
 
 /// The target of the first descriptor in arguments like `12<\x2f\x74>, ...`.
-fn target(arguments: &str) -> Option<String> {
+fn descriptor_target(arguments: &str) -> Option<String> {
     let descriptor = arguments.split(',').next()?;
     let (_, rest) = descriptor.split_once('<')?;
     let (escaped_target, _) = rest.split_once('>')?;
-    Some(String::from_utf8_lossy(&unescaped(escaped_target)).into_owned())
+    Some(String::from_utf8_lossy(&unescape_hex(escaped_target)).into_owned())
 }
 
 /// The bytes of all strings between quotation marks.
-fn strings(arguments: &str) -> Vec<u8> {
-    arguments.split('"').skip(1).step_by(2).flat_map(unescaped).collect()
+fn quoted_bytes(arguments: &str) -> Vec<u8> {
+    arguments.split('"').skip(1).step_by(2).flat_map(unescape_hex).collect()
 }
 
 /// Decodes each `\xHH`. Any other byte stands for itself.
-fn unescaped(text: &str) -> Vec<u8> {
+fn unescape_hex(text: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
@@ -141,8 +141,14 @@ fn split_hex_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 mod tests {
     use super::*;
 
-    fn call(name: &str, target: &str, bytes: &[u8], began: usize, ended: Option<(usize, i64)>) -> Call {
-        Call { name: name.to_owned(), target: target.to_owned(), bytes: bytes.to_vec(), began, ended }
+    fn call(name: &str, target: &str, bytes: &[u8], began: usize, ended: Option<(usize, i64)>) -> Syscall {
+        Syscall {
+            name: name.to_owned(),
+            target: target.to_owned(),
+            bytes: bytes.to_vec(),
+            entry_line: began,
+            exit: ended,
+        }
     }
 
     #[test]
@@ -159,7 +165,7 @@ mod tests {
 "#;
 
         assert_eq!(
-            parse(trace),
+            parse_trace(trace),
             [
                 call("pwrite64", "/a", b"\x00\xff\n", 0, Some((0, 3))),
                 call("fdatasync", "/a", b"", 1, Some((3, 0))),
@@ -172,13 +178,13 @@ mod tests {
 
     #[test]
     fn the_result_of_a_call_may_be_padded_with_blanks() {
-        let calls = parse("7 fdatasync(3<\\x61>)                      = 0\n");
+        let calls = parse_trace("7 fdatasync(3<\\x61>)                      = 0\n");
         assert_eq!(calls, [call("fdatasync", "a", b"", 0, Some((0, 0)))]);
     }
 
     #[test]
     #[should_panic(expected = "not of strace")]
     fn text_that_is_no_trace_is_rejected() {
-        parse("bash: strace: command not found\n");
+        parse_trace("bash: strace: command not found\n");
     }
 }

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::points::Points;
+use crate::points::TestPoints;
 
 const HEADER_BYTES: u64 = 16;
 const POINT_BYTES: u64 = 12;
@@ -21,34 +21,34 @@ const TIMESTAMP_BYTES: u64 = 4;
 
 /// The whisper directory of one carbon instance.
 #[derive(Debug)]
-pub struct Whisper {
-    folder: PathBuf,
+pub struct WhisperDir {
+    dir: PathBuf,
 }
 
-impl Whisper {
+impl WhisperDir {
     /// The files under `dir`, which may not exist yet.
-    pub fn at(dir: PathBuf) -> Self {
-        Self { folder: dir }
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir }
     }
 
     /// The value at `timestamp`, in the finest archive. `None`: not written (yet).
     pub fn value(&self, name: &str, timestamp: i64) -> Option<f64> {
-        let archive = Archive::open(&self.file(name)).ok()?;
-        archive.value(timestamp).ok().flatten()
+        let archive = WhisperArchive::open(&self.metric_path(name)).ok()?;
+        archive.read_value(timestamp).ok().flatten()
     }
 
     /// The first timestamp and value written, or `None` if nothing has been written yet.
-    pub fn first(&self, name: &str) -> Option<(i64, f64)> {
-        let archive = Archive::open(&self.file(name)).ok()?;
+    pub fn first_point(&self, name: &str) -> Option<(i64, f64)> {
+        let archive = WhisperArchive::open(&self.metric_path(name)).ok()?;
         let timestamp = i64::from(read_u32(&archive.file, archive.offset).ok()?);
-        let value = archive.value(timestamp).ok().flatten()?;
+        let value = archive.read_value(timestamp).ok().flatten()?;
 
         // An unwritten slot has the timestamp 0.
         if timestamp > 0 { Some((timestamp, value)) } else { None }
     }
 
     /// The indexes of the points that are missing or have an incorrect value.
-    pub fn missing(&self, points: &Points, numbers: Range<usize>) -> Vec<usize> {
+    pub fn missing_points(&self, points: &TestPoints, numbers: Range<usize>) -> Vec<usize> {
         let is_missing = |number: &usize| {
             let point = points.point(*number);
             let stored_value = self.value(&point.name, point.timestamp);
@@ -59,15 +59,16 @@ impl Whisper {
 
     /// The timestamps and values in each file's highest-resolution archive, keyed by relative path. Skips files that
     /// carbon is still creating.
-    pub fn all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
+    pub fn read_all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
         let mut points_by_file = BTreeMap::new();
         let mut pending_paths = vec![PathBuf::new()];
 
         while let Some(path) = pending_paths.pop() {
-            let full_path = self.folder.join(&path);
+            let full_path = self.dir.join(&path);
             if let Ok(entries) = full_path.read_dir() {
                 pending_paths.extend(entries.flatten().map(|entry| path.join(entry.file_name())));
-            } else if let Ok(points) = Archive::open(&full_path).and_then(|archive| archive.all()) {
+            } else if let Ok(points) = WhisperArchive::open(&full_path).and_then(|archive| archive.read_all())
+            {
                 points_by_file.insert(path, points);
             }
         }
@@ -79,44 +80,44 @@ impl Whisper {
     /// # Panics
     /// If they cannot be copied.
     pub fn copy_to(&self, dir: &Path) {
-        copy(&self.folder, dir);
+        copy_dir(&self.dir, dir);
     }
 
-    /// Restores the backup that [`Whisper::copy_to`] wrote to `dir`. Carbon must be stopped.
+    /// Restores the backup that [`WhisperDir::copy_to`] wrote to `dir`. Carbon must be stopped.
     ///
     /// # Panics
     /// If they cannot be replaced.
     pub fn restore(&self, dir: &Path) {
-        std::fs::remove_dir_all(&self.folder).expect("the files can be deleted");
-        copy(dir, &self.folder);
+        std::fs::remove_dir_all(&self.dir).expect("the files can be deleted");
+        copy_dir(dir, &self.dir);
     }
 
     /// The file of this metric.
-    pub fn file(&self, name: &str) -> PathBuf {
-        self.folder.join(format!("{}.wsp", name.replace('.', "/")))
+    pub fn metric_path(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{}.wsp", name.replace('.', "/")))
     }
 }
 
 /// The first, finest archive of a file.
 #[derive(Debug)]
-struct Archive {
+struct WhisperArchive {
     file: File,
     offset: u64,
     seconds_per_point: i64,
-    points: i64,
+    slot_count: i64,
 }
 
-impl Archive {
+impl WhisperArchive {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let offset = read_u32(&file, HEADER_BYTES)?.into();
         let seconds_per_point = read_u32(&file, HEADER_BYTES + 4)?.into();
         let points = read_u32(&file, HEADER_BYTES + 8)?.into();
-        Ok(Self { file, offset, seconds_per_point, points })
+        Ok(Self { file, offset, seconds_per_point, slot_count: points })
     }
 
-    fn all(&self) -> io::Result<BTreeMap<u32, f64>> {
-        let size = usize::try_from(self.points.unsigned_abs() * POINT_BYTES).map_err(io::Error::other)?;
+    fn read_all(&self) -> io::Result<BTreeMap<u32, f64>> {
+        let size = usize::try_from(self.slot_count.unsigned_abs() * POINT_BYTES).map_err(io::Error::other)?;
         let mut bytes = vec![0; size];
         self.file.read_exact_at(&mut bytes, self.offset)?;
 
@@ -131,10 +132,10 @@ impl Archive {
         Ok(points)
     }
 
-    fn value(&self, timestamp: i64) -> io::Result<Option<f64>> {
+    fn read_value(&self, timestamp: i64) -> io::Result<Option<f64>> {
         let first_timestamp = i64::from(read_u32(&self.file, self.offset)?);
         let step = timestamp.div_euclid(self.seconds_per_point);
-        let slot = (step - first_timestamp / self.seconds_per_point).rem_euclid(self.points);
+        let slot = (step - first_timestamp / self.seconds_per_point).rem_euclid(self.slot_count);
         let slot_offset = self.offset + slot.unsigned_abs() * POINT_BYTES;
 
         let stored_timestamp = i64::from(read_u32(&self.file, slot_offset)?);
@@ -150,7 +151,7 @@ impl Archive {
 }
 
 /// Copies a directory's contents, preserving sparse files.
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder can be made");
     let status = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();
     assert!(status.expect("cp can be run").success(), "cp failed");

@@ -7,27 +7,27 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::clients::stomp::{Stomp, TO_A_QUEUE};
-use crate::points::Points;
-use crate::wait::{until, when};
+use crate::clients::stomp::{ANYCAST_HEADER, StompConnection};
+use crate::points::TestPoints;
+use crate::wait::{ok_if, poll_until};
 
 /// How long a producer waits for a response.
-const ANSWER_LIMIT: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const LINES_PER_WRITE: usize = 500;
 /// How long a client with a failover list keeps trying.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(300);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Sends these points in Graphite's plaintext, half-closes, and waits for the receiver's FIN. That is the
 /// receipt for all of them.
 ///
 /// # Errors
 /// If there is no receipt. The receiver may have accepted any of the points, or none.
-pub fn plaintext(address: SocketAddr, points: &Points, numbers: Range<usize>) -> io::Result<()> {
+pub fn send_plaintext(address: SocketAddr, points: &TestPoints, numbers: Range<usize>) -> io::Result<()> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-    stream.set_write_timeout(Some(ANSWER_LIMIT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
 
-    for chunk in parts(numbers, LINES_PER_WRITE) {
+    for chunk in split_range(numbers, LINES_PER_WRITE) {
         stream.write_all(points.lines(chunk).as_bytes())?;
     }
 
@@ -38,25 +38,29 @@ pub fn plaintext(address: SocketAddr, points: &Points, numbers: Range<usize>) ->
     }
 }
 
-/// Sends all points like [`plaintext`] while `fault` runs. The last quarter is held back until `fault` returns, so some
+/// Sends all points like [`send_plaintext`] while `fault` runs. The last quarter is held back until `fault` returns, so some
 /// points follow the fault regardless of machine speed.
 ///
 /// # Errors
 /// If a part has no receipt.
-pub fn plaintext_across(address: SocketAddr, points: &Points, fault: impl FnOnce()) -> io::Result<()> {
+pub fn send_plaintext_across_fault(
+    address: SocketAddr,
+    points: &TestPoints,
+    fault: impl FnOnce(),
+) -> io::Result<()> {
     let last_quarter = points.count() / 4 * 3;
     std::thread::scope(|scope| {
-        let producer = scope.spawn(|| plaintext(address, points, 0..last_quarter));
+        let producer = scope.spawn(|| send_plaintext(address, points, 0..last_quarter));
         fault();
         producer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
 
-    plaintext(address, points, last_quarter..points.count())
+    send_plaintext(address, points, last_quarter..points.count())
 }
 
 /// A STOMP producer that pipelines: many SENDs are in flight, each with its own receipt.
 #[derive(Debug, Clone)]
-pub struct StompLoad {
+pub struct StompLoadGenerator {
     /// The destination of the SENDs.
     pub destination: String,
     /// Lines in a SEND.
@@ -67,53 +71,53 @@ pub struct StompLoad {
 
 /// The points that have a receipt.
 #[derive(Debug, Default)]
-pub struct Receipted {
+pub struct ConfirmedPoints {
     /// Their numbers, in the order of the receipts.
     pub ranges: Vec<Range<usize>>,
     /// The error that ended the session. `None` if every point was sent and has its receipt.
-    pub broken: Option<io::Error>,
+    pub error: Option<io::Error>,
 }
 
-impl Receipted {
+impl ConfirmedPoints {
     /// The numbers of all points that have a receipt.
     pub fn numbers(&self) -> impl Iterator<Item = usize> + '_ {
         self.ranges.iter().cloned().flatten()
     }
 }
 
-impl StompLoad {
+impl StompLoadGenerator {
     /// Sends these points over one session until all have a receipt, or until the session breaks. `progress`
     /// grows by the points that get a receipt.
     pub fn run(
         &self,
-        session: io::Result<Stomp>,
-        points: &Points,
+        session: io::Result<StompConnection>,
+        points: &TestPoints,
         numbers: Range<usize>,
         progress: &AtomicUsize,
-    ) -> Receipted {
-        let mut outcome = Receipted::default();
+    ) -> ConfirmedPoints {
+        let mut outcome = ConfirmedPoints::default();
         let result = match session {
             Ok(session) => self.send(session, points, numbers, progress, &mut outcome),
             Err(error) => Err(error),
         };
-        outcome.broken = result.err();
+        outcome.error = result.err();
         outcome
     }
 
     /// Sends the points with client-side failover. After each failed session, it moves to the next of `addresses` and
     /// resends unacknowledged points, until all are acknowledged. Returns the number of failovers.
-    pub fn run_over(
+    pub fn run_with_failover(
         &self,
         addresses: &[SocketAddr],
-        points: &Points,
+        points: &TestPoints,
         numbers: Range<usize>,
         progress: &AtomicUsize,
     ) -> usize {
         let mut next = numbers.start;
         let mut failovers = 0;
 
-        until(FAILOVER_LIMIT, "a receipt for every point", || {
-            let session = Stomp::connect(addresses[failovers % addresses.len()], &[]);
+        poll_until(FAILOVER_TIMEOUT, "a receipt for every point", || {
+            let session = StompConnection::connect(addresses[failovers % addresses.len()], &[]);
             let mut outcome = self.run(session, points, next..numbers.end, progress);
 
             // The points after a gap are sent again, even if they have a receipt.
@@ -128,34 +132,34 @@ impl StompLoad {
             if !is_done {
                 failovers += 1;
             }
-            when(is_done, format!("{next} of {}: {:?}", numbers.end, outcome.broken))
+            ok_if(is_done, format!("{next} of {}: {:?}", numbers.end, outcome.error))
         });
         failovers
     }
 
     fn send(
         &self,
-        mut session: Stomp,
-        points: &Points,
+        mut session: StompConnection,
+        points: &TestPoints,
         numbers: Range<usize>,
         progress: &AtomicUsize,
-        outcome: &mut Receipted,
+        outcome: &mut ConfirmedPoints,
     ) -> io::Result<()> {
         let mut in_flight = VecDeque::new();
-        for chunk in parts(numbers, self.lines_per_send) {
+        for chunk in split_range(numbers, self.lines_per_send) {
             if in_flight.len() >= self.window {
-                take_receipt(&mut session, &mut in_flight, progress, outcome)?;
+                process_receipt(&mut session, &mut in_flight, progress, outcome)?;
             }
 
             let id = format!("{}-{}", chunk.start, chunk.end);
             let destination = ("destination", self.destination.as_str());
-            let headers = [destination, TO_A_QUEUE, ("persistent", "true"), ("receipt", &id)];
-            session.write("SEND", &headers, points.lines(chunk.clone()).as_bytes())?;
+            let headers = [destination, ANYCAST_HEADER, ("persistent", "true"), ("receipt", &id)];
+            session.write_frame("SEND", &headers, points.lines(chunk.clone()).as_bytes())?;
             in_flight.push_back(PendingSend { receipt_id: id, numbers: chunk });
         }
 
         while !in_flight.is_empty() {
-            take_receipt(&mut session, &mut in_flight, progress, outcome)?;
+            process_receipt(&mut session, &mut in_flight, progress, outcome)?;
         }
         session.disconnect()
     }
@@ -169,11 +173,11 @@ struct PendingSend {
 }
 
 /// Reads one receipt, and moves its points from `in_flight` to `outcome`.
-fn take_receipt(
-    session: &mut Stomp,
+fn process_receipt(
+    session: &mut StompConnection,
     in_flight: &mut VecDeque<PendingSend>,
     progress: &AtomicUsize,
-    outcome: &mut Receipted,
+    outcome: &mut ConfirmedPoints,
 ) -> io::Result<()> {
     let id = session.read_receipt()?;
     let index = in_flight.iter().position(|send| send.receipt_id == id);
@@ -186,13 +190,13 @@ fn take_receipt(
     Ok(())
 }
 
-fn parts(numbers: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
+fn split_range(numbers: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
     let end = numbers.end;
     numbers.step_by(size).map(move |start| start..end.min(start + size))
 }
 
 /// Sends Graphite lines over TCP, and waits until they are on disk.
-pub fn send(address: SocketAddr, lines: &str) {
+pub fn send_lines(address: SocketAddr, lines: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(lines.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();

@@ -5,24 +5,24 @@ use std::path::PathBuf;
 
 use crate::deployment::Deployment;
 use crate::deployment::node::NodeFixture;
-use crate::packetboat::{Packetboat, command};
-use crate::ports::Port;
-use crate::scratch::Scratch;
+use crate::packetboat::{PacketboatProcess, run_packetboat};
+use crate::ports::TestPort;
+use crate::scratch::ScratchDir;
 
 /// The running agent `edge`. Fields are dropped in order.
 #[derive(Debug)]
-pub struct OpenAgent {
+pub struct AllInputsAgent {
     /// Its process.
-    pub process: Packetboat,
-    post: Port,
+    pub process: PacketboatProcess,
+    post_port: TestPort,
     deployment: Deployment,
 }
 
-impl OpenAgent {
+impl AllInputsAgent {
     /// Starts it in `scratch`. `settings` holds further keys of the agent.
-    pub fn start(scratch: Scratch, settings: &[&str]) -> Self {
+    pub fn start(scratch: ScratchDir, settings: &[&str]) -> Self {
         let deployment = Deployment::with_scratch(scratch, &["edge"]);
-        let post = Port::free();
+        let post = TestPort::reserve();
 
         let entry = deployment
             .agent_entry("edge")
@@ -35,7 +35,7 @@ impl OpenAgent {
             .write();
 
         let process = deployment.start_agent("edge", &topology);
-        Self { process, post, deployment }
+        Self { process, post_port: post, deployment }
     }
 
     /// Its ports for STOMP, Graphite and HTTP.
@@ -44,28 +44,28 @@ impl OpenAgent {
     }
 
     /// The directory for the topology, the log and, by default, the spool.
-    pub fn scratch(&self) -> &Scratch {
+    pub fn scratch(&self) -> &ScratchDir {
         self.deployment.scratch()
     }
 
     /// Its address for HTTP POST.
-    pub fn post(&self) -> SocketAddr {
-        self.post.address()
+    pub fn post_address(&self) -> SocketAddr {
+        self.post_port.address()
     }
 
     /// Its Unix socket.
-    pub fn unix(&self) -> PathBuf {
+    pub fn unix_socket_path(&self) -> PathBuf {
         self.deployment.path("edge.sock")
     }
 
     /// The lines in its spool.
-    pub fn stored(&self) -> String {
-        self.spool("export")
+    pub fn stored_lines(&self) -> String {
+        self.run_spool_command("export")
     }
 
     /// Its dead letters, as an operator sees them.
     pub fn dead_letters(&self) -> String {
-        self.spool("dead-letters")
+        self.run_spool_command("dead-letters")
     }
 
     /// The problems in its status.
@@ -73,8 +73,9 @@ impl OpenAgent {
         self.process.status()["problems"].to_string()
     }
 
-    fn spool(&self, subcommand: &str) -> String {
-        let output = command(&["spool", subcommand, "--dir", self.deployment.path("edge").to_str().unwrap()]);
+    fn run_spool_command(&self, subcommand: &str) -> String {
+        let output =
+            run_packetboat(&["spool", subcommand, "--dir", self.deployment.path("edge").to_str().unwrap()]);
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }

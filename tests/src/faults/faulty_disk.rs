@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::faults::small_disk::{marked_scratch, path, run_to_end};
-use crate::packetboat::helper;
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::{until, when};
+use crate::faults::small_disk::{path_to_str, run_checked, scratch_for_mount};
+use crate::packetboat::helper_path;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// XFS needs 300 MB.
 const IMAGE_BYTES: u64 = 512 * 1024 * 1024;
 
@@ -31,7 +31,7 @@ pub enum FileSystem {
 
 /// The percentage of unflushed blocks lost in a power failure.
 #[derive(Debug, Clone, Copy)]
-pub enum Forget {
+pub enum WriteCacheLoss {
     /// All blocks reach the disk.
     None = 0,
     /// A seed chooses the blocks.
@@ -42,7 +42,7 @@ pub enum Forget {
 
 /// Selects the writes to fail. File system metadata writes succeed, so the file system stays writable.
 #[derive(Debug, Clone, Copy)]
-pub enum Failing {
+pub enum FailingWrites {
     /// Writes to any file that contain a batch.
     Batches,
     /// Writes of database pages that contain a batch, which happen only during a checkpoint.
@@ -51,31 +51,31 @@ pub enum Failing {
 
 /// The image of a disk with a write cache. An fsync of the file flushes that cache. Without power, every read and write fails.
 #[derive(Debug)]
-pub struct Image {
+pub struct DiskImage {
     file: PathBuf,
     socket: PathBuf,
-    _server: Process,
-    _scratch: Scratch,
+    _server: ChildProcess,
+    _scratch: ScratchDir,
 }
 
-impl Image {
+impl DiskImage {
     /// Starts serving a zero-filled image.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
-    pub fn of_zeros() -> Self {
-        let scratch = marked_scratch();
+    pub fn zero_filled() -> Self {
+        let scratch = scratch_for_mount();
         let file = scratch.write("image", "");
         let socket = scratch.path().join("socket");
 
-        let mut command = Process::command(helper("disk_image"));
+        let mut command = ChildProcess::command(helper_path("disk_image"));
         command.arg(&file).arg(IMAGE_BYTES.to_string()).arg(&socket);
-        let mut server = Process::spawn("disk_image", &mut command, &scratch.path().join("log"));
+        let mut server = ChildProcess::spawn("disk_image", &mut command, &scratch.path().join("log"));
 
-        until(LIMIT, "the image of a disk", || {
+        poll_until(WAIT_TIMEOUT, "the image of a disk", || {
             let requirements = "This test needs root and /dev/fuse";
             assert!(
-                server.ended().is_none(),
+                server.exit_status().is_none(),
                 "{}{requirements}; `tests/run --without privileged` skips such tests",
                 server.log()
             );
@@ -91,50 +91,50 @@ impl Image {
     }
 
     /// Cuts the power now, unless it is off already.
-    pub fn cut_power(&self, cache_loss: Forget, seed: u64) {
-        self.command(&format!("cut {} {seed}", cache_loss as u8));
+    pub fn cut_power(&self, cache_loss: WriteCacheLoss, seed: u64) {
+        self.send_command(&format!("cut {} {seed}", cache_loss as u8));
     }
 
     /// Lets this many flushes succeed, and cuts the power during the next one.
-    pub fn cut_power_after(&self, flushes: u64, cache_loss: Forget, seed: u64) {
-        self.command(&format!("cut {} {seed} {flushes}", cache_loss as u8));
+    pub fn cut_power_after(&self, flushes: u64, cache_loss: WriteCacheLoss, seed: u64) {
+        self.send_command(&format!("cut {} {seed} {flushes}", cache_loss as u8));
     }
 
     /// Whether the power is on.
     pub fn has_power(&self) -> bool {
-        self.command("state").has_power
+        self.send_command("state").has_power
     }
 
     /// Fails the next `writes` matching writes, and every retry of the last one.
-    pub fn fail(&self, target: Failing, writes: u64) {
+    pub fn fail_writes(&self, target: FailingWrites, writes: u64) {
         let kind = match target {
-            Failing::Batches => "batches",
-            Failing::DatabasePages => "pages",
+            FailingWrites::Batches => "batches",
+            FailingWrites::DatabasePages => "pages",
         };
-        self.command(&format!("fail {kind} {writes}"));
+        self.send_command(&format!("fail {kind} {writes}"));
     }
 
-    /// The number of write failures injected since the last [`Image::fail`].
+    /// The number of write failures injected since the last [`DiskImage::fail_writes`].
     pub fn failed_writes(&self) -> u64 {
-        self.command("state").failed_writes
+        self.send_command("state").failed_writes
     }
 
     /// Restores the power and clears all injected faults.
     pub fn restore(&self) {
-        self.command("mend");
+        self.send_command("mend");
     }
 
-    fn command(&self, command: &str) -> DiskImageState {
+    fn send_command(&self, command: &str) -> DiskImageState {
         let socket = UnixStream::connect(&self.socket).expect("disk_image runs");
         let response = send_request(socket, command).expect("disk_image answers");
         DiskImageState::parse(&response).unwrap_or_else(|| panic!("disk_image said: {response}"))
     }
 }
 
-impl Drop for Image {
+impl Drop for DiskImage {
     fn drop(&mut self) {
         // `tests/run` reports an image that stays mounted.
-        Command::new("umount").args(["-l", path(&self.file)]).status().ok();
+        Command::new("umount").args(["-l", path_to_str(&self.file)]).status().ok();
     }
 }
 
@@ -161,13 +161,13 @@ fn send_request(mut socket: UnixStream, request: &str) -> io::Result<String> {
     Ok(response)
 }
 
-/// A mounted file system on an [`Image`]. It is unmounted when dropped.
+/// A mounted file system on an [`DiskImage`]. It is unmounted when dropped.
 #[derive(Debug)]
 pub struct FaultyDisk {
     /// The disk below the file system.
-    pub image: Image,
-    mount: PathBuf,
-    _scratch: Scratch,
+    pub image: DiskImage,
+    mount_point: PathBuf,
+    _scratch: ScratchDir,
 }
 
 impl FaultyDisk {
@@ -175,9 +175,9 @@ impl FaultyDisk {
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
-    pub fn with(file_system: FileSystem) -> Self {
-        let image = Image::of_zeros();
-        let scratch = marked_scratch();
+    pub fn new(file_system: FileSystem) -> Self {
+        let image = DiskImage::zero_filled();
+        let scratch = scratch_for_mount();
 
         let (program, options) = match file_system {
             // Small disks would get blocks of 1 KiB.
@@ -185,38 +185,40 @@ impl FaultyDisk {
             FileSystem::Xfs => ("mkfs.xfs", &["-q"][..]),
             FileSystem::Btrfs => ("mkfs.btrfs", &["-q"][..]),
         };
-        run_to_end(program, &[options, &[path(image.path())]].concat());
+        run_checked(program, &[options, &[path_to_str(image.path())]].concat());
 
-        let disk = Self { image, mount: scratch.path().join("mount"), _scratch: scratch };
+        let disk = Self { image, mount_point: scratch.path().join("mount"), _scratch: scratch };
         disk.mount();
         disk
     }
 
     /// Where it is mounted.
     pub fn path(&self) -> &Path {
-        &self.mount
+        &self.mount_point
     }
 
     /// Unmounts the file system, clears the disk's faults, and mounts it again. This discards its page cache, like a
     /// reboot. No process may have a file open on it.
-    pub fn mount_again(&self) {
+    pub fn remount(&self) {
         // A child forked by another thread briefly holds this process's file descriptors.
-        until(LIMIT, "an unmounted disk", || {
-            let output = Command::new("umount").arg(&self.mount).output().expect("umount is there");
-            when(output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+        poll_until(WAIT_TIMEOUT, "an unmounted disk", || {
+            let output = Command::new("umount").arg(&self.mount_point).output().expect("umount is there");
+            ok_if(output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
         });
 
         // Other tests' mount namespaces hold copies of this mount. Removing the directory detaches those copies.
-        std::fs::remove_dir(&self.mount).expect("the folder is empty");
-        until(LIMIT, "a free loop device", || when(!self.has_loop_device(), "the image is in use"));
+        std::fs::remove_dir(&self.mount_point).expect("the folder is empty");
+        poll_until(WAIT_TIMEOUT, "a free loop device", || {
+            ok_if(!self.has_loop_device(), "the image is in use")
+        });
 
         self.image.restore();
         self.mount();
     }
 
     fn mount(&self) {
-        std::fs::create_dir(&self.mount).expect("a folder can be made in the temporary folder");
-        run_to_end("mount", &["-o", "loop", path(self.image.path()), path(&self.mount)]);
+        std::fs::create_dir(&self.mount_point).expect("a folder can be made in the temporary folder");
+        run_checked("mount", &["-o", "loop", path_to_str(self.image.path()), path_to_str(&self.mount_point)]);
     }
 
     fn has_loop_device(&self) -> bool {
@@ -232,6 +234,6 @@ impl FaultyDisk {
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        Command::new("umount").args(["-l", path(&self.mount)]).status().ok();
+        Command::new("umount").args(["-l", path_to_str(&self.mount_point)]).status().ok();
     }
 }

@@ -9,31 +9,31 @@ use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-const NAMESPACES: &str = "/run/netns";
+const NAMESPACE_DIR: &str = "/run/netns";
 
 /// One simulated machine. Others reach it only at its address.
 #[derive(Debug)]
-pub struct Host {
-    namespace: Namespace,
+pub struct VirtualHost {
+    namespace: NetworkNamespace,
     /// The host's one-based index in the network.
     number: u8,
 }
 
 /// The router between the hosts. When it is dropped, the hosts can no longer reach each other.
 #[derive(Debug)]
-pub struct Network {
-    router: Namespace,
+pub struct VirtualNetwork {
+    router: NetworkNamespace,
 }
 
-impl Network {
+impl VirtualNetwork {
     /// Creates hosts with these names. They cannot reach each other yet.
     ///
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
-    pub fn of<const N: usize>(names: [&str; N]) -> (Self, [Host; N]) {
-        let router = Namespace::new("router");
+    pub fn with_hosts<const N: usize>(names: [&str; N]) -> (Self, [VirtualHost; N]) {
+        let router = NetworkNamespace::new("router");
         router.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"]);
-        router.nft(
+        router.apply_nft_rules(
             "table inet firewall {
                 chain forward {
                     type filter hook forward priority filter; policy drop;
@@ -44,18 +44,18 @@ impl Network {
 
         let hosts = std::array::from_fn(|index| {
             let number = u8::try_from(index + 1).expect("a network has at most 255 hosts");
-            let host = Host { namespace: Namespace::new(names[index]), number };
-            host.join(&router);
+            let host = VirtualHost { namespace: NetworkNamespace::new(names[index]), number };
+            host.connect_to_router(&router);
             host
         });
         (Self { router }, hosts)
     }
 
     /// Allows connections from `from` to `port` on `to`, including return traffic.
-    pub fn allow(&self, from: &Host, to: &Host, port: u16) {
+    pub fn allow(&self, from: &VirtualHost, to: &VirtualHost, port: u16) {
         let from = from.ip();
         let to = to.ip();
-        self.router.nft(&format!(
+        self.router.apply_nft_rules(&format!(
             "add rule inet firewall forward ip saddr {from} ip daddr {to} tcp dport {port} accept"
         ));
     }
@@ -63,15 +63,15 @@ impl Network {
     /// Allows the connections that `packetboat topology flows --format nftables` lists.
     pub fn allow_flows(&self, rules: &str) {
         // A chain can only jump to chains in the same table.
-        self.router.nft(&rules.replace("inet filter", "inet firewall"));
-        self.router.nft("add rule inet firewall forward jump packetboat");
+        self.router.apply_nft_rules(&rules.replace("inet filter", "inet firewall"));
+        self.router.apply_nft_rules("add rule inet firewall forward jump packetboat");
     }
 
-    /// Silently drops all packets between two hosts, until [`Network::restore`].
-    pub fn blackhole(&self, one: &Host, other: &Host) {
+    /// Silently drops all packets between two hosts, until [`VirtualNetwork::restore`].
+    pub fn blackhole(&self, one: &VirtualHost, other: &VirtualHost) {
         let one = one.ip();
         let other = other.ip();
-        self.router.nft(&format!(
+        self.router.apply_nft_rules(&format!(
             "table inet hole {{
                 chain forward {{
                     type filter hook forward priority filter - 10; policy accept;
@@ -82,8 +82,8 @@ impl Network {
         ));
     }
 
-    /// Limits the total bandwidth to `host`. Packets queue instead of being dropped; see [`Host::limit_window`].
-    pub fn narrow(&self, host: &Host, bytes_per_second: u32) {
+    /// Limits the total bandwidth to `host`. Packets queue instead of being dropped; see [`VirtualHost::limit_receive_window`].
+    pub fn limit_bandwidth(&self, host: &VirtualHost, bytes_per_second: u32) {
         let rule = format!(
             "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 limit 65536",
             host.number
@@ -93,19 +93,19 @@ impl Network {
 
     /// Lets every connection pass.
     pub fn allow_all(&self) {
-        self.router.nft("add rule inet firewall forward accept");
+        self.router.apply_nft_rules("add rule inet firewall forward accept");
     }
 
-    /// Undoes [`Network::blackhole`].
+    /// Undoes [`VirtualNetwork::blackhole`].
     pub fn restore(&self) {
-        self.router.nft("delete table inet hole");
+        self.router.apply_nft_rules("delete table inet hole");
     }
 }
 
-impl Host {
+impl VirtualHost {
     /// Limits the receive window of new connections to two small packets, which keeps a narrow path's queue short.
     /// Otherwise one connection fills that queue, and starves the others until they rightly time out.
-    pub fn limit_window(&self) {
+    pub fn limit_receive_window(&self) {
         let route = format!("route change default via 10.77.{}.1 advmss 536 window 1100", self.number);
         self.namespace.run("ip", &route.split(' ').collect::<Vec<_>>());
     }
@@ -116,14 +116,14 @@ impl Host {
     }
 
     /// The address of one of its ports, as others reach it.
-    pub fn at(&self, port: u16) -> SocketAddr {
+    pub fn socket_address(&self, port: u16) -> SocketAddr {
         (self.ip(), port).into()
     }
 
     /// The start of a command line that runs a program on this host, for
-    /// [`crate::packetboat::Packetboat::start`]. The command replaces itself with the program, so that
+    /// [`crate::packetboat::PacketboatProcess::spawn`]. The command replaces itself with the program, so that
     /// signals reach the program.
-    pub fn wrapper(&self) -> [&str; 4] {
+    pub fn command_prefix(&self) -> [&str; 4] {
         ["ip", "netns", "exec", &self.namespace.name]
     }
 
@@ -131,8 +131,8 @@ impl Host {
     ///
     /// # Panics
     /// If `work` panics.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let path = Path::new(NAMESPACES).join(&self.namespace.name);
+    pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let path = Path::new(NAMESPACE_DIR).join(&self.namespace.name);
         let namespace = File::open(path).expect("a namespace that lives has its file");
 
         // Only the new thread enters the namespace, so the caller stays in its own.
@@ -148,9 +148,9 @@ impl Host {
     }
 
     /// Lets other hosts reach the programs that listen on its loopback.
-    pub fn publish(&self) {
+    pub fn expose_loopback(&self) {
         self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"]);
-        self.namespace.nft(
+        self.namespace.apply_nft_rules(
             "table ip published {
                 chain prerouting {
                     type nat hook prerouting priority dstnat;
@@ -168,19 +168,19 @@ impl Host {
     }
 
     /// Changes the host's address without closing existing connections.
-    pub fn renumber(&self) {
+    pub fn change_address(&self) {
         self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries"]);
         self.add_address();
         self.namespace.run("ip", &["address", "delete", &format!("{}/24", self.ip()), "dev", "eth0"]);
     }
 
     /// Connects this host to the router.
-    fn join(&self, router: &Namespace) {
+    fn connect_to_router(&self, router: &NetworkNamespace) {
         let host = &self.namespace;
         let interface = format!("host{}", self.number);
         let add_link = ["link", "add", "eth0", "netns", &host.name, "type", "veth"];
         let peer = ["peer", "name", &interface, "netns", &router.name];
-        run_to_end("ip", &[&add_link[..], &peer].concat());
+        run_checked("ip", &[&add_link[..], &peer].concat());
 
         let gateway = format!("10.77.{}.1", self.number);
         router.run("ip", &["address", "add", &format!("{gateway}/24"), "dev", &interface]);
@@ -196,36 +196,36 @@ impl Host {
 
 /// A named network namespace. After a drop, new processes cannot enter it.
 #[derive(Debug)]
-struct Namespace {
+struct NetworkNamespace {
     name: String,
 }
 
-impl Namespace {
+impl NetworkNamespace {
     fn new(suffix: &str) -> Self {
         // The name contains the test run ID, so `tests/run` can delete namespaces left by killed tests.
         let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
         let name = format!("packetboat-{run}-{}-{suffix}", std::process::id());
-        run_to_end("ip", &["netns", "add", &name]);
+        run_checked("ip", &["netns", "add", &name]);
         Self { name }
     }
 
     fn run(&self, program: &str, arguments: &[&str]) {
-        run_to_end("ip", &[&["netns", "exec", &self.name, program], arguments].concat());
+        run_checked("ip", &[&["netns", "exec", &self.name, program], arguments].concat());
     }
 
-    fn nft(&self, rules: &str) {
+    fn apply_nft_rules(&self, rules: &str) {
         self.run("nft", &[rules]);
     }
 }
 
-impl Drop for Namespace {
+impl Drop for NetworkNamespace {
     fn drop(&mut self) {
         // `tests/run` reports leftover namespaces.
         Command::new("ip").args(["netns", "delete", &self.name]).status().ok();
     }
 }
 
-fn run_to_end(program: &str, arguments: &[&str]) {
+fn run_checked(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
 

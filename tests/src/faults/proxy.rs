@@ -13,56 +13,56 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::checks::in_flight::{Flight, WORD_LIMIT};
-use crate::checks::ledger::Ledger;
-use crate::ports::Port;
-use crate::wait::{until, when};
-use relay::Relay;
+use crate::checks::in_flight::{InFlightMonitor, MAX_RECEIPT_PROCESSING_TIME};
+use crate::checks::ledger::PointLedger;
+use crate::ports::TestPort;
+use crate::wait::{ok_if, poll_until};
+use relay::ConnectionRelay;
 
-const ACCEPT_POLL: Duration = Duration::from_millis(5);
-const DIAL_LIMIT: Duration = Duration::from_secs(5);
-const LISTEN_LIMIT: Duration = Duration::from_secs(10);
-const LEAVE_LIMIT: Duration = Duration::from_secs(10);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A proxy for one upstream address. It initially forwards all traffic, and stops on drop.
 #[derive(Debug)]
-pub struct Proxy {
-    port: Arc<Port>,
-    line: Arc<Line>,
+pub struct FaultProxy {
+    port: Arc<TestPort>,
+    state: Arc<FaultProxyState>,
     acceptor: Option<JoinHandle<()>>,
 }
 
 /// The state that all connections of a proxy share.
 #[derive(Debug, Default)]
-struct Line {
-    stopped: AtomicBool,
+struct FaultProxyState {
+    is_stopped: AtomicBool,
     /// Whether the proxy should stop listening.
-    absent: AtomicBool,
+    is_offline: AtomicBool,
     /// Whether the listener is actually open.
-    listens: AtomicBool,
-    refuses: AtomicBool,
-    held: AtomicBool,
-    fuse: Mutex<Option<Fuse>>,
+    is_listening: AtomicBool,
+    rejects_connections: AtomicBool,
+    is_stalled: AtomicBool,
+    trigger: Mutex<Option<FaultTrigger>>,
     delay: Mutex<Duration>,
     /// 0: no limit.
-    bytes_per_second_max: AtomicU64,
+    max_bytes_per_second: AtomicU64,
     /// With a rate limit, the time at which all bytes read so far will have been sent, per direction.
-    free_at: Mutex<[Option<Instant>; 2]>,
+    busy_until: Mutex<[Option<Instant>; 2]>,
     bytes_up: AtomicU64,
     bytes_down: AtomicU64,
-    accepted: AtomicU64,
-    relays: Mutex<Vec<Weak<Relay>>>,
-    ledger: Option<Arc<Ledger>>,
-    flight: Option<Arc<Flight>>,
+    accepted_connections: AtomicU64,
+    relays: Mutex<Vec<Weak<ConnectionRelay>>>,
+    ledger: Option<Arc<PointLedger>>,
+    in_flight: Option<Arc<InFlightMonitor>>,
     /// Lines on connections that closed without a Graphite acknowledgement.
     lost_lines: AtomicU64,
     /// Lines that a Graphite has confirmed, and when.
-    confirmed: Mutex<Vec<(Instant, u64)>>,
+    confirmations: Mutex<Vec<(Instant, u64)>>,
 }
 
 /// The direction in which bytes go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Direction {
+pub enum TrafficDirection {
     /// To the upstream.
     Up,
     /// From the upstream.
@@ -71,40 +71,40 @@ pub enum Direction {
 
 /// An action that triggers after a given number of bytes in one direction.
 #[derive(Debug, Clone, Copy)]
-struct Fuse {
-    direction: Direction,
+struct FaultTrigger {
+    direction: TrafficDirection,
     bytes_left: u64,
-    then: fn(&Line),
+    action: fn(&FaultProxyState),
 }
 
-impl Proxy {
+impl FaultProxy {
     /// Forwards everything to `upstream`, which may start later.
-    pub fn before(upstream: SocketAddr) -> Self {
-        Self::start(upstream, Line::default())
+    pub fn new(upstream: SocketAddr) -> Self {
+        Self::start(upstream, FaultProxyState::default())
     }
 
-    /// Like [`Proxy::before`], but records forwarded lines in `ledger`. They are marked as confirmed when the upstream
+    /// Like [`FaultProxy::new`], but records forwarded lines in `ledger`. They are marked as confirmed when the upstream
     /// responds to the client's half-close with a FIN.
-    pub fn counting(upstream: SocketAddr, ledger: Arc<Ledger>) -> Self {
-        Self::start(upstream, Line { ledger: Some(ledger), ..Line::default() })
+    pub fn with_ledger(upstream: SocketAddr, ledger: Arc<PointLedger>) -> Self {
+        Self::start(upstream, FaultProxyState { ledger: Some(ledger), ..FaultProxyState::default() })
     }
 
-    /// As [`Proxy::before`], for a STOMP upstream. `monitor` records the batches in flight.
-    pub fn watching(upstream: SocketAddr, monitor: Arc<Flight>) -> Self {
-        Self::start(upstream, Line { flight: Some(monitor), ..Line::default() })
+    /// As [`FaultProxy::new`], for a STOMP upstream. `monitor` records the batches in flight.
+    pub fn with_in_flight_monitor(upstream: SocketAddr, monitor: Arc<InFlightMonitor>) -> Self {
+        Self::start(upstream, FaultProxyState { in_flight: Some(monitor), ..FaultProxyState::default() })
     }
 
-    fn start(upstream: SocketAddr, state: Line) -> Self {
-        let port = Arc::new(Port::free());
+    fn start(upstream: SocketAddr, state: FaultProxyState) -> Self {
+        let port = Arc::new(TestPort::reserve());
         let state = Arc::new(state);
         let acceptor = std::thread::spawn({
             let port = Arc::clone(&port);
             let state = Arc::clone(&state);
-            move || accept(&port, upstream, &state)
+            move || run_accept_loop(&port, upstream, &state)
         });
 
-        let proxy = Self { port, line: state, acceptor: Some(acceptor) };
-        proxy.wait_until_it_listens(true);
+        let proxy = Self { port, state, acceptor: Some(acceptor) };
+        proxy.wait_for_listener_state(true);
         proxy
     }
 
@@ -113,154 +113,159 @@ impl Proxy {
         self.port.address()
     }
 
-    /// Resets all connections, and each new one at once, until [`Proxy::restore`].
-    pub fn cut(&self) {
-        self.line.cut();
+    /// Resets all connections, and each new one at once, until [`FaultProxy::restore`].
+    pub fn disconnect(&self) {
+        self.state.disconnect();
     }
 
-    /// As [`Proxy::cut`], but after this many more bytes to the upstream. This can cut a frame in the middle.
-    pub fn cut_after(&self, bytes: u64) {
-        self.cut_after_bytes(Direction::Up, bytes);
+    /// As [`FaultProxy::disconnect`], but after this many more bytes to the upstream. This can cut a frame in the middle.
+    pub fn disconnect_after(&self, bytes: u64) {
+        self.disconnect_after_bytes(TrafficDirection::Up, bytes);
     }
 
-    /// As [`Proxy::cut_after`], in either direction.
-    pub fn cut_after_bytes(&self, direction: Direction, bytes: u64) {
-        self.line.light(direction, bytes, Line::cut);
+    /// As [`FaultProxy::disconnect_after`], in either direction.
+    pub fn disconnect_after_bytes(&self, direction: TrafficDirection, bytes: u64) {
+        self.state.arm_trigger(direction, bytes, FaultProxyState::disconnect);
     }
 
-    /// Whether it is disconnected. After [`Proxy::cut_after`], whether that has happened yet.
-    pub fn is_cut(&self) -> bool {
-        self.line.refuses.load(Ordering::SeqCst)
+    /// Whether it is disconnected. After [`FaultProxy::disconnect_after`], whether that has happened yet.
+    pub fn is_disconnected(&self) -> bool {
+        self.state.rejects_connections.load(Ordering::SeqCst)
     }
 
-    /// Stops reading and forwarding until [`Proxy::restore`]. All connections stay open.
-    pub fn hold(&self) {
-        self.line.hold();
+    /// Stops reading and forwarding until [`FaultProxy::restore`]. All connections stay open.
+    pub fn stall(&self) {
+        self.state.stall();
     }
 
-    /// As [`Proxy::hold`], but after this many more bytes to the upstream. This leaves a window in flight.
-    pub fn hold_after(&self, bytes: u64) {
-        self.hold_after_bytes(Direction::Up, bytes);
+    /// As [`FaultProxy::stall`], but after this many more bytes to the upstream. This leaves a window in flight.
+    pub fn stall_after(&self, bytes: u64) {
+        self.stall_after_bytes(TrafficDirection::Up, bytes);
     }
 
-    /// As [`Proxy::hold_after`], in either direction.
-    pub fn hold_after_bytes(&self, direction: Direction, bytes: u64) {
-        self.line.light(direction, bytes, Line::hold);
+    /// As [`FaultProxy::stall_after`], in either direction.
+    pub fn stall_after_bytes(&self, direction: TrafficDirection, bytes: u64) {
+        self.state.arm_trigger(direction, bytes, FaultProxyState::stall);
     }
 
-    /// Whether it is stalled. After [`Proxy::hold_after`], whether that has happened yet.
-    pub fn is_held(&self) -> bool {
-        self.line.is_held()
+    /// Whether it is stalled. After [`FaultProxy::stall_after`], whether that has happened yet.
+    pub fn is_stalled(&self) -> bool {
+        self.state.is_stalled()
     }
 
-    /// Keeps the existing connections and resets each new one, until [`Proxy::restore`].
-    pub fn refuse(&self) {
-        self.line.refuses.store(true, Ordering::SeqCst);
+    /// Keeps the existing connections and resets each new one, until [`FaultProxy::restore`].
+    pub fn reject_new_connections(&self) {
+        self.state.rejects_connections.store(true, Ordering::SeqCst);
     }
 
-    /// Simulates a killed server until [`Proxy::restore`]. On return, all connections have been reset and the listener
+    /// Simulates a killed server until [`FaultProxy::restore`]. On return, all connections have been reset and the listener
     /// is closed.
-    pub fn leave(&self) {
-        self.line.absent.store(true, Ordering::SeqCst);
-        self.wait_until_it_listens(false);
+    pub fn go_offline(&self) {
+        self.state.is_offline.store(true, Ordering::SeqCst);
+        self.wait_for_listener_state(false);
 
-        let relays = self.line.relays().clone();
-        self.line.end_all(Relay::reset);
-        until(LEAVE_LIMIT, "the end of all connections", || {
+        let relays = self.state.lock_relays().clone();
+        self.state.end_all_connections(ConnectionRelay::reset);
+        poll_until(DISCONNECT_TIMEOUT, "the end of all connections", || {
             let open_connections = relays.iter().filter(|relay| relay.strong_count() > 0).count();
-            when(open_connections == 0, open_connections)
+            ok_if(open_connections == 0, open_connections)
         });
     }
 
-    fn wait_until_it_listens(&self, should_listen: bool) {
+    fn wait_for_listener_state(&self, should_listen: bool) {
         let description = format!("the proxy to listen: {should_listen}");
-        until(LISTEN_LIMIT, &description, || {
-            when(self.line.listens.load(Ordering::SeqCst) == should_listen, "not yet")
+        poll_until(LISTEN_TIMEOUT, &description, || {
+            ok_if(self.state.is_listening.load(Ordering::SeqCst) == should_listen, "not yet")
         });
     }
 
     /// Resets the existing connections, and accepts new ones as before.
     pub fn reset_all(&self) {
-        self.line.end_all(Relay::reset);
+        self.state.end_all_connections(ConnectionRelay::reset);
     }
 
     /// Closes existing connections with a FIN to both sides, and keeps accepting new connections. Bytes in flight are
     /// lost.
     pub fn close_all(&self) {
-        self.line.end_all(Relay::close);
+        self.state.end_all_connections(ConnectionRelay::close);
     }
 
-    /// Undoes [`Proxy::cut`], [`Proxy::hold`], [`Proxy::refuse`] and [`Proxy::leave`].
+    /// Undoes [`FaultProxy::disconnect`], [`FaultProxy::stall`], [`FaultProxy::reject_new_connections`] and [`FaultProxy::go_offline`].
     pub fn restore(&self) {
-        let mut trigger = self.line.fuse();
+        let mut trigger = self.state.lock_trigger();
         *trigger = None;
-        self.line.refuses.store(false, Ordering::SeqCst);
-        self.line.held.store(false, Ordering::SeqCst);
+        self.state.rejects_connections.store(false, Ordering::SeqCst);
+        self.state.is_stalled.store(false, Ordering::SeqCst);
         drop(trigger);
 
-        self.line.absent.store(false, Ordering::SeqCst);
-        self.wait_until_it_listens(true);
+        self.state.is_offline.store(false, Ordering::SeqCst);
+        self.wait_for_listener_state(true);
     }
 
     /// Delays all bytes by this time in each direction, from now on.
-    pub fn delay(&self, one_way: Duration) {
-        *self.line.delay.lock().expect("no code panics while it holds the delay") = one_way;
+    pub fn set_delay(&self, one_way: Duration) {
+        *self.state.delay.lock().expect("no code panics while it holds the delay") = one_way;
     }
 
     /// Limits all connections together to this rate in each direction, from now on.
     pub fn throttle(&self, bytes_per_second: u64) {
-        self.line.bytes_per_second_max.store(bytes_per_second, Ordering::SeqCst);
+        self.state.max_bytes_per_second.store(bytes_per_second, Ordering::SeqCst);
     }
 
     /// Bytes forwarded to the upstream.
     pub fn bytes_up(&self) -> u64 {
-        self.bytes(Direction::Up)
+        self.forwarded_bytes(TrafficDirection::Up)
     }
 
     /// Bytes forwarded from the upstream.
     pub fn bytes_down(&self) -> u64 {
-        self.bytes(Direction::Down)
+        self.forwarded_bytes(TrafficDirection::Down)
     }
 
     /// Bytes forwarded in this direction.
-    pub fn bytes(&self, direction: Direction) -> u64 {
-        self.line.bytes(direction).load(Ordering::SeqCst)
+    pub fn forwarded_bytes(&self, direction: TrafficDirection) -> u64 {
+        self.state.byte_counter(direction).load(Ordering::SeqCst)
     }
 
-    /// Lines that went to the upstream and that it has not confirmed. Only a [`Proxy::counting`] counts them.
+    /// Lines that went to the upstream and that it has not confirmed. Only a [`FaultProxy::with_ledger`] counts them.
     pub fn unconfirmed_lines(&self) -> u64 {
-        let on_open_connections: u64 =
-            self.line.relays().iter().filter_map(Weak::upgrade).map(|relay| relay.unconfirmed_lines()).sum();
-        self.line.lost_lines.load(Ordering::SeqCst) + on_open_connections
+        let on_open_connections: u64 = self
+            .state
+            .lock_relays()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|relay| relay.unconfirmed_lines())
+            .sum();
+        self.state.lost_lines.load(Ordering::SeqCst) + on_open_connections
     }
 
-    /// Lines confirmed by the upstream within the last [`WORD_LIMIT`], which the sender may not yet have acknowledged
-    /// to its own source. Requires [`Proxy::counting`].
-    pub fn just_confirmed_lines(&self) -> u64 {
+    /// Lines confirmed by the upstream within the last [`MAX_RECEIPT_PROCESSING_TIME`], which the sender may not yet have acknowledged
+    /// to its own source. Requires [`FaultProxy::with_ledger`].
+    pub fn recently_confirmed_lines(&self) -> u64 {
         let now = Instant::now();
-        self.line
-            .confirmed()
+        self.state
+            .lock_confirmations()
             .iter()
-            .filter(|(confirmed_at, _)| *confirmed_at + WORD_LIMIT >= now)
+            .filter(|(confirmed_at, _)| *confirmed_at + MAX_RECEIPT_PROCESSING_TIME >= now)
             .map(|(_, lines)| lines)
             .sum()
     }
 
     /// Connections accepted since the start. Rejected connections do not count.
-    pub fn accepted(&self) -> u64 {
-        self.line.accepted.load(Ordering::SeqCst)
+    pub fn accepted_connections(&self) -> u64 {
+        self.state.accepted_connections.load(Ordering::SeqCst)
     }
 
     /// Connections that are open.
-    pub fn standing(&self) -> usize {
-        self.line.relays().iter().filter(|relay| relay.strong_count() > 0).count()
+    pub fn open_connections(&self) -> usize {
+        self.state.lock_relays().iter().filter(|relay| relay.strong_count() > 0).count()
     }
 }
 
-impl Drop for Proxy {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
-        self.line.stopped.store(true, Ordering::SeqCst);
-        self.line.end_all(Relay::reset);
+        self.state.is_stopped.store(true, Ordering::SeqCst);
+        self.state.end_all_connections(ConnectionRelay::reset);
         if let Some(acceptor) = self.acceptor.take() {
             // The thread returns nothing. If it had panicked, the test would have seen no connection.
             acceptor.join().ok();
@@ -268,47 +273,47 @@ impl Drop for Proxy {
     }
 }
 
-impl Line {
-    fn fuse(&self) -> MutexGuard<'_, Option<Fuse>> {
-        self.fuse.lock().expect("no code panics while it holds the fuse")
+impl FaultProxyState {
+    fn lock_trigger(&self) -> MutexGuard<'_, Option<FaultTrigger>> {
+        self.trigger.lock().expect("no code panics while it holds the fuse")
     }
 
-    fn light(&self, direction: Direction, bytes_left: u64, action: fn(&Self)) {
-        *self.fuse() = Some(Fuse { direction, bytes_left, then: action });
+    fn arm_trigger(&self, direction: TrafficDirection, bytes_left: u64, action: fn(&Self)) {
+        *self.lock_trigger() = Some(FaultTrigger { direction, bytes_left, action });
     }
 
-    fn bytes(&self, direction: Direction) -> &AtomicU64 {
+    fn byte_counter(&self, direction: TrafficDirection) -> &AtomicU64 {
         match direction {
-            Direction::Up => &self.bytes_up,
-            Direction::Down => &self.bytes_down,
+            TrafficDirection::Up => &self.bytes_up,
+            TrafficDirection::Down => &self.bytes_down,
         }
     }
 
-    fn relays(&self) -> MutexGuard<'_, Vec<Weak<Relay>>> {
+    fn lock_relays(&self) -> MutexGuard<'_, Vec<Weak<ConnectionRelay>>> {
         self.relays.lock().expect("no code panics while it holds the relays")
     }
 
-    fn confirmed(&self) -> MutexGuard<'_, Vec<(Instant, u64)>> {
-        self.confirmed.lock().expect("no code panics while it holds the confirmations")
+    fn lock_confirmations(&self) -> MutexGuard<'_, Vec<(Instant, u64)>> {
+        self.confirmations.lock().expect("no code panics while it holds the confirmations")
     }
 
     fn delay(&self) -> Duration {
         *self.delay.lock().expect("no code panics while it holds the delay")
     }
 
-    fn bytes_per_second_max(&self) -> Option<u64> {
-        match self.bytes_per_second_max.load(Ordering::SeqCst) {
+    fn max_bytes_per_second(&self) -> Option<u64> {
+        match self.max_bytes_per_second.load(Ordering::SeqCst) {
             0 => None,
             limit => Some(limit),
         }
     }
 
     /// Reserves bandwidth for `bytes`, and returns when their transmission completes.
-    fn leaves_at(&self, direction: Direction, bytes: usize) -> Instant {
+    fn reserve_bandwidth(&self, direction: TrafficDirection, bytes: usize) -> Instant {
         let now = Instant::now();
-        let Some(limit) = self.bytes_per_second_max() else { return now };
+        let Some(limit) = self.max_bytes_per_second() else { return now };
 
-        let mut per_direction = self.free_at.lock().expect("no code panics while it holds the times");
+        let mut per_direction = self.busy_until.lock().expect("no code panics while it holds the times");
         let busy_until = &mut per_direction[direction as usize];
         let start = busy_until.map_or(now, |time| time.max(now));
         let end = start + Duration::from_secs_f64(bytes as f64 / limit as f64);
@@ -316,21 +321,21 @@ impl Line {
         end
     }
 
-    fn is_held(&self) -> bool {
-        self.held.load(Ordering::SeqCst)
+    fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::SeqCst)
     }
 
-    fn hold(&self) {
-        self.held.store(true, Ordering::SeqCst);
+    fn stall(&self) {
+        self.is_stalled.store(true, Ordering::SeqCst);
     }
 
-    fn cut(&self) {
-        self.refuses.store(true, Ordering::SeqCst);
-        self.end_all(Relay::reset);
+    fn disconnect(&self) {
+        self.rejects_connections.store(true, Ordering::SeqCst);
+        self.end_all_connections(ConnectionRelay::reset);
     }
 
-    fn end_all(&self, end: fn(&Relay)) {
-        for relay in self.relays().drain(..) {
+    fn end_all_connections(&self, end: fn(&ConnectionRelay)) {
+        for relay in self.lock_relays().drain(..) {
             if let Some(relay) = relay.upgrade() {
                 end(&relay);
             }
@@ -338,8 +343,8 @@ impl Line {
     }
 
     /// Returns how many of the requested bytes may pass before the trigger fires, and deducts them from its budget.
-    fn allow(&self, direction: Direction, requested_bytes: usize) -> usize {
-        let mut guard = self.fuse();
+    fn take_byte_budget(&self, direction: TrafficDirection, requested_bytes: usize) -> usize {
+        let mut guard = self.lock_trigger();
         let trigger = match guard.as_mut() {
             Some(trigger) if trigger.direction == direction => trigger,
             _ => return requested_bytes,
@@ -351,65 +356,65 @@ impl Line {
     }
 
     /// Gives back bytes that were allowed but not written.
-    fn give_back(&self, direction: Direction, bytes: usize) {
-        if let Some(trigger) = self.fuse().as_mut()
+    fn refund_byte_budget(&self, direction: TrafficDirection, bytes: usize) {
+        if let Some(trigger) = self.lock_trigger().as_mut()
             && trigger.direction == direction
         {
             trigger.bytes_left += bytes as u64;
         }
     }
 
-    /// Runs the trigger's action, if no bytes are left. The trigger stays in place until [`Proxy::restore`], so
+    /// Runs the trigger's action, if no bytes are left. The trigger stays in place until [`FaultProxy::restore`], so
     /// that no byte passes on a connection that was opened in between.
-    fn blow(&self) {
-        let trigger = self.fuse();
-        if let Some(Fuse { bytes_left: 0, then: action, .. }) = *trigger {
+    fn fire_trigger(&self) {
+        let trigger = self.lock_trigger();
+        if let Some(FaultTrigger { bytes_left: 0, action, .. }) = *trigger {
             action(self);
         }
     }
 }
 
-fn accept(port: &Port, upstream: SocketAddr, state: &Arc<Line>) {
+fn run_accept_loop(port: &TestPort, upstream: SocketAddr, state: &Arc<FaultProxyState>) {
     let mut listener = None;
-    while !state.stopped.load(Ordering::SeqCst) {
-        if state.absent.load(Ordering::SeqCst) {
+    while !state.is_stopped.load(Ordering::SeqCst) {
+        if state.is_offline.load(Ordering::SeqCst) {
             listener = None;
         } else if listener.is_none() {
-            listener = Some(listen(port));
+            listener = Some(listen_nonblocking(port));
         }
-        state.listens.store(listener.is_some(), Ordering::SeqCst);
+        state.is_listening.store(listener.is_some(), Ordering::SeqCst);
 
         if let Some(listener) = &listener
             && let Ok((client, _)) = listener.accept()
         {
             // A client that cannot be served is reset. The client sees that, and so does the test.
-            serve(client, upstream, state).ok();
+            start_relay(client, upstream, state).ok();
         } else {
-            std::thread::sleep(ACCEPT_POLL);
+            std::thread::sleep(ACCEPT_POLL_INTERVAL);
         }
     }
 }
 
-fn listen(port: &Port) -> TcpListener {
+fn listen_nonblocking(port: &TestPort) -> TcpListener {
     let listener = port.listen();
     listener.set_nonblocking(true).expect("a listener can be made non-blocking");
     listener
 }
 
-fn serve(client: TcpStream, upstream: SocketAddr, state: &Arc<Line>) -> io::Result<()> {
+fn start_relay(client: TcpStream, upstream: SocketAddr, state: &Arc<FaultProxyState>) -> io::Result<()> {
     relay::reset_on_close(&client)?;
-    if state.refuses.load(Ordering::SeqCst) {
+    if state.rejects_connections.load(Ordering::SeqCst) {
         return Ok(());
     }
 
-    let upstream = TcpStream::connect_timeout(&upstream, DIAL_LIMIT)?;
-    state.accepted.fetch_add(1, Ordering::SeqCst);
-    let relay = Relay::start(client, upstream, state)?;
-    state.relays().push(relay);
+    let upstream = TcpStream::connect_timeout(&upstream, CONNECT_TIMEOUT)?;
+    state.accepted_connections.fetch_add(1, Ordering::SeqCst);
+    let relay = ConnectionRelay::start(client, upstream, state)?;
+    state.lock_relays().push(relay);
 
     // A disconnect may have happened between the check above and the push.
-    if state.refuses.load(Ordering::SeqCst) {
-        state.end_all(Relay::reset);
+    if state.rejects_connections.load(Ordering::SeqCst) {
+        state.end_all_connections(ConnectionRelay::reset);
     }
     Ok(())
 }

@@ -6,43 +6,43 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::checks::ledger::Ledger;
-use crate::faults::proxy::Proxy;
+use crate::checks::ledger::PointLedger;
+use crate::faults::proxy::FaultProxy;
 
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Accepts lines over TCP and counts them. Its [`Proxy`] can stall it ([`Proxy::hold`]), reset it or close
+/// Accepts lines over TCP and counts them. Its [`FaultProxy`] can stall it ([`FaultProxy::stall`]), reset it or close
 /// it.
 #[derive(Debug)]
-pub struct Sink {
-    ledger: Arc<Ledger>,
-    proxy: Proxy,
-    _reader: Option<Reader>,
+pub struct MockGraphite {
+    ledger: Arc<PointLedger>,
+    proxy: FaultProxy,
+    _server: Option<DiscardServer>,
 }
 
-impl Sink {
+impl MockGraphite {
     /// Starts a standalone sink that only counts lines. It responds to a half-close with a FIN once it has read all
     /// input.
-    pub fn alone() -> Self {
-        Self::with(Reader::start(read_all))
+    pub fn standalone() -> Self {
+        Self::with_server(DiscardServer::start(read_all))
     }
 
-    /// Like [`Sink::alone`], but keeps the connection open after a half-close, as some real receivers do.
-    pub fn silent() -> Self {
-        Self::with(Reader::start(read_all_and_keep))
+    /// Like [`MockGraphite::standalone`], but keeps the connection open after a half-close, as some real receivers do.
+    pub fn without_receipts() -> Self {
+        Self::with_server(DiscardServer::start(read_all_and_keep_open))
     }
 
-    fn with(reader: Reader) -> Self {
+    fn with_server(reader: DiscardServer) -> Self {
         let address = reader.address;
-        Self { _reader: Some(reader), ..Self::before(address) }
+        Self { _server: Some(reader), ..Self::in_front_of(address) }
     }
 
     /// Counts the lines sent to the Graphite at `upstream`. A line is confirmed once Graphite has responded to the
     /// following half-close.
-    pub fn before(upstream: SocketAddr) -> Self {
-        let ledger = Arc::new(Ledger::default());
-        let proxy = Proxy::counting(upstream, Arc::clone(&ledger));
-        Self { ledger, proxy, _reader: None }
+    pub fn in_front_of(upstream: SocketAddr) -> Self {
+        let ledger = Arc::new(PointLedger::default());
+        let proxy = FaultProxy::with_ledger(upstream, Arc::clone(&ledger));
+        Self { ledger, proxy, _server: None }
     }
 
     /// Where it listens.
@@ -51,24 +51,24 @@ impl Sink {
     }
 
     /// The record of the lines that arrived.
-    pub fn ledger(&self) -> &Ledger {
+    pub fn ledger(&self) -> &PointLedger {
         &self.ledger
     }
 
     /// The proxy, which can stall, reset or close the connections.
-    pub fn proxy(&self) -> &Proxy {
+    pub fn proxy(&self) -> &FaultProxy {
         &self.proxy
     }
 }
 
 /// Reads connections until EOF.
 #[derive(Debug)]
-struct Reader {
+struct DiscardServer {
     address: SocketAddr,
     stopped: Arc<AtomicBool>,
 }
 
-impl Reader {
+impl DiscardServer {
     fn start(read: fn(TcpStream) -> io::Result<()>) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port can be bound");
         let address = listener.local_addr().expect("a bound listener has an address");
@@ -90,7 +90,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for DiscardServer {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::SeqCst);
         // Wake the accept thread so that it exits. An error means that it has already exited.
@@ -100,13 +100,13 @@ impl Drop for Reader {
 
 /// Reads until EOF, then drops the connection, which sends the FIN.
 fn read_all(mut connection: TcpStream) -> io::Result<()> {
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     while connection.read(&mut buffer)? > 0 {}
     Ok(())
 }
 
 /// Reads until EOF, but sends no FIN while the test runs.
-fn read_all_and_keep(connection: TcpStream) -> io::Result<()> {
+fn read_all_and_keep_open(connection: TcpStream) -> io::Result<()> {
     // The leaked copy keeps the connection open until the process exits.
     std::mem::forget(connection.try_clone()?);
     read_all(connection)

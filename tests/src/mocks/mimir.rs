@@ -11,46 +11,46 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forwarder::remote_write::{Item, Message, Version};
+use forwarder::remote_write::{RemoteWriteItem, RemoteWriteParser, RemoteWriteVersion};
 use parking_lot::Mutex;
 
-use crate::ports::Port;
-use crate::servers::remote_write::Samples;
+use crate::ports::TestPort;
+use crate::servers::remote_write::SamplesBySeries;
 
 const ACCEPTED: u16 = 202;
 const BAD_REQUEST: u16 = 400;
 const TOO_MANY_REQUESTS: u16 = 429;
 
-struct Series {
-    labels: Vec<Label>,
-    samples: Vec<Sample>,
+struct MimirSeries {
+    labels: Vec<MimirLabel>,
+    samples: Vec<MimirSample>,
 }
 
-struct Label {
+struct MimirLabel {
     name: String,
     value: String,
 }
 
 #[derive(Clone, Copy)]
-struct Sample {
+struct MimirSample {
     value: f64,
     time_ms: i64,
 }
 
 /// A Mimir mock that accepts remote write at `/api/v1/push`.
 #[derive(Debug)]
-pub struct Mimir {
-    port: Port,
-    tenant: Arc<Mutex<Tenant>>,
+pub struct MockMimir {
+    port: TestPort,
+    storage: Arc<Mutex<MimirStorage>>,
     stopped: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
-struct Tenant {
-    samples: Samples,
-    series_max: usize,
+struct MimirStorage {
+    samples: SamplesBySeries,
+    max_series: usize,
     /// The replica that each tenant has elected.
-    elected: BTreeMap<String, String>,
+    elected_replicas: BTreeMap<String, String>,
 }
 
 /// The response to a request that was not stored completely.
@@ -71,18 +71,18 @@ struct PushHeaders {
     content_length: usize,
     /// `TENANT/`, or empty if the request names no tenant.
     tenant_prefix: String,
-    version: Version,
+    version: RemoteWriteVersion,
 }
 
-impl Mimir {
+impl MockMimir {
     /// Starts a mock with a limit of `max_series` active series.
     pub fn start(max_series: usize) -> Self {
-        let port = Port::free();
+        let port = TestPort::reserve();
         let stopped = Arc::<AtomicBool>::default();
-        let storage = Arc::new(Mutex::new(Tenant {
+        let storage = Arc::new(Mutex::new(MimirStorage {
             samples: BTreeMap::new(),
-            series_max: max_series,
-            elected: BTreeMap::new(),
+            max_series,
+            elected_replicas: BTreeMap::new(),
         }));
 
         let listener = port.listen();
@@ -95,12 +95,12 @@ impl Mimir {
                         return;
                     }
                     let storage = Arc::clone(&storage);
-                    std::thread::spawn(move || serve(&connection, &storage));
+                    std::thread::spawn(move || serve_connection(&connection, &storage));
                 }
             }
         });
 
-        Self { port, tenant: storage, stopped }
+        Self { port, storage, stopped }
     }
 
     /// Where it listens.
@@ -109,17 +109,17 @@ impl Mimir {
     }
 
     /// All samples that it has stored.
-    pub fn samples(&self) -> Samples {
-        self.tenant.lock().samples.clone()
+    pub fn samples(&self) -> SamplesBySeries {
+        self.storage.lock().samples.clone()
     }
 
     /// Changes the active series limit.
-    pub fn set_series_max(&self, max_series: usize) {
-        self.tenant.lock().series_max = max_series;
+    pub fn set_max_series(&self, max_series: usize) {
+        self.storage.lock().max_series = max_series;
     }
 }
 
-impl Drop for Mimir {
+impl Drop for MockMimir {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
         // Wake the accept thread so that it exits.
@@ -128,7 +128,7 @@ impl Drop for Mimir {
 }
 
 /// Serves requests until the connection closes.
-fn serve(mut connection: &TcpStream, storage: &Mutex<Tenant>) -> Option<()> {
+fn serve_connection(mut connection: &TcpStream, storage: &Mutex<MimirStorage>) -> Option<()> {
     let mut reader = BufReader::new(connection);
     loop {
         let headers = read_headers(&mut reader)?;
@@ -136,7 +136,7 @@ fn serve(mut connection: &TcpStream, storage: &Mutex<Tenant>) -> Option<()> {
         reader.read_exact(&mut body).ok()?;
 
         let mut received_samples = 0;
-        let result = match decode(&body, headers.version) {
+        let result = match decode_request(&body, headers.version) {
             Ok(request) => {
                 received_samples = request.iter().map(|series| series.samples.len()).sum();
                 storage.lock().push(&headers.tenant_prefix, request)
@@ -151,7 +151,8 @@ fn serve(mut connection: &TcpStream, storage: &Mutex<Tenant>) -> Option<()> {
 
 /// Reads a request up to its body. Returns `None` if the connection closes or the length is malformed.
 fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
-    let mut headers = PushHeaders { content_length: 0, tenant_prefix: String::new(), version: Version::One };
+    let mut headers =
+        PushHeaders { content_length: 0, tenant_prefix: String::new(), version: RemoteWriteVersion::V1 };
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line).ok()? == 0 {
@@ -170,15 +171,21 @@ fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
             headers.tenant_prefix = format!("{}/", value.trim());
         }
         if line.contains("io.prometheus.write.v2.request") {
-            headers.version = Version::Two;
+            headers.version = RemoteWriteVersion::V2;
         }
     }
 }
 
-fn format_response(result: Result<(), PushRejection>, version: Version, received_samples: usize) -> String {
+fn format_response(
+    result: Result<(), PushRejection>,
+    version: RemoteWriteVersion,
+    received_samples: usize,
+) -> String {
     let count_header = match version {
-        Version::One => String::new(),
-        Version::Two => format!("X-Prometheus-Remote-Write-Samples-Written: {received_samples}\r\n"),
+        RemoteWriteVersion::V1 => String::new(),
+        RemoteWriteVersion::V2 => {
+            format!("X-Prometheus-Remote-Write-Samples-Written: {received_samples}\r\n")
+        }
     };
 
     match result {
@@ -193,34 +200,38 @@ fn format_response(result: Result<(), PushRejection>, version: Version, received
     }
 }
 
-fn decode(body: &[u8], version: Version) -> Result<Vec<Series>, Box<dyn std::error::Error>> {
+fn decode_request(
+    body: &[u8],
+    version: RemoteWriteVersion,
+) -> Result<Vec<MimirSeries>, Box<dyn std::error::Error>> {
     let bytes = snap::raw::Decoder::new().decompress_vec(body)?;
-    let mut message = Message::new(&bytes, version)?;
+    let mut message = RemoteWriteParser::new(&bytes, version)?;
 
     let mut request = Vec::new();
     while let Some(item) = message.next_item()? {
-        let Item::Series(series) = item else { continue };
+        let RemoteWriteItem::Series(series) = item else { continue };
 
-        let labels = series.labels.iter().map(|&(name, value)| Label {
+        let labels = series.labels.iter().map(|&(name, value)| MimirLabel {
             name: String::from_utf8_lossy(name).into_owned(),
             value: String::from_utf8_lossy(value).into_owned(),
         });
         let samples = series.points.iter().filter_map(|point| {
-            let value = f64::from_bits(point.float?);
-            Some(Sample { value, time_ms: point.time_ms })
+            let value = f64::from_bits(point.float_bits?);
+            Some(MimirSample { value, time_ms: point.time_ms })
         });
-        request.push(Series { labels: labels.collect(), samples: samples.collect() });
+        request.push(MimirSeries { labels: labels.collect(), samples: samples.collect() });
     }
     Ok(request)
 }
 
-impl Tenant {
+impl MimirStorage {
     /// `prefix` identifies the tenant, and is prepended to its series names.
-    fn push(&mut self, prefix: &str, request: Vec<Series>) -> Result<(), PushRejection> {
+    fn push(&mut self, prefix: &str, request: Vec<MimirSeries>) -> Result<(), PushRejection> {
         if let Some(first_series) = request.first()
             && let Some(replica) = label_value(&first_series.labels, "__replica__")
         {
-            let elected_replica = self.elected.entry(prefix.to_owned()).or_insert_with(|| replica.to_owned());
+            let elected_replica =
+                self.elected_replicas.entry(prefix.to_owned()).or_insert_with(|| replica.to_owned());
             if elected_replica != replica {
                 let message = "replicas did not match, rejecting sample".to_owned();
                 return Err(PushRejection { status: ACCEPTED, message });
@@ -231,21 +242,21 @@ impl Tenant {
         let mut first_error = None;
         let mut over_limit = 0;
         for series in request {
-            let name = format!("{prefix}{}", name(&series.labels));
-            if let Err(message) = validate(&series.labels) {
+            let name = format!("{prefix}{}", series_name(&series.labels));
+            if let Err(message) = validate_metric_name(&series.labels) {
                 first_error.get_or_insert(message);
                 continue;
             }
 
             let is_new = !self.samples.contains_key(&name);
-            if is_new && self.samples.len() >= self.series_max {
+            if is_new && self.samples.len() >= self.max_series {
                 over_limit += 1;
                 continue;
             }
 
             let stored_samples = self.samples.entry(name.clone()).or_default();
             for sample in series.samples {
-                if let Err(message) = store(stored_samples, sample, &name) {
+                if let Err(message) = store_sample(stored_samples, sample, &name) {
                     first_error.get_or_insert(message);
                 }
             }
@@ -256,7 +267,7 @@ impl Tenant {
                 "the request has been rejected because the tenant exceeded the active series limit, set to {}. {over_limit} series \
                  were rejected from this request of a total of {total} (err-mimir-max-active-series). To adjust the related \
                  per-tenant limit, configure -distributor.max-active-series-per-user, or contact your service administrator.",
-                self.series_max
+                self.max_series
             );
             return Err(PushRejection { status: TOO_MANY_REQUESTS, message });
         }
@@ -268,13 +279,13 @@ impl Tenant {
     }
 }
 
-fn label_value<'a>(labels: &'a [Label], name: &str) -> Option<&'a str> {
+fn label_value<'a>(labels: &'a [MimirLabel], name: &str) -> Option<&'a str> {
     let label = labels.iter().find(|label| label.name == name)?;
     Some(&label.value)
 }
 
 /// Formats a series as `name;label=value`.
-fn name(labels: &[Label]) -> String {
+fn series_name(labels: &[MimirLabel]) -> String {
     let mut name = label_value(labels, "__name__").unwrap_or_default().to_owned();
     for label in labels.iter().filter(|label| label.name != "__name__") {
         name += &format!(";{}={}", label.name, label.value);
@@ -283,7 +294,7 @@ fn name(labels: &[Label]) -> String {
 }
 
 /// The validation scheme `legacy`.
-fn validate(labels: &[Label]) -> Result<(), String> {
+fn validate_metric_name(labels: &[MimirLabel]) -> Result<(), String> {
     let name = label_value(labels, "__name__").unwrap_or_default();
     if name.is_empty() {
         return Err("received series has no metric name (err-mimir-missing-metric-name)".to_owned());
@@ -299,7 +310,11 @@ fn validate(labels: &[Label]) -> Result<(), String> {
 }
 
 /// Without an out-of-order window, an ingester accepts only samples newer than the latest sample in the series.
-fn store(stored_samples: &mut BTreeMap<i64, f64>, sample: Sample, series: &str) -> Result<(), String> {
+fn store_sample(
+    stored_samples: &mut BTreeMap<i64, f64>,
+    sample: MimirSample,
+    series: &str,
+) -> Result<(), String> {
     let reject = |text: &str| {
         Err(format!(
             "failed pushing to ingester ingester-1: user=anonymous: the sample has been rejected because another sample with \

@@ -6,67 +6,67 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use crate::checks::ledger::Ledger;
-use crate::clients::stomp::{Frame, Stomp};
-use crate::ports::Port;
+use crate::checks::ledger::PointLedger;
+use crate::clients::stomp::{RawStompFrame, StompConnection};
+use crate::ports::TestPort;
 
 /// The heartbeat interval.
-const BEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The response to a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum ScriptedAction {
     /// Responds to CONNECT with CONNECTED, and to other frames with the requested receipt. Only this variant and
-    /// [`Answer::YesAndClose`] record a SEND's lines in the ledger.
-    Yes,
-    /// Responds like [`Answer::Yes`], then closes the connection.
-    YesAndClose,
+    /// [`ScriptedAction::AcceptAndClose`] record a SEND's lines in the ledger.
+    Accept,
+    /// Responds like [`ScriptedAction::Accept`], then closes the connection.
+    AcceptAndClose,
     /// Sends an ERROR with this message, then closes the connection.
     Error(&'static str),
     /// Closes the connection.
     Close,
     /// Does nothing.
-    Silence,
+    Ignore,
 }
 
 /// Chooses the response to a client frame.
-type Script = Box<dyn Fn(&Frame) -> Answer + Send + Sync>;
+type UpstreamScript = Box<dyn Fn(&RawStompFrame) -> ScriptedAction + Send + Sync>;
 
 /// A STOMP upstream. It sends heartbeats regardless of the script.
-pub struct Upstream {
-    port: Port,
-    shared: Arc<Shared>,
+pub struct MockStompUpstream {
+    port: TestPort,
+    state: Arc<MockStompState>,
 }
 
-struct Shared {
-    script: Mutex<Script>,
-    dials: Mutex<Vec<Instant>>,
-    ledger: Ledger,
+struct MockStompState {
+    script: Mutex<UpstreamScript>,
+    connect_times: Mutex<Vec<Instant>>,
+    ledger: PointLedger,
     stopped: AtomicBool,
 }
 
-impl Upstream {
+impl MockStompUpstream {
     /// Starts an upstream that follows `script`.
-    pub fn new(script: impl Fn(&Frame) -> Answer + Send + Sync + 'static) -> Self {
-        let port = Port::free();
+    pub fn new(script: impl Fn(&RawStompFrame) -> ScriptedAction + Send + Sync + 'static) -> Self {
+        let port = TestPort::reserve();
         let listener = port.listen();
-        let state = Arc::new(Shared {
+        let state = Arc::new(MockStompState {
             script: Mutex::new(Box::new(script)),
-            dials: Mutex::default(),
-            ledger: Ledger::default(),
+            connect_times: Mutex::default(),
+            ledger: PointLedger::default(),
             stopped: AtomicBool::new(false),
         });
 
         std::thread::spawn({
             let state = Arc::clone(&state);
-            move || state.accept(&listener)
+            move || state.run_accept_loop(&listener)
         });
-        Self { port, shared: state }
+        Self { port, state }
     }
 
     /// Starts an upstream that confirms everything.
-    pub fn willing() -> Self {
-        Self::new(|_| Answer::Yes)
+    pub fn accepting_all() -> Self {
+        Self::new(|_| ScriptedAction::Accept)
     }
 
     /// Where it listens.
@@ -75,98 +75,98 @@ impl Upstream {
     }
 
     /// Replaces the script, for open sessions too.
-    pub fn follow(&self, script: impl Fn(&Frame) -> Answer + Send + Sync + 'static) {
-        *locked(&self.shared.script) = Box::new(script);
+    pub fn set_script(&self, script: impl Fn(&RawStompFrame) -> ScriptedAction + Send + Sync + 'static) {
+        *lock(&self.state.script) = Box::new(script);
     }
 
     /// The lines that it has confirmed.
-    pub fn ledger(&self) -> &Ledger {
-        &self.shared.ledger
+    pub fn ledger(&self) -> &PointLedger {
+        &self.state.ledger
     }
 
     /// The number of connections accepted so far.
-    pub fn dials(&self) -> usize {
-        locked(&self.shared.dials).len()
+    pub fn connection_count(&self) -> usize {
+        lock(&self.state.connect_times).len()
     }
 
     /// The time from the first connection to connection number `count` (one-based), or `None` if there were fewer.
-    pub fn time_of_dials(&self, count: usize) -> Option<Duration> {
-        let connect_times = locked(&self.shared.dials);
+    pub fn time_to_nth_connection(&self, count: usize) -> Option<Duration> {
+        let connect_times = lock(&self.state.connect_times);
         let first = *connect_times.first()?;
         let last = *connect_times.get(count.checked_sub(1)?)?;
         Some(last - first)
     }
 }
 
-impl Drop for Upstream {
+impl Drop for MockStompUpstream {
     fn drop(&mut self) {
-        self.shared.stopped.store(true, Ordering::SeqCst);
+        self.state.stopped.store(true, Ordering::SeqCst);
         // Wake the accept thread so that it exits. An error means that it has already exited.
         TcpStream::connect(self.address()).ok();
     }
 }
 
-impl Shared {
-    fn accept(self: &Arc<Self>, listener: &TcpListener) {
+impl MockStompState {
+    fn run_accept_loop(self: &Arc<Self>, listener: &TcpListener) {
         for stream in listener.incoming() {
             if self.stopped.load(Ordering::SeqCst) {
                 return;
             }
             let Ok(stream) = stream else { continue };
-            locked(&self.dials).push(Instant::now());
+            lock(&self.connect_times).push(Instant::now());
 
             let state = Arc::clone(self);
             // An error closes only this session. The script also applies to later sessions.
-            std::thread::spawn(move || state.serve(stream));
+            std::thread::spawn(move || state.serve_connection(stream));
         }
     }
 
-    fn serve(&self, stream: TcpStream) -> io::Result<()> {
+    fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
         let heartbeat_stream = stream.try_clone()?;
-        let (mut session, mut frame) = Stomp::accept(stream)?;
-        std::thread::spawn(move || beat(heartbeat_stream));
+        let (mut session, mut frame) = StompConnection::accept(stream)?;
+        std::thread::spawn(move || send_heartbeats(heartbeat_stream));
 
-        while self.answer(&mut session, &frame)? {
-            frame = session.read()?;
+        while self.respond(&mut session, &frame)? {
+            frame = session.read_frame()?;
         }
         session.socket().shutdown(std::net::Shutdown::Both)
     }
 
     /// Responds to a frame. Returns whether the session continues.
-    fn answer(&self, session: &mut Stomp, frame: &Frame) -> io::Result<bool> {
-        let response = (*locked(&self.script))(frame);
+    fn respond(&self, session: &mut StompConnection, frame: &RawStompFrame) -> io::Result<bool> {
+        let response = (*lock(&self.script))(frame);
         match response {
-            Answer::Yes | Answer::YesAndClose => self.take(session, frame)?,
-            Answer::Error(message) => session.write("ERROR", &[("message", message)], b"")?,
-            Answer::Close | Answer::Silence => {}
+            ScriptedAction::Accept | ScriptedAction::AcceptAndClose => self.accept_frame(session, frame)?,
+            ScriptedAction::Error(message) => session.write_frame("ERROR", &[("message", message)], b"")?,
+            ScriptedAction::Close | ScriptedAction::Ignore => {}
         }
-        Ok(matches!(response, Answer::Yes | Answer::Silence))
+        Ok(matches!(response, ScriptedAction::Accept | ScriptedAction::Ignore))
     }
 
-    fn take(&self, session: &mut Stomp, frame: &Frame) -> io::Result<()> {
+    fn accept_frame(&self, session: &mut StompConnection, frame: &RawStompFrame) -> io::Result<()> {
         match frame.command.as_str() {
             "CONNECT" | "STOMP" => {
                 let headers = [("version", "1.2"), ("server", "test"), ("heart-beat", "2000,2000")];
-                session.write("CONNECTED", &headers, b"")
+                session.write_frame("CONNECTED", &headers, b"")
             }
             "SEND" => {
                 for line in frame.body.split(|byte| *byte == b'\n') {
-                    self.ledger.enter(line);
+                    self.ledger.record_line(line);
                 }
-                session.confirm(frame)
+                session.send_receipt(frame)
             }
-            _ => session.confirm(frame),
+            _ => session.send_receipt(frame),
         }
     }
 }
 
 /// Sends heartbeats until the connection closes.
-fn beat(mut stream: TcpStream) {
+fn send_heartbeats(mut stream: TcpStream) {
     while stream.write_all(b"\n").is_ok() {
-        std::thread::sleep(BEAT);
+        std::thread::sleep(HEARTBEAT_INTERVAL);
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no script panics")
 }

@@ -10,37 +10,38 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::checks::whisper::Whisper;
-use crate::ports::Port;
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::until;
+use crate::checks::whisper::WhisperDir;
+use crate::ports::TestPort;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::poll_until;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The package needs Debian's own interpreter. Another `python3` may come first on the path.
 const PYTHON: &str = "/usr/bin/python3";
 const CARBON_CACHE: &str = "/usr/bin/carbon-cache";
 
 /// Settings for an unlimited cache that writes as fast as whisper allows, with self-metrics enabled.
-const UNLIMITED: &str = "MAX_CACHE_SIZE = inf\nMAX_UPDATES_PER_SECOND = inf\nCARBON_METRIC_INTERVAL = 10\n";
+const UNLIMITED_CACHE_SETTINGS: &str =
+    "MAX_CACHE_SIZE = inf\nMAX_UPDATES_PER_SECOND = inf\nCARBON_METRIC_INTERVAL = 10\n";
 /// The package's configuration directory.
-const PACKAGED: &str = "/etc/carbon";
-const MANUAL: &str = include_str!("../../../docs/databases.md");
+const PACKAGED_CONFIG_DIR: &str = "/etc/carbon";
+const DATABASES_MANUAL: &str = include_str!("../../../docs/databases.md");
 
-/// A running carbon-cache with tags disabled. Except with [`Carbon::start_packaged`], retention is `1s:1d` and file
+/// A running carbon-cache with tags disabled. Except with [`CarbonCache::start_with_debian_defaults`], retention is `1s:1d` and file
 /// creation is not rate-limited.
 #[derive(Debug)]
-pub struct Carbon {
-    process: Option<Process>,
-    lines: Port,
-    pickles: Port,
-    queries: Port,
-    whisper: PathBuf,
-    scratch: Scratch,
+pub struct CarbonCache {
+    process: Option<ChildProcess>,
+    line_port: TestPort,
+    pickle_port: TestPort,
+    query_port: TestPort,
+    whisper_dir: PathBuf,
+    scratch: ScratchDir,
 }
 
-impl Carbon {
+impl CarbonCache {
     /// Whether it is installed on this machine.
     pub fn is_installed() -> bool {
         Path::new(CARBON_CACHE).exists()
@@ -48,19 +49,19 @@ impl Carbon {
 
     /// Starts carbon-cache and waits until it is listening.
     pub fn start() -> Self {
-        Self::start_with(UNLIMITED)
+        Self::start_with(UNLIMITED_CACHE_SETTINGS)
     }
 
     /// Starts the instances of a cluster in parallel, with `1s:30m` retention and no self-metrics.
     pub fn start_cluster<const SIZE: usize>() -> [Self; SIZE] {
-        let mut caches = std::array::from_fn(|_| Self::stopped());
+        let mut caches = std::array::from_fn(|_| Self::new_stopped());
         for cache in &mut caches {
-            cache.configure(&UNLIMITED.replace("INTERVAL = 10", "INTERVAL = 0"), "1s:30m");
+            cache.write_config(&UNLIMITED_CACHE_SETTINGS.replace("INTERVAL = 10", "INTERVAL = 0"), "1s:30m");
             cache.launch();
         }
 
         for cache in &mut caches {
-            cache.listens();
+            cache.wait_until_listening();
         }
         caches
     }
@@ -75,13 +76,13 @@ impl Carbon {
     }
 
     /// Starts an instance with Debian's default settings, except for addresses, directories and `overrides`, such as
-    /// [`settings_of_manual`]. Whisper files are stored in `dir`.
-    pub fn start_packaged(dir: &Path, overrides: &str) -> Self {
-        let mut carbon = Self { whisper: dir.join("whisper"), ..Self::stopped() };
+    /// [`recommended_settings`]. Whisper files are stored in `dir`.
+    pub fn start_with_debian_defaults(dir: &Path, overrides: &str) -> Self {
+        let mut carbon = Self { whisper_dir: dir.join("whisper"), ..Self::new_stopped() };
 
         let packaged_config = read_packaged_file("carbon.conf");
         let (defaults, _) = packaged_config.split_once("[relay]").expect("the cache has the first section");
-        let all_overrides = format!("{}{overrides}", carbon.places());
+        let all_overrides = format!("{}{overrides}", carbon.isolation_settings());
         carbon.scratch.write("carbon.conf", &merge_settings(defaults, &all_overrides));
         carbon.scratch.write("storage-schemas.conf", &read_packaged_file("storage-schemas.conf"));
 
@@ -91,56 +92,56 @@ impl Carbon {
 
     /// Starts an instance with the given cache settings.
     pub fn start_with(cache_settings: &str) -> Self {
-        let mut carbon = Self::stopped();
-        carbon.configure(cache_settings, "1s:1d");
+        let mut carbon = Self::new_stopped();
+        carbon.write_config(cache_settings, "1s:1d");
         carbon.restart();
         carbon
     }
 
-    fn stopped() -> Self {
-        let scratch = Scratch::new("carbon");
+    fn new_stopped() -> Self {
+        let scratch = ScratchDir::new("carbon");
         let whisper = scratch.path().join("whisper");
         Self {
             process: None,
-            lines: Port::free(),
-            pickles: Port::free(),
-            queries: Port::free(),
-            whisper,
+            line_port: TestPort::reserve(),
+            pickle_port: TestPort::reserve(),
+            query_port: TestPort::reserve(),
+            whisper_dir: whisper,
             scratch,
         }
     }
 
     /// The address of its line receiver, which stays the same after a restart.
     pub fn address(&self) -> SocketAddr {
-        self.lines.address()
+        self.line_port.address()
     }
 
     /// The address of its pickle receiver.
     pub fn pickle_address(&self) -> SocketAddr {
-        self.pickles.address()
+        self.pickle_port.address()
     }
 
     /// The whisper files that it has written.
-    pub fn whisper(&self) -> Whisper {
-        Whisper::at(self.whisper.clone())
+    pub fn whisper(&self) -> WhisperDir {
+        WhisperDir::new(self.whisper_dir.clone())
     }
 
     /// Its storage directory.
-    pub fn storage(&self) -> &Path {
+    pub fn storage_dir(&self) -> &Path {
         self.scratch.path()
     }
 
     /// Shuts it down gracefully (SIGTERM). Points cached in the last second may still be lost, because the writer does
     /// not recheck the cache when it wakes up.
     pub fn stop(&mut self) {
-        self.process().terminate(STOP_LIMIT);
+        self.process().terminate(STOP_TIMEOUT);
     }
 
     /// Changes a setting for its next start. `setting` is a line of `carbon.conf`.
-    pub fn set(&self, setting: &str) {
+    pub fn change_setting(&self, setting: &str) {
         let key = setting.split(' ').next();
-        let text =
-            std::fs::read_to_string(self.storage().join("carbon.conf")).expect("it was written at the start");
+        let text = std::fs::read_to_string(self.storage_dir().join("carbon.conf"))
+            .expect("it was written at the start");
 
         let mut lines: Vec<&str> = text.lines().filter(|line| line.split(' ').next() != key).collect();
         lines.push(setting);
@@ -149,7 +150,7 @@ impl Carbon {
 
     /// The text of its log.
     pub fn log(&self) -> String {
-        self.process.as_ref().map(Process::log).unwrap_or_default()
+        self.process.as_ref().map(ChildProcess::log).unwrap_or_default()
     }
 
     /// Pauses it with SIGSTOP. The kernel still buffers incoming lines, but carbon does not read them.
@@ -170,27 +171,27 @@ impl Carbon {
     /// Starts it again on the same port and files, and waits until it listens.
     pub fn restart(&mut self) {
         self.launch();
-        self.listens();
+        self.wait_until_listening();
     }
 
     fn launch(&mut self) {
         // After kill -9 the old pid file is still there. Another process may have that pid by now.
         std::fs::remove_file(self.pid_file()).ok();
 
-        let mut command = Process::command(PYTHON);
+        let mut command = ChildProcess::command(PYTHON);
         command.arg(CARBON_CACHE).arg("--config").arg(self.scratch.path().join("carbon.conf"));
         command.arg("--pidfile").arg(self.pid_file()).args(["--nodaemon", "start"]);
 
         let log = self.scratch.path().join("carbon.log");
-        self.process = Some(Process::spawn("carbon-cache", &mut command, &log));
+        self.process = Some(ChildProcess::spawn("carbon-cache", &mut command, &log));
     }
 
-    fn listens(&mut self) {
-        let address = self.lines.address();
-        listens(self.process(), address);
+    fn wait_until_listening(&mut self) {
+        let address = self.line_port.address();
+        wait_until_listening(self.process(), address);
     }
 
-    fn process(&mut self) -> &mut Process {
+    fn process(&mut self) -> &mut ChildProcess {
         self.process.as_mut().expect("started by `start`")
     }
 
@@ -198,11 +199,11 @@ impl Carbon {
         self.scratch.path().join("carbon.pid")
     }
 
-    fn configure(&self, cache_settings: &str, retention: &str) {
+    fn write_config(&self, cache_settings: &str, retention: &str) {
         let text = format!(
             "[cache]\n{}{cache_settings}MAX_CREATES_PER_MINUTE = inf\nWHISPER_SPARSE_CREATE = True\n\
              LOG_UPDATES = False\nLOG_CREATES = False\nLOG_CACHE_HITS = False\n",
-            self.places()
+            self.isolation_settings()
         );
         self.scratch.write("carbon.conf", &text);
         self.scratch
@@ -210,7 +211,7 @@ impl Carbon {
     }
 
     /// Settings that isolate this instance's files and ports. Tags are disabled because they require graphite-web.
-    fn places(&self) -> String {
+    fn isolation_settings(&self) -> String {
         format!(
             "STORAGE_DIR = {folder}\n\
              LOCAL_DATA_DIR = {whisper}/\n\
@@ -228,16 +229,16 @@ impl Carbon {
              CACHE_QUERY_PORT = {queries}\n\
              ENABLE_TAGS = False\n",
             folder = self.scratch.path().display(),
-            whisper = self.whisper.display(),
-            lines = self.lines.number(),
-            pickles = self.pickles.number(),
-            queries = self.queries.number(),
+            whisper = self.whisper_dir.display(),
+            lines = self.line_port.number(),
+            pickles = self.pickle_port.number(),
+            queries = self.query_port.number(),
         )
     }
 }
 
 fn read_packaged_file(name: &str) -> String {
-    std::fs::read_to_string(Path::new(PACKAGED).join(name)).expect("the package has it")
+    std::fs::read_to_string(Path::new(PACKAGED_CONFIG_DIR).join(name)).expect("the package has it")
 }
 
 /// Returns `defaults` without its comments and overridden settings, followed by `overrides`.
@@ -263,9 +264,9 @@ fn setting_key(line: &str) -> Option<&str> {
     Some(key.trim())
 }
 
-fn listens(process: &mut Process, address: SocketAddr) {
-    until(START_LIMIT, &format!("{} to listen", process.name()), || {
-        if let Some(status) = process.ended() {
+fn wait_until_listening(process: &mut ChildProcess, address: SocketAddr) {
+    poll_until(START_TIMEOUT, &format!("{} to listen", process.name()), || {
+        if let Some(status) = process.exit_status() {
             panic!("{} ended with {status} while it was waited for", process.name());
         }
         TcpStream::connect(address)
@@ -276,8 +277,8 @@ fn listens(process: &mut Process, address: SocketAddr) {
 ///
 /// # Panics
 /// If it has none.
-pub fn settings_of_manual() -> String {
-    let lines = MANUAL.lines().filter(|line| line.starts_with("MAX_C"));
+pub fn recommended_settings() -> String {
+    let lines = DATABASES_MANUAL.lines().filter(|line| line.starts_with("MAX_C"));
     let settings: String = lines.flat_map(|line| [line, "\n"]).collect();
     assert!(!settings.is_empty(), "the manual has no settings for carbon-cache");
     settings

@@ -5,45 +5,45 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::ports::Port;
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::until;
+use crate::ports::TestPort;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::poll_until;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Overrides the hard-coded `/etc/munin`, so that munin-node loads plugins from the test directory.
-const NODE: &str =
+const NODE_WRAPPER_SCRIPT: &str =
     "$Munin::Common::Defaults::MUNIN_CONFDIR = shift; do '/usr/sbin/munin-node'; die $@ if $@; main()";
-const ASYNC: &str = "/usr/share/munin/munin-async";
-const ASYNCD: &str = "/usr/share/munin/munin-asyncd";
+const MUNIN_ASYNC_PATH: &str = "/usr/share/munin/munin-async";
+const MUNIN_ASYNCD_PATH: &str = "/usr/share/munin/munin-asyncd";
 
 /// A munin-node that accepts local clients. Fields are dropped in order.
 #[derive(Debug)]
-pub struct MuninNode {
-    _process: Process,
-    port: Port,
-    scratch: Scratch,
+pub struct MuninNodeServer {
+    _process: ChildProcess,
+    port: TestPort,
+    scratch: ScratchDir,
 }
 
 /// `munin-asyncd`, which polls a munin-node every second and stores the values, and `munin-async`, which serves them.
 #[derive(Debug)]
-pub struct MuninHistory {
-    _asker: Process,
-    _teller: Process,
-    port: Port,
+pub struct MuninAsyncServer {
+    _poller: ChildProcess,
+    _server: ChildProcess,
+    port: TestPort,
     spool: PathBuf,
 }
 
-impl MuninNode {
+impl MuninNodeServer {
     /// Starts a node with the host name `host`. Each plugin is a name and a shell script.
     pub fn start(host: &str, plugins: &[(String, String)]) -> Self {
         Self::start_with(host, plugins, "")
     }
 
-    /// Like [`MuninNode::start`], with extra `munin-node.conf` lines.
+    /// Like [`MuninNodeServer::start`], with extra `munin-node.conf` lines.
     pub fn start_with(host: &str, plugins: &[(String, String)], settings: &str) -> Self {
-        let scratch = Scratch::new("munin");
-        let port = Port::free();
+        let scratch = ScratchDir::new("munin");
+        let port = TestPort::reserve();
 
         for subdir in ["plugins", "plugin-conf.d"] {
             std::fs::create_dir(scratch.path().join(subdir)).expect("a folder can be made");
@@ -63,11 +63,11 @@ impl MuninNode {
             port.number()
         );
 
-        let mut command = Process::command("/usr/bin/perl");
-        command.args(["-MMunin::Common::Defaults", "-e", NODE]).arg(scratch.path());
+        let mut command = ChildProcess::command("/usr/bin/perl");
+        command.args(["-MMunin::Common::Defaults", "-e", NODE_WRAPPER_SCRIPT]).arg(scratch.path());
         command.arg("--config").arg(scratch.write("node.conf", &text));
-        let mut process = Process::spawn("munin-node", &mut command, &scratch.path().join("output"));
-        wait_for(&mut process, port.address());
+        let mut process = ChildProcess::spawn("munin-node", &mut command, &scratch.path().join("output"));
+        wait_until_listening(&mut process, port.address());
         Self { _process: process, port, scratch }
     }
 
@@ -77,43 +77,50 @@ impl MuninNode {
     }
 
     /// Keeps the history of this node from now on.
-    pub fn history(&self) -> MuninHistory {
-        let port = Port::free();
+    pub fn start_munin_async(&self) -> MuninAsyncServer {
+        let port = TestPort::reserve();
         let spool = self.scratch.path().join("history");
         let log = self.scratch.path().join("history.log");
 
-        let mut command = Process::command(ASYNCD);
+        let mut command = ChildProcess::command(MUNIN_ASYNCD_PATH);
         command.args(["--minrate", "1", "--host", &self.address().to_string(), "--spool"]).arg(&spool);
-        let poller = Process::spawn("munin-asyncd", &mut command, &log);
+        let poller = ChildProcess::spawn("munin-asyncd", &mut command, &log);
 
-        let mut command = Process::command("systemd-socket-activate");
-        command.args(["--accept", "--inetd", "--listen", &port.address().to_string(), ASYNC, "--spoolfetch"]);
+        let mut command = ChildProcess::command("systemd-socket-activate");
+        command.args([
+            "--accept",
+            "--inetd",
+            "--listen",
+            &port.address().to_string(),
+            MUNIN_ASYNC_PATH,
+            "--spoolfetch",
+        ]);
         command.arg("--spooldir").arg(&spool);
-        let mut server = Process::spawn("munin-async", &mut command, &log);
+        let mut server = ChildProcess::spawn("munin-async", &mut command, &log);
 
-        until(START_LIMIT, "the first values of munin-asyncd", || {
-            times(&spool).first().copied().ok_or("none")
+        poll_until(START_TIMEOUT, "the first values of munin-asyncd", || {
+            read_poll_times(&spool).first().copied().ok_or("none")
         });
-        wait_for(&mut server, port.address());
-        MuninHistory { _asker: poller, _teller: server, port, spool }
+        wait_until_listening(&mut server, port.address());
+        MuninAsyncServer { _poller: poller, _server: server, port, spool }
     }
 }
 
-impl MuninHistory {
+impl MuninAsyncServer {
     /// Its address.
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
     /// The Unix timestamps of all polls so far, in seconds.
-    pub fn times(&self) -> Vec<i64> {
-        times(&self.spool)
+    pub fn poll_times(&self) -> Vec<i64> {
+        read_poll_times(&self.spool)
     }
 }
 
-fn wait_for(process: &mut Process, address: SocketAddr) {
-    until(START_LIMIT, "a munin program to listen", || {
-        if let Some(status) = process.ended() {
+fn wait_until_listening(process: &mut ChildProcess, address: SocketAddr) {
+    poll_until(START_TIMEOUT, "a munin program to listen", || {
+        if let Some(status) = process.exit_status() {
             panic!("{} ended with {status}: {}", process.name(), process.log());
         }
         TcpStream::connect(address)
@@ -121,7 +128,7 @@ fn wait_for(process: &mut Process, address: SocketAddr) {
 }
 
 /// Reads the files of `munin-asyncd`.
-fn times(spool: &Path) -> Vec<i64> {
+fn read_poll_times(spool: &Path) -> Vec<i64> {
     let Ok(files) = std::fs::read_dir(spool) else {
         return Vec::new();
     };

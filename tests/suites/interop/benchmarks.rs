@@ -7,12 +7,12 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 /// The directory that contains the scripts.
-const TESTS: &str = env!("CARGO_MANIFEST_DIR");
+const TESTS_DIR: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
-fn the_benchmark_measures_every_figure() {
+fn the_benchmark_reports_every_result() {
     let arguments = ["--runs", "1", "--scale", "0.002", "--json"];
-    let output = Command::new(tests::packetboat::helper("bench")).args(arguments).output().unwrap();
+    let output = Command::new(tests::packetboat::helper_path("bench")).args(arguments).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
 
@@ -114,7 +114,7 @@ fn assert_results_page_is_complete(results: &str) {
     let script = "import figures, json, sys; print(figures.full_speed([json.loads(it) for it in sys.stdin if it.strip()]))";
     let mut python = Command::new("python3")
         .args(["-B", "-c", script])
-        .current_dir(format!("{TESTS}/benchmarks/scenarios"))
+        .current_dir(format!("{TESTS_DIR}/benchmarks/scenarios"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -130,9 +130,9 @@ fn assert_results_page_is_complete(results: &str) {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn ordinary_traffic_is_measured_beside_vmagent() {
-    let mut bench = Command::new(format!("{TESTS}/bench"));
+    let mut bench = Command::new(format!("{TESTS_DIR}/bench"));
     bench.args(["everyday", "--only", "collectd:200", "--seconds", "10"]);
-    let output = bench.env("PACKETBOAT_BINARY", tests::packetboat::binary()).output().unwrap();
+    let output = bench.env("PACKETBOAT_BINARY", tests::packetboat::binary_path()).output().unwrap();
 
     let page = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(

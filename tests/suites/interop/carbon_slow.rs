@@ -5,46 +5,47 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
-use tests::deployment::running_agent::Edge;
-use tests::mocks::graphite::Sink;
-use tests::points::{Points, now_seconds};
-use tests::scratch::Scratch;
-use tests::servers::carbon::Carbon;
-use tests::wait::{until, when};
+use tests::clients::load::send_plaintext;
+use tests::deployment::running_agent::RunningAgent;
+use tests::mocks::graphite::MockGraphite;
+use tests::points::{TestPoints, now_seconds};
+use tests::scratch::ScratchDir;
+use tests::servers::carbon::CarbonCache;
+use tests::wait::{ok_if, poll_until};
 
 /// Twice the time that the paused carbon needs.
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Carbon pauses its clients when its cache is full. Its idle timeout then closes connections with unread lines, and
 /// the FIN looks like a receipt.
 #[test]
 fn the_idle_timeout_of_a_paused_carbon_confirms_nothing() {
-    const CACHE: usize = 1000;
+    const CACHE_SIZE: usize = 1000;
 
-    let carbon = Carbon::start_with_small_cache(CACHE, 20);
-    let edge = Edge::before_graphite(carbon.address());
+    let carbon = CarbonCache::start_with_small_cache(CACHE_SIZE, 20);
+    let edge = RunningAgent::forwarding_to_graphite(carbon.address());
 
-    let filler = Points::new("filler", CACHE + 1, CACHE + 1);
+    let filler = TestPoints::new("filler", CACHE_SIZE + 1, CACHE_SIZE + 1);
     // Carbon resumes once it has written a twentieth of its cache, which takes 50 seconds.
     let mut client = TcpStream::connect(carbon.address()).expect("carbon listens");
     client.write_all(filler.lines(filler.all()).as_bytes()).expect("carbon reads");
-    until(LIMIT, "a full cache", || {
+    poll_until(WAIT_TIMEOUT, "a full cache", || {
         let log = carbon.log();
-        when(log.contains("MetricCache is full"), log)
+        ok_if(log.contains("MetricCache is full"), log)
     });
 
     // All points have one name, so carbon writes it before the others.
-    let points = Points::new("late", 1, 20);
-    plaintext(edge.graphite(), &points, points.all()).expect("a slow carbon does not affect the producer");
+    let points = TestPoints::new("late", 1, 20);
+    send_plaintext(edge.graphite_address(), &points, points.all())
+        .expect("a slow carbon does not affect the producer");
 
-    until(LIMIT, "an empty backlog", || {
+    poll_until(WAIT_TIMEOUT, "an empty backlog", || {
         let backlog = edge.agent.metrics().sum("packetboat_backlog_metrics");
-        when(backlog == Some(0.0), format!("{backlog:?}"))
+        ok_if(backlog == Some(0.0), format!("{backlog:?}"))
     });
-    until(LIMIT, "every value in whisper", || {
-        let missing = carbon.whisper().missing(&points, points.all());
-        when(missing.is_empty(), format!("{} missing", missing.len()))
+    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
+        let missing = carbon.whisper().missing_points(&points, points.all());
+        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
     });
 }
 
@@ -52,19 +53,20 @@ fn the_idle_timeout_of_a_paused_carbon_confirms_nothing() {
 /// the agent does not change that.
 #[test]
 fn a_frozen_carbon_is_shown_as_stalled() {
-    let mut carbon = Carbon::start();
-    let mut edge = Edge::before_graphite(carbon.address());
-    let points = Points::new("frozen", 10, 100);
-    plaintext(edge.graphite(), &points, 0..50).expect("the agent takes lines");
-    edge.drained();
+    let mut carbon = CarbonCache::start();
+    let mut edge = RunningAgent::forwarding_to_graphite(carbon.address());
+    let points = TestPoints::new("frozen", 10, 100);
+    send_plaintext(edge.graphite_address(), &points, 0..50).expect("the agent takes lines");
+    edge.wait_for_empty_backlog();
 
-    let link = |edge: &Edge| edge.agent.status()["links"][0].clone();
+    let link = |edge: &RunningAgent| edge.agent.status()["links"][0].clone();
     let drained_ms = edge.agent.status()["now_ms"].as_i64();
 
     carbon.freeze();
-    plaintext(edge.graphite(), &points, 50..100).expect("a frozen carbon does not affect the producer");
-    let assert_stalled = |edge: &Edge| {
-        until(LIMIT, "a stalled link", || when(link(edge)["state"] == "stalled", link(edge)));
+    send_plaintext(edge.graphite_address(), &points, 50..100)
+        .expect("a frozen carbon does not affect the producer");
+    let assert_stalled = |edge: &RunningAgent| {
+        poll_until(WAIT_TIMEOUT, "a stalled link", || ok_if(link(edge)["state"] == "stalled", link(edge)));
         assert!(link(edge)["since_ms"].as_i64() <= drained_ms, "nothing was confirmed since {drained_ms:?}");
 
         let metrics = edge.agent.metrics();
@@ -82,38 +84,38 @@ fn a_frozen_carbon_is_shown_as_stalled() {
 
     edge.agent.kill();
     edge.agent.restart();
-    edge.agent.ready();
+    edge.agent.wait_until_ready();
     assert_stalled(&edge);
 
     carbon.thaw();
-    edge.drained();
-    until(LIMIT, "the link to be up", || when(link(&edge)["state"] == "up", link(&edge)));
-    until(LIMIT, "every value in whisper", || {
-        let missing = carbon.whisper().missing(&points, points.all());
-        when(missing.is_empty(), format!("{} missing", missing.len()))
+    edge.wait_for_empty_backlog();
+    poll_until(WAIT_TIMEOUT, "the link to be up", || ok_if(link(&edge)["state"] == "up", link(&edge)));
+    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
+        let missing = carbon.whisper().missing_points(&points, points.all());
+        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
     });
 }
 
 /// Carbon pauses for 12 s each time its cache is full: it then writes a twentieth of it, one point at a time.
 #[test]
 fn a_carbon_with_a_full_cache_gets_each_line_about_once_and_is_shown_as_slow() {
-    let carbon = Carbon::start_with(
+    let carbon = CarbonCache::start_with(
         "MAX_CACHE_SIZE = 2400\nMAX_UPDATES_PER_SECOND = 10\nCARBON_METRIC_INTERVAL = 0\n",
     );
-    let sink = Sink::before(carbon.address());
-    let edge = Edge::before_graphite(sink.address());
+    let sink = MockGraphite::in_front_of(carbon.address());
+    let edge = RunningAgent::forwarding_to_graphite(sink.address());
 
-    let points = Points::new("paused", 9000, 9000);
-    plaintext(edge.graphite(), &points, points.all()).expect("the agent takes lines");
+    let points = TestPoints::new("paused", 9000, 9000);
+    send_plaintext(edge.graphite_address(), &points, points.all()).expect("the agent takes lines");
 
-    until(LIMIT, "a slow link with its rate", || {
+    poll_until(WAIT_TIMEOUT, "a slow link with its rate", || {
         let status = edge.agent.status();
         let text = status["problems"][0]["text"].as_str().unwrap_or_default().to_owned();
-        when(text.starts_with("slow, ") && text.contains(" per second; "), status["problems"].clone())
+        ok_if(text.starts_with("slow, ") && text.contains(" per second; "), status["problems"].clone())
     });
 
-    until(LIMIT, "an empty backlog", || {
-        when(edge.agent.backlog("graphite") == 0, edge.agent.backlog("graphite"))
+    poll_until(WAIT_TIMEOUT, "an empty backlog", || {
+        ok_if(edge.agent.backlog("graphite") == 0, edge.agent.backlog("graphite"))
     });
     let comparison = sink.ledger().compare(&points, points.all());
     assert_eq!((comparison.missing.len(), comparison.duplicates), (0, 0), "{}", edge.agent.log());
@@ -122,19 +124,19 @@ fn a_carbon_with_a_full_cache_gets_each_line_about_once_and_is_shown_as_slow() {
 /// The pickle port closes a connection as soon as it reads a line. After a half-close, that looks like a receipt.
 #[test]
 fn the_port_for_pickles_confirms_nothing_and_is_named() {
-    let carbon = Carbon::start();
+    let carbon = CarbonCache::start();
     let port = carbon.pickle_address();
     let forward = format!("{{ graphite: {{ ring: ['{port}'] }} }}");
-    let edge = Edge::start(Scratch::new("pickle-port"), "", &forward);
+    let edge = RunningAgent::start(ScratchDir::new("pickle-port"), "", &forward);
 
-    let points = Points::new("pickled", 100, 6000);
+    let points = TestPoints::new("pickled", 100, 6000);
     for first in points.all().step_by(10) {
-        plaintext(edge.graphite(), &points, first..first + 10).expect("the agent takes lines");
+        send_plaintext(edge.graphite_address(), &points, first..first + 10).expect("the agent takes lines");
     }
 
-    until(LIMIT, "a problem that names the port", || {
+    poll_until(WAIT_TIMEOUT, "a problem that names the port", || {
         let problems = edge.agent.status()["problems"].to_string();
-        when(
+        ok_if(
             problems.contains(&format!("{port} closes the connection when it receives plaintext lines")),
             problems,
         )
@@ -146,25 +148,25 @@ fn the_port_for_pickles_confirms_nothing_and_is_named() {
 /// the previous one.
 #[test]
 fn in_strict_order_carbon_keeps_the_last_value_for_a_time() {
-    let mut carbon = Carbon::start();
+    let mut carbon = CarbonCache::start();
     let forward = format!("{{ name: graphite, to: 'graphite://{}', fresh_first: false }}", carbon.address());
-    let edge = Edge::start(Scratch::new("last-value"), "", &forward);
-    let filler = Points::new("filler", 10, 1000);
+    let edge = RunningAgent::start(ScratchDir::new("last-value"), "", &forward);
+    let filler = TestPoints::new("filler", 10, 1000);
     let time = now_seconds() - 60;
 
     carbon.stop();
-    let mut client = TcpStream::connect(edge.graphite()).expect("the agent listens");
+    let mut client = TcpStream::connect(edge.graphite_address()).expect("the agent listens");
     for value in 1..=500 {
         writeln!(client, "{}same {value} {time}", filler.lines(filler.all())).expect("the agent reads");
     }
-    until(LIMIT, "the whole backlog", || {
-        when(edge.agent.backlog("graphite") == 500_500, edge.agent.backlog("graphite"))
+    poll_until(WAIT_TIMEOUT, "the whole backlog", || {
+        ok_if(edge.agent.backlog("graphite") == 500_500, edge.agent.backlog("graphite"))
     });
 
     carbon.restart();
-    edge.drained();
-    until(LIMIT, "the last value in whisper", || {
+    edge.wait_for_empty_backlog();
+    poll_until(WAIT_TIMEOUT, "the last value in whisper", || {
         let value = carbon.whisper().value("same", time);
-        when(value == Some(500.0), format!("{value:?}"))
+        ok_if(value == Some(500.0), format!("{value:?}"))
     });
 }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::clients::load::send_plaintext;
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
-const TIMES: [&str; 5] = [
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const TIMESTAMP_POINTERS: [&str; 5] = [
     "/links/0/since_ms",
     "/problems/0/since_ms",
     "/outages/0/began_ms",
@@ -26,20 +26,20 @@ fn age_seconds(status: &serde_json::Value, pointer: &str) -> Option<i64> {
 }
 
 /// Waits until the status shows one outage, and each timestamp in `pointers` is at least `min_seconds` old.
-fn wait_for_ages(agent: &Packetboat, pointers: &[&str], min_seconds: i64) {
-    until(LIMIT, &format!("the ages of {pointers:?}"), || {
+fn wait_for_ages(agent: &PacketboatProcess, pointers: &[&str], min_seconds: i64) {
+    poll_until(WAIT_TIMEOUT, &format!("the ages of {pointers:?}"), || {
         let status = agent.status();
         let ages: Vec<_> = pointers.iter().map(|pointer| age_seconds(&status, pointer)).collect();
         let are_plausible = ages.iter().all(|age| age.is_some_and(|age| (min_seconds..600).contains(&age)));
-        when(are_plausible && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
+        ok_if(are_plausible && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
     });
 }
 
 #[test]
 fn ages_go_on_when_the_clock_is_stepped() {
-    let scratch = Scratch::new("stepped-clock");
-    let ports: [Port; 3] = std::array::from_fn(|_| Port::free());
-    let [graphite, http, dead_upstream] = ports.each_ref().map(Port::address);
+    let scratch = ScratchDir::new("stepped-clock");
+    let ports: [TestPort; 3] = std::array::from_fn(|_| TestPort::reserve());
+    let [graphite, http, dead_upstream] = ports.each_ref().map(TestPort::address);
     let text = format!(
         "mesh: test
 self_metrics: off
@@ -64,24 +64,24 @@ agents:
 
     set_clock("+2h");
     let topology = scratch.write("topology.yaml", &text);
-    let mut agent = Packetboat::start(&["agent", "edge"], &topology, http, &scratch, &wrapper);
-    agent.ready();
-    plaintext(graphite, &Points::new("a", 1, 1), 0..1).unwrap();
-    wait_for_ages(&agent, &TIMES, 5);
+    let mut agent = PacketboatProcess::spawn(&["agent", "edge"], &topology, http, &scratch, &wrapper);
+    agent.wait_until_ready();
+    send_plaintext(graphite, &TestPoints::new("a", 1, 1), 0..1).unwrap();
+    wait_for_ages(&agent, &TIMESTAMP_POINTERS, 5);
 
     for (offset, hours) in [("+0", 0), ("+5h", 5)] {
         set_clock(offset);
-        until(LIMIT, "the step", || {
+        poll_until(WAIT_TIMEOUT, "the step", || {
             let seconds_ahead =
                 agent.status()["now_ms"].as_i64().unwrap() / 1000 - tests::points::now_seconds();
-            when((seconds_ahead - hours * 3600).abs() < 600, seconds_ahead)
+            ok_if((seconds_ahead - hours * 3600).abs() < 600, seconds_ahead)
         });
-        wait_for_ages(&agent, &TIMES, 5);
+        wait_for_ages(&agent, &TIMESTAMP_POINTERS, 5);
     }
 
-    assert!(agent.terminate(LIMIT).success());
+    assert!(agent.terminate(WAIT_TIMEOUT).success());
     set_clock("+0");
     agent.restart();
-    agent.ready();
-    wait_for_ages(&agent, &[TIMES[0], TIMES[2], TIMES[3]], 1);
+    agent.wait_until_ready();
+    wait_for_ages(&agent, &[TIMESTAMP_POINTERS[0], TIMESTAMP_POINTERS[2], TIMESTAMP_POINTERS[3]], 1);
 }

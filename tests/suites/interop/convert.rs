@@ -8,13 +8,13 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use tests::packetboat::{Packetboat, command};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::carbon::relay::{Relay, Shards, send};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::carbon::relay::{CarbonRelayProcess, MockShards, send_and_wait_for_close};
 
-const NAMES: [&str; 14] = [
+const NAME_TEMPLATES: [&str; 14] = [
     "web.#.load",
     "webs.#.load",
     "db1.#",
@@ -30,56 +30,61 @@ const NAMES: [&str; 14] = [
     "web.#;env=prod",
     ".other..#/50%(x).",
 ];
-const EACH: usize = 50;
+const NAMES_PER_TEMPLATE: usize = 50;
 
-fn convert(file: &Path, flags: &[&str]) -> Output {
-    command(&[&["topology", "convert", file.to_str().unwrap()], flags].concat())
+fn run_convert(file: &Path, flags: &[&str]) -> Output {
+    run_packetboat(&[&["topology", "convert", file.to_str().unwrap()], flags].concat())
 }
 
-fn report(output: &Output) -> String {
+fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Starts the agent of a converted topology.
-fn start(text: &str, http: &Port, scratch: &Scratch) -> Packetboat {
+fn start_converted_agent(text: &str, http: &TestPort, scratch: &ScratchDir) -> PacketboatProcess {
     let text = format!("self_metrics: off\n{text}")
         .replace("127.0.0.1:9613", &http.address().to_string())
         .replace("/var/lib/packetboat", scratch.path().to_str().unwrap());
-    Packetboat::agent("edge", &scratch.write("topology.yaml", &text), http.address(), scratch)
+    PacketboatProcess::start_agent("edge", &scratch.write("topology.yaml", &text), http.address(), scratch)
 }
 
 /// Sends the same names through `relay`, and through an agent with its converted `file`. The shards receive `copies`
-/// lines per pass over [`NAMES`].
-fn agent_replaces(relay: &Relay, file: &str, shards: &Shards, copies: usize) {
-    let scratch = Scratch::new("convert");
-    let http = Port::free();
-    let port = Port::free();
+/// lines per pass over [`NAME_TEMPLATES`].
+fn assert_agent_routes_like_relay(
+    relay: &CarbonRelayProcess,
+    file: &str,
+    shards: &MockShards,
+    copies: usize,
+) {
+    let scratch = ScratchDir::new("convert");
+    let http = TestPort::reserve();
+    let port = TestPort::reserve();
 
     let now = now_seconds();
     let mut lines = String::new();
-    for number in 0..EACH {
-        for template in NAMES {
+    for number in 0..NAMES_PER_TEMPLATE {
+        for template in NAME_TEMPLATES {
             let name = template.replace('#', &number.to_string());
             lines += &format!("{name} 1 {now}\n");
         }
     }
 
-    send(relay.address(), &lines);
-    let relay_placement = shards.take(copies * EACH);
+    send_and_wait_for_close(relay.address(), &lines);
+    let relay_placement = shards.wait_for_placement(copies * NAMES_PER_TEMPLATE);
 
-    let output = convert(&relay.file(file), &[]);
-    assert!(output.status.success(), "{}", report(&output));
+    let output = run_convert(&relay.file(file), &[]);
+    assert!(output.status.success(), "{}", stderr_text(&output));
     let text = String::from_utf8(output.stdout).unwrap();
     let topology = text.replace(&format!("\"{}\"", relay.address()), &port.address().to_string());
-    let _agent = start(&topology, &http, &scratch);
+    let _agent = start_converted_agent(&topology, &http, &scratch);
 
-    send(port.address(), &lines);
-    assert_eq!(shards.take(copies * EACH), relay_placement, "{text}");
+    send_and_wait_for_close(port.address(), &lines);
+    assert_eq!(shards.wait_for_placement(copies * NAMES_PER_TEMPLATE), relay_placement, "{text}");
 }
 
 #[test]
 fn an_agent_routes_like_carbon_c_relay() {
-    let shards = Shards::on(&[1, 2, 3, 4, 5, 6]);
+    let shards = MockShards::start(&[1, 2, 3, 4, 5, 6]);
     let &[web, db, all, a, b, c] = shards.addresses() else { panic!() };
     let text = format!(
         r"cluster web forward {web}; cluster db any_of {db}; cluster all forward {all};
@@ -96,22 +101,32 @@ match ^other\. send to web;
     );
 
     // Three names go to web, three to db, and one is dropped. Seven have three copies each.
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 3 + 3 + 7 * 3);
+    assert_agent_routes_like_relay(
+        &CarbonRelayProcess::start_carbon_c_relay(&text, ""),
+        "relay.conf",
+        &shards,
+        3 + 3 + 7 * 3,
+    );
 }
 
 #[test]
 fn an_agent_drops_what_carbon_c_relay_sends_nowhere() {
-    let shards = Shards::on(&[1, 2]);
+    let shards = MockShards::start(&[1, 2]);
     let &[web, app] = shards.addresses() else { panic!() };
     let text = format!(
         r"cluster web forward {web}; cluster app forward {app}; match ^webs?\. send to web; match ^app\. send to app;"
     );
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 4 + 3);
+    assert_agent_routes_like_relay(
+        &CarbonRelayProcess::start_carbon_c_relay(&text, ""),
+        "relay.conf",
+        &shards,
+        4 + 3,
+    );
 }
 
 #[test]
 fn an_agent_routes_like_the_rules_of_carbon_relay() {
-    let shards = Shards::on(&[1, 2, 3, 4]);
+    let shards = MockShards::start(&[1, 2, 3, 4]);
     let &[web, db, a, b] = shards.addresses() else { panic!() };
     let rules = format!(
         "[default]\ndefault = true\ndestinations = {a}:a, {b}\n[web]\npattern = ^web\\.\ndestinations = {web}, 127.0.0.9:1\n\
@@ -119,24 +134,32 @@ fn an_agent_routes_like_the_rules_of_carbon_relay() {
     );
 
     for file in ["relay-rules.conf", "carbon.conf"] {
-        let relay = Relay::carbon(&format!("DESTINATIONS = {web}, {db}, {a}:a, {b}"), &rules);
-        agent_replaces(&relay, file, &shards, 3 + 4 + 7 * 2);
+        let relay = CarbonRelayProcess::start_carbon_relay(
+            &format!("DESTINATIONS = {web}, {db}, {a}:a, {b}"),
+            &rules,
+        );
+        assert_agent_routes_like_relay(&relay, file, &shards, 3 + 4 + 7 * 2);
     }
 }
 
 #[test]
 fn an_agent_hashes_like_carbon_relay() {
-    let shards = Shards::on(&[1, 1, 2]);
+    let shards = MockShards::start(&[1, 1, 2]);
     let &[a, b, c] = shards.addresses() else { panic!() };
     let settings = format!(
         "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = {a}:a, {b}:b, {c}"
     );
-    agent_replaces(&Relay::carbon(&settings, ""), "carbon.conf", &shards, 2 * NAMES.len());
+    assert_agent_routes_like_relay(
+        &CarbonRelayProcess::start_carbon_relay(&settings, ""),
+        "carbon.conf",
+        &shards,
+        2 * NAME_TEMPLATES.len(),
+    );
 }
 
 #[test]
 fn the_file_is_written_although_a_part_has_no_translation() {
-    let scratch = Scratch::new("convert");
+    let scratch = ScratchDir::new("convert");
     scratch.write("a.cluster", "cluster g forward graphite;\n");
     let text = format!(
         "include {}/*.cluster;\nmatch (a)\\1 send to blackhole;\nmatch * send to g;\n",
@@ -146,50 +169,58 @@ fn the_file_is_written_although_a_part_has_no_translation() {
     let topology = scratch.write("topology.yaml", "mine");
     let target = topology.to_str().unwrap();
 
-    assert!(report(&convert(&file, &["-o", target])).contains("already exists; overwrite it with --force"));
+    assert!(
+        stderr_text(&run_convert(&file, &["-o", target]))
+            .contains("already exists; overwrite it with --force")
+    );
 
-    let output = convert(&file, &["-o", target, "--force"]);
+    let output = run_convert(&file, &["-o", target, "--force"]);
     assert_eq!(output.status.code(), Some(1));
     let note = "relay.conf:2: not translated: `(a)\\1` is omitted: backreferences are not supported";
-    assert!(report(&output).contains(note), "{}", report(&output));
+    assert!(stderr_text(&output).contains(note), "{}", stderr_text(&output));
     assert!(fs::read_to_string(&topology).unwrap().contains(note));
     assert_eq!(fs::read_to_string(format!("{target}.old")).unwrap(), "mine");
-    assert!(command(&["topology", "check", target]).status.success());
+    assert!(run_packetboat(&["topology", "check", target]).status.success());
 }
 
 #[test]
 fn running_relays_make_the_same_copies() {
-    let shards = Shards::on(&[1, 2, 3]);
+    let shards = MockShards::start(&[1, 2, 3]);
     let &[a, b, c] = shards.addresses() else { panic!() };
 
     let text = format!(
         r"cluster copy forward {a}; cluster any any_of {b} {c}; match ^db[0-9]+ send to copy;
 rewrite ^(web|webs) into \^1; match * send to any;"
     );
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 2 + NAMES.len());
+    assert_agent_routes_like_relay(
+        &CarbonRelayProcess::start_carbon_c_relay(&text, ""),
+        "relay.conf",
+        &shards,
+        2 + NAME_TEMPLATES.len(),
+    );
 
     let rules = format!(
         "[copy]\npattern = ^DB\\d|env=\ncontinue = true\ndestinations = {a}\n[all]\ndefault = true\ndestinations = {b}"
     );
-    agent_replaces(
-        &Relay::carbon(&format!("DESTINATIONS = {a}, {b}"), &rules),
+    assert_agent_routes_like_relay(
+        &CarbonRelayProcess::start_carbon_relay(&format!("DESTINATIONS = {a}, {b}"), &rules),
         "carbon.conf",
         &shards,
-        3 + NAMES.len(),
+        3 + NAME_TEMPLATES.len(),
     );
 }
 
 #[test]
 fn verify_names_each_difference_of_an_edited_topology() {
-    let scratch = Scratch::new("verify");
+    let scratch = ScratchDir::new("verify");
     let file = scratch
         .write("relay.conf", "cluster c forward 127.0.0.1:1; rewrite ^old into new; match * send to c;");
-    let text = String::from_utf8(convert(&file, &[]).stdout).unwrap().replace("to: new", "to: other");
+    let text = String::from_utf8(run_convert(&file, &[]).stdout).unwrap().replace("to: new", "to: other");
     let names = scratch.write("names", "old.a\nweb.a 1 2\n");
     let edited = scratch.write("edited.yaml", &text);
 
     let output =
-        convert(&file, &["--verify", names.to_str().unwrap(), "--against", edited.to_str().unwrap()]);
+        run_convert(&file, &["--verify", names.to_str().unwrap(), "--against", edited.to_str().unwrap()]);
 
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(

@@ -10,21 +10,21 @@ use std::time::Duration;
 use forwarder::Clock;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tests::clients::load::plaintext;
-use tests::deployment::node::{NodeFixture, drained};
+use tests::clients::load::send_plaintext;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
 use tests::deployment::{Deployment, graphite_output};
-use tests::faults::proxy::Proxy;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, binary, command, text};
-use tests::points::Points;
-use tests::ports::Port;
+use tests::faults::proxy::FaultProxy;
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, binary_path, lossy_text, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
 use tests::programs;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, LOGIN, fresh_queue};
-use tests::wait::{until, until_every, when};
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{BrokerKind, BrokerServer, LOGIN, unique_queue};
+use tests::wait::{ok_if, poll_until, poll_with_interval};
 
-const LIMIT: Duration = Duration::from_secs(240);
-const ACKS: &str = "acks: end-to-end";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
+const END_TO_END_ACKS_SETTING: &str = "acks: end-to-end";
 const SITES: [&str; 2] = ["us", "asia"];
 const CONSUMERS: [&str; 2] = ["c1", "c2"];
 
@@ -34,44 +34,45 @@ fn now_ms() -> i64 {
 
 /// Two sites and two consumers that share a broker. Fields are dropped in order, so the processes exit first.
 struct AckedMesh {
-    sites: Vec<Packetboat>,
-    consumers: Vec<Packetboat>,
-    path: Proxy,
-    graphite: Sink,
+    sites: Vec<PacketboatProcess>,
+    consumers: Vec<PacketboatProcess>,
+    broker_proxy: FaultProxy,
+    graphite: MockGraphite,
     /// The topology keys of each consumer. By default, they write to `graphite`.
-    consumer_keys: [String; 2],
+    consumer_settings: [String; 2],
     queue: String,
-    points: Points,
+    points: TestPoints,
     /// The number of points that have a receipt.
-    sent: usize,
+    sent_count: usize,
     deployment: Deployment,
 }
 
 impl AckedMesh {
     /// Starts all nodes. `settings` are added to the broker's entry in the topology.
-    fn start(broker: &Broker, settings: &[&str]) -> Self {
-        Self::stopped(broker).launch(settings)
+    fn start(broker: &BrokerServer, settings: &[&str]) -> Self {
+        Self::new_stopped(broker).launch(settings)
     }
 
-    fn stopped(broker: &Broker) -> Self {
-        let graphite = Sink::alone();
+    fn new_stopped(broker: &BrokerServer) -> Self {
+        let graphite = MockGraphite::standalone();
         Self {
             sites: Vec::new(),
             consumers: Vec::new(),
-            path: Proxy::before(broker.address()),
-            consumer_keys: CONSUMERS.map(|_| graphite_output(graphite.address())),
+            broker_proxy: FaultProxy::new(broker.address()),
+            consumer_settings: CONSUMERS.map(|_| graphite_output(graphite.address())),
             graphite,
-            queue: fresh_queue("acked"),
-            points: Points::new("acked", 1000, 1_000_000),
-            sent: 0,
+            queue: unique_queue("acked"),
+            points: TestPoints::new("acked", 1000, 1_000_000),
+            sent_count: 0,
             deployment: Deployment::new("end-to-end", &[SITES, CONSUMERS].concat()),
         }
     }
 
     fn launch(mut self, settings: &[&str]) -> Self {
-        self.path.delay(Duration::from_millis(50));
+        self.broker_proxy.set_delay(Duration::from_millis(50));
         let topology = self.write_topology("topology.yaml", settings);
-        self.consumers = (0..2).map(|number| self.start_consumer(number, &binary(), &topology)).collect();
+        self.consumers =
+            (0..2).map(|number| self.start_consumer(number, &binary_path(), &topology)).collect();
         self.sites = SITES.iter().map(|name| self.deployment.start_agent(name, &topology)).collect();
         self
     }
@@ -81,56 +82,57 @@ impl AckedMesh {
         let mesh_name = self.queue[1..].replace(['/', '.'], "-");
         let mut topology = self.deployment.topology().mesh(&mesh_name).queue(&self.queue).broker(
             "eu",
-            self.path.address(),
+            self.broker_proxy.address(),
             settings,
         );
 
         for name in SITES {
             topology = topology.agent(name, &["forward: { to: eu, encoding: zstd }"]);
         }
-        for (name, settings) in CONSUMERS.iter().zip(&self.consumer_keys) {
+        for (name, settings) in CONSUMERS.iter().zip(&self.consumer_settings) {
             topology = topology.consumer(name, "eu", &[settings]);
         }
 
         topology.write_as(file)
     }
 
-    fn file(&self, name: &str) -> String {
+    fn file_path(&self, name: &str) -> String {
         self.deployment.path(name).display().to_string()
     }
 
-    fn start_consumer(&self, number: usize, binary: &Path, topology: &Path) -> Packetboat {
+    fn start_consumer(&self, number: usize, binary: &Path, topology: &Path) -> PacketboatProcess {
         self.deployment.start_consumer_binary(binary, CONSUMERS[number], topology)
     }
 
     fn reload_sites(&mut self, settings: &[&str]) {
         self.write_topology("topology.yaml", settings);
         for site in &mut self.sites {
-            reload(site);
+            reload_topology(site);
         }
     }
 
     /// Sends `count` points to each site.
-    fn send(&mut self, count: usize) {
+    fn send_to_each_site(&mut self, count: usize) {
         for name in SITES {
             let site = self.deployment.node(name);
-            plaintext(site.graphite(), &self.points, self.sent..self.sent + count).unwrap();
-            self.sent += count;
+            send_plaintext(site.graphite_address(), &self.points, self.sent_count..self.sent_count + count)
+                .unwrap();
+            self.sent_count += count;
         }
     }
 
     /// Waits for a condition while the sites keep accepting points.
     #[track_caller]
-    fn under_load(&mut self, description: &str, probe: impl Fn(&Self) -> Result<(), String>) {
-        until_every(Duration::from_millis(500), LIMIT, description, || {
-            self.send(50);
+    fn wait_under_load(&mut self, description: &str, probe: impl Fn(&Self) -> Result<(), String>) {
+        poll_with_interval(Duration::from_millis(500), WAIT_TIMEOUT, description, || {
+            self.send_to_each_site(50);
             probe(self)
         });
     }
 
     fn stop_consumers(&mut self) {
         for consumer in &mut self.consumers {
-            assert!(consumer.terminate(LIMIT).success());
+            assert!(consumer.terminate(WAIT_TIMEOUT).success());
         }
     }
 
@@ -139,20 +141,20 @@ impl AckedMesh {
             consumer.restart();
         }
         for consumer in &mut self.consumers {
-            consumer.answers();
+            consumer.wait_until_healthy();
         }
     }
 
     /// Sends 20,000 points while there are no consumers. Returns how many of them are certainly in the queue.
     fn fill_queue(&mut self) -> f64 {
-        self.send(10_000);
+        self.send_to_each_site(10_000);
 
         for site in &self.sites {
-            until(LIMIT, "a full window", || {
+            poll_until(WAIT_TIMEOUT, "a full window", || {
                 let status = site.status();
                 let is_drained = site.backlog("eu") == 0;
                 let is_paced = status["acks"]["paced_links"] == json!(["eu"]);
-                when(is_drained || is_paced, status["acks"].to_string())
+                ok_if(is_drained || is_paced, status["acks"].to_string())
             });
         }
 
@@ -160,35 +162,35 @@ impl AckedMesh {
     }
 
     /// Waits until the consumers have acknowledged everything.
-    fn settles(&self) {
+    fn wait_for_all_acks(&self) {
         for site in &self.sites {
-            until(LIMIT, "all acknowledgements", || {
+            poll_until(WAIT_TIMEOUT, "all acknowledgements", || {
                 let link = site.link_status("eu");
                 let undelivered =
                     [&link["backlog"]["lines"], &link["unacknowledged"]["lines"], &link["evicted_lines"]];
-                when(undelivered.iter().all(|lines| lines.as_i64().unwrap_or(0) == 0), link.to_string())
+                ok_if(undelivered.iter().all(|lines| lines.as_i64().unwrap_or(0) == 0), link.to_string())
             });
         }
     }
 
     /// Replaces `old` with `new` in the topology, and reloads the sites.
     fn edit_topology(&mut self, old: &str, new: &str) {
-        let text = std::fs::read_to_string(self.file("topology.yaml")).unwrap();
+        let text = std::fs::read_to_string(self.file_path("topology.yaml")).unwrap();
         assert!(text.contains(old), "{text}");
         self.deployment.scratch().write("topology.yaml", &text.replace(old, new));
 
         for site in &mut self.sites {
-            reload(site);
+            reload_topology(site);
         }
     }
 
     /// Waits until every consumer's watermarks have passed the present, and checks that they are not early.
     #[track_caller]
-    fn completes(&mut self) {
+    fn wait_for_watermarks(&mut self) {
         let start_ms = now_ms();
-        let sent_count = self.sent;
+        let sent_count = self.sent_count;
 
-        self.under_load("complete watermarks", |mesh| {
+        self.wait_under_load("complete watermarks", |mesh| {
             let mut watermarks = Vec::new();
             for consumer in &mesh.consumers {
                 watermarks.extend_from_slice(consumer.status()["complete"].as_array().unwrap());
@@ -197,7 +199,7 @@ impl AckedMesh {
             let have_passed = watermarks
                 .iter()
                 .all(|watermark| watermark["until_ms"].as_i64().is_some_and(|until_ms| until_ms > start_ms));
-            when(watermarks.len() >= 2 && have_passed, json!(watermarks).to_string())
+            ok_if(watermarks.len() >= 2 && have_passed, json!(watermarks).to_string())
         });
 
         assert_eq!(self.graphite.ledger().compare(&self.points, 0..sent_count).missing.len(), 0);
@@ -205,169 +207,172 @@ impl AckedMesh {
 
     /// Waits until Graphite has all points so far.
     #[track_caller]
-    fn delivers(&mut self) {
-        let sent = self.sent;
-        self.under_load("all points", |mesh| {
+    fn wait_for_delivery(&mut self) {
+        let sent = self.sent_count;
+        self.wait_under_load("all points", |mesh| {
             let missing = mesh.graphite.ledger().compare(&mesh.points, 0..sent).missing.len();
-            when(missing == 0, format!("{missing} missing"))
+            ok_if(missing == 0, format!("{missing} missing"))
         });
     }
 
-    fn resent(&self) -> f64 {
+    fn resent_count(&self) -> f64 {
         self.sites.iter().filter_map(|site| site.metrics().sum("packetboat_resent_metrics_total")).sum()
     }
 
-    fn duplicates(&self) -> u64 {
-        self.graphite.ledger().compare(&self.points, 0..self.sent).duplicates
+    fn duplicate_count(&self) -> u64 {
+        self.graphite.ledger().compare(&self.points, 0..self.sent_count).duplicates
     }
 
     #[track_caller]
-    fn reports_no_loss(&self) {
-        for status in self.sites.iter().chain(&self.consumers).map(Packetboat::status) {
+    fn assert_no_loss_reported(&self) {
+        for status in self.sites.iter().chain(&self.consumers).map(PacketboatProcess::status) {
             assert_eq!([&status["losses"], &status["unverified"]], [&json!([]); 2], "{}", status["name"]);
         }
     }
 }
 
-fn reload(node: &mut Packetboat) {
-    let reloads = |node: &Packetboat| node.log().matches("topology reloaded").count();
+fn reload_topology(node: &mut PacketboatProcess) {
+    let reloads = |node: &PacketboatProcess| node.log().matches("topology reloaded").count();
     let previous_reloads = reloads(node);
 
     node.signal(Signal::HUP);
-    until(LIMIT, "the reload", || when(reloads(node) > previous_reloads, node.log()));
+    poll_until(WAIT_TIMEOUT, "the reload", || ok_if(reloads(node) > previous_reloads, node.log()));
 }
 
-fn has_problem(node: &Packetboat, expected_text: &str) -> Result<(), String> {
+fn check_problem_reported(node: &PacketboatProcess, expected_text: &str) -> Result<(), String> {
     let problems = node.status()["problems"].to_string();
-    when(problems.contains(expected_text), problems)
+    ok_if(problems.contains(expected_text), problems)
 }
 
-fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
-    let mut broker = Broker::start(kind);
-    if kind == Kind::RabbitMq4 {
-        broker.control(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
+fn survives_a_purge_an_expiry_and_an_empty_disk(kind: BrokerKind) {
+    let mut broker = BrokerServer::start(kind);
+    if kind == BrokerKind::RabbitMq4 {
+        broker.rabbitmqctl(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
     }
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
-    mesh.completes();
-    assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+    mesh.wait_for_watermarks();
+    assert_eq!((mesh.resent_count(), mesh.duplicate_count()), (0.0, 0));
 
-    mesh.settles();
+    mesh.wait_for_all_acks();
     mesh.stop_consumers();
     let purged_count = mesh.fill_queue();
-    broker.purge(&mesh.queue);
+    broker.purge_queue(&mesh.queue);
 
     mesh.sites[0].kill();
     mesh.sites[0].restart();
-    mesh.sites[0].ready();
+    mesh.sites[0].wait_until_ready();
     mesh.restart_consumers();
-    mesh.delivers();
-    let resent = mesh.resent();
+    mesh.wait_for_delivery();
+    let resent = mesh.resent_count();
     assert!(resent >= purged_count.max(1000.0), "{resent} of {purged_count}");
 
     // RabbitMQ takes a duration, and the other brokers a time.
-    mesh.settles();
+    mesh.wait_for_all_acks();
     mesh.stop_consumers();
-    mesh.reload_sites(&[ACKS, "headers: { send: { expiration: 0, expires: 1 } }"]);
+    mesh.reload_sites(&[END_TO_END_ACKS_SETTING, "headers: { send: { expiration: 0, expires: 1 } }"]);
     let expired_count = mesh.fill_queue();
 
-    mesh.reload_sites(&[ACKS]);
+    mesh.reload_sites(&[END_TO_END_ACKS_SETTING]);
     mesh.restart_consumers();
-    mesh.delivers();
-    assert!(mesh.resent() >= resent + expired_count.max(1000.0), "{}", mesh.resent());
+    mesh.wait_for_delivery();
+    assert!(mesh.resent_count() >= resent + expired_count.max(1000.0), "{}", mesh.resent_count());
 
     // One consumer loses its disk too.
     mesh.stop_consumers();
     mesh.fill_queue();
     broker.kill();
-    broker.wipe();
-    std::fs::remove_dir_all(mesh.file("c2")).unwrap();
+    broker.wipe_data();
+    std::fs::remove_dir_all(mesh.file_path("c2")).unwrap();
 
     mesh.restart_consumers();
     broker.restart();
-    mesh.delivers();
-    mesh.completes();
-    mesh.reports_no_loss();
+    mesh.wait_for_delivery();
+    mesh.wait_for_watermarks();
+    mesh.assert_no_loss_reported();
 
-    let drain = command(&["drain", "--dir", &mesh.file("us")]);
-    assert!(text(&drain.stdout).contains("safe to shut down"), "{drain:?}");
+    let drain = run_packetboat(&["drain", "--dir", &mesh.file_path("us")]);
+    assert!(lossy_text(&drain.stdout).contains("safe to shut down"), "{drain:?}");
     assert_eq!(mesh.sites[0].metrics().sum("packetboat_unacknowledged_metrics"), Some(0.0));
 }
 
 #[test]
 fn rabbitmq_loses_nothing() {
-    survives_a_purge_an_expiry_and_an_empty_disk(Kind::RabbitMq);
+    survives_a_purge_an_expiry_and_an_empty_disk(BrokerKind::RabbitMq);
 }
 
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn rabbitmq_4_loses_nothing() {
-    survives_a_purge_an_expiry_and_an_empty_disk(Kind::RabbitMq4);
+    survives_a_purge_an_expiry_and_an_empty_disk(BrokerKind::RabbitMq4);
 }
 
 #[test]
 fn activemq_loses_nothing() {
-    survives_a_purge_an_expiry_and_an_empty_disk(Kind::ActiveMq);
+    survives_a_purge_an_expiry_and_an_empty_disk(BrokerKind::ActiveMq);
 }
 
 #[test]
 #[cfg_attr(without = "artemis", ignore)]
 fn artemis_loses_nothing() {
-    survives_a_purge_an_expiry_and_an_empty_disk(Kind::Artemis);
+    survives_a_purge_an_expiry_and_an_empty_disk(BrokerKind::Artemis);
 }
 
 #[test]
 fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
-    let mut broker = Broker::start(Kind::RabbitMq);
-    broker.control(&["set_permissions", LOGIN, "^acked", r"^(acked|amq\.default)", "^acked"]);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    broker.rabbitmqctl(&["set_permissions", LOGIN, "^acked", r"^(acked|amq\.default)", "^acked"]);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
 
-    let topology = mesh.file("topology.yaml");
-    let check = |node| text(&command(&["topology", "check", &topology, "--node", node]).stdout);
+    let topology = mesh.file_path("topology.yaml");
+    let check = |node| lossy_text(&run_packetboat(&["topology", "check", &topology, "--node", node]).stdout);
     assert!(
         check("us").contains("FAULT  reply queue") && check("us").contains("set_permissions"),
         "{}",
         check("us")
     );
-    mesh.under_load("the warning", |mesh| has_problem(&mesh.sites[0], "cannot receive acknowledgements"));
-    mesh.delivers();
+    mesh.wait_under_load("the warning", |mesh| {
+        check_problem_reported(&mesh.sites[0], "cannot receive acknowledgements")
+    });
+    mesh.wait_for_delivery();
 
-    broker.control(&[
+    broker.rabbitmqctl(&[
         "set_permissions",
         LOGIN,
         r"^(acked|packetboat\.acks\.)",
         r"^(acked|amq\.default)",
         r"^(acked|packetboat\.acks\.)",
     ]);
-    mesh.completes();
+    mesh.wait_for_watermarks();
     assert!(["us", "c1"].iter().all(|node| check(node).contains("ok     reply queue")), "{}", check("c1"));
 
-    broker.control(&["set_permissions", LOGIN, "^acked", "^$", "^acked"]);
+    broker.rabbitmqctl(&["set_permissions", LOGIN, "^acked", "^$", "^acked"]);
     assert!(check("c1").contains("FAULT  reply queue"), "{}", check("c1"));
 }
 
 #[test]
 fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
-    let broker = Broker::shared(Kind::RabbitMq);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[]);
-    mesh.completes();
+    mesh.wait_for_watermarks();
 
-    for settings in [&[ACKS][..], &[]] {
+    for settings in [&[END_TO_END_ACKS_SETTING][..], &[]] {
         mesh.reload_sites(settings);
-        reload(&mut mesh.consumers[0]);
-        mesh.completes();
-        reload(&mut mesh.consumers[1]);
+        reload_topology(&mut mesh.consumers[0]);
+        mesh.wait_for_watermarks();
+        reload_topology(&mut mesh.consumers[1]);
     }
-    assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));
+    assert_eq!((mesh.resent_count(), mesh.duplicate_count()), (0.0, 0));
 
-    mesh.delivers();
-    assert!(mesh.consumers.remove(1).terminate(LIMIT).success());
+    mesh.wait_for_delivery();
+    assert!(mesh.consumers.remove(1).terminate(WAIT_TIMEOUT).success());
     let retired_ms = now_ms();
-    mesh.completes();
-    mesh.reports_no_loss();
+    mesh.wait_for_watermarks();
+    mesh.assert_no_loss_reported();
 
-    let mesh_status: Value =
-        serde_json::from_slice(&command(&["status", "-t", &mesh.file("topology.yaml"), "--json"]).stdout)
-            .unwrap();
+    let mesh_status: Value = serde_json::from_slice(
+        &run_packetboat(&["status", "-t", &mesh.file_path("topology.yaml"), "--json"]).stdout,
+    )
+    .unwrap();
     let site = mesh_status["overview"]["nodes"]
         .as_array()
         .unwrap()
@@ -380,29 +385,33 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_consumer_of_0_2_0_is_named_in_a_warning() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
 
     mesh.consumers[1].kill();
-    assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
+    assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")]).status.success());
     mesh.consumers[1] =
-        mesh.start_consumer(1, &programs::released("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
+        mesh.start_consumer(1, &programs::released_binary("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
 
-    mesh.under_load("the warning", |mesh| {
-        has_problem(&mesh.sites[0], "no acknowledgements are arriving from c2")
+    mesh.wait_under_load("the warning", |mesh| {
+        check_problem_reported(&mesh.sites[0], "no acknowledgements are arriving from c2")
     });
     assert_eq!(mesh.consumers[1].status()["spool"]["rejects"], 0);
 
-    assert!(mesh.consumers[1].terminate(LIMIT).success());
-    mesh.consumers[1] = mesh.start_consumer(1, &binary(), &mesh.write_topology("topology.yaml", &[ACKS]));
-    mesh.completes();
-    mesh.reports_no_loss();
+    assert!(mesh.consumers[1].terminate(WAIT_TIMEOUT).success());
+    mesh.consumers[1] = mesh.start_consumer(
+        1,
+        &binary_path(),
+        &mesh.write_topology("topology.yaml", &[END_TO_END_ACKS_SETTING]),
+    );
+    mesh.wait_for_watermarks();
+    mesh.assert_no_loss_reported();
 }
 
 #[test]
 fn spool_move_includes_the_unacknowledged_batches() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.stop_consumers();
     let link = "{ to: eu, encoding: zstd }";
     let links = format!(
@@ -411,17 +420,17 @@ fn spool_move_includes_the_unacknowledged_batches() {
     );
     mesh.edit_topology(link, &links);
 
-    mesh.send(100);
+    mesh.send_to_each_site(100);
     for site in &mesh.sites {
-        drained(site, "eu");
+        wait_for_empty_backlog(site, "eu");
     }
-    mesh.path.leave();
-    assert!(mesh.sites[0].terminate(LIMIT).success());
+    mesh.broker_proxy.go_offline();
+    assert!(mesh.sites[0].terminate(WAIT_TIMEOUT).success());
 
-    for dir in ["us", "asia"].map(|site| mesh.file(site)) {
-        let spool = |words: &[&str]| command(&[&["spool"], words, &["--dir", &dir]].concat());
+    for dir in ["us", "asia"].map(|site| mesh.file_path(site)) {
+        let spool = |words: &[&str]| run_packetboat(&[&["spool"], words, &["--dir", &dir]].concat());
         assert!(!spool(&["move", "--from", "eu", "--to", "typo"]).status.success());
-        let status = text(&spool(&["status"]).stdout);
+        let status = lossy_text(&spool(&["status"]).stdout);
         let row = status.lines().find(|row| row.starts_with("eu ")).unwrap();
         assert_eq!(row.split_whitespace().skip(5).collect::<Vec<_>>(), ["0", "0", "0", "100"], "{status}");
 
@@ -430,6 +439,6 @@ fn spool_move_includes_the_unacknowledged_batches() {
     }
 
     mesh.sites[0].restart();
-    mesh.sites[0].ready();
-    mesh.delivers();
+    mesh.sites[0].wait_until_ready();
+    mesh.wait_for_delivery();
 }

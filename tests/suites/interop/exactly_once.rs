@@ -10,29 +10,29 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::checks::ledger::Comparison;
-use tests::clients::load::plaintext;
+use tests::checks::ledger::LedgerComparison;
+use tests::clients::load::send_plaintext;
 use tests::deployment::{AgentEntry, Deployment, graphite_output};
-use tests::faults::proxy::{Direction, Proxy};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::servers::broker::{Broker, Kind, fresh_queue};
-use tests::wait::{until, when};
-use tests::{seeded, short_or_full};
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
+use tests::wait::{ok_if, poll_until};
+use tests::{seeded_rng, short_or_full};
 
-const LIMIT: Duration = Duration::from_secs(120);
-const NAMES: usize = 1_000;
-const POINTS: usize = 100_000;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const SERIES_COUNT: usize = 1_000;
+const POINT_COUNT: usize = 100_000;
 /// The points go to the receiver, and all other metrics wait.
-const FORWARD: &str =
+const SENDER_FORWARD_SETTING: &str =
     "forward: [{ to: receiver, match: once.** }, { name: rest, to: \"graphite://127.0.0.1:1\" }]";
 /// The points are sent in this many parts, interleaved with other metrics.
-const PARTS: usize = 10;
+const SEND_PART_COUNT: usize = 10;
 
 /// How batches cross the link between the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Transfer {
+enum TransferMode {
     /// The receiver connects and subscribes, as when a DMZ is drained from the inside.
     Collected,
     /// The sender connects. Its link has a `match`, so the receiver sees gaps in the sequence numbers.
@@ -41,7 +41,7 @@ enum Transfer {
 
 /// The part that fails in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FailingPart {
+enum FailingComponent {
     Sender,
     Receiver,
     Link,
@@ -49,18 +49,18 @@ enum FailingPart {
 
 #[test]
 fn collected_lines_arrive_exactly_once() {
-    rounds(Transfer::Collected, Kind::RabbitMq, short_or_full(20, 300));
+    run_failure_rounds(TransferMode::Collected, BrokerKind::RabbitMq, short_or_full(20, 300));
 }
 
 #[test]
 fn forwarded_lines_arrive_exactly_once() {
-    rounds(Transfer::Forwarded, Kind::ActiveMq, short_or_full(10, 100));
+    run_failure_rounds(TransferMode::Forwarded, BrokerKind::ActiveMq, short_or_full(10, 100));
 }
 
-fn rounds(transfer: Transfer, broker: Kind, required_rounds: usize) {
-    let mut rng = seeded();
+fn run_failure_rounds(transfer: TransferMode, broker: BrokerKind, required_rounds: usize) {
+    let mut rng = seeded_rng();
     let mut mesh = AgentPipeline::new(transfer, broker);
-    let sizes = mesh.undisturbed(&Points::new("once.undisturbed", NAMES, POINTS));
+    let sizes = mesh.run_baseline_round(&TestPoints::new("once.undisturbed", SERIES_COUNT, POINT_COUNT));
 
     let mut round = 0;
     let mut disturbed_rounds = 0;
@@ -70,12 +70,13 @@ fn rounds(transfer: Transfer, broker: Kind, required_rounds: usize) {
             "only {disturbed_rounds} of {round} rounds were disturbed in time"
         );
 
-        let failing = [FailingPart::Sender, FailingPart::Receiver, FailingPart::Link][rng.usize(..3)];
+        let failing =
+            [FailingComponent::Sender, FailingComponent::Receiver, FailingComponent::Link][rng.usize(..3)];
         let (direction, size) = sizes[rng.usize(..2)];
         let byte_offset = rng.u64(..size);
-        let points = Points::new(&format!("once.r{round}"), NAMES, POINTS);
+        let points = TestPoints::new(&format!("once.r{round}"), SERIES_COUNT, POINT_COUNT);
 
-        let was_in_time = mesh.round(&points, failing, direction, byte_offset);
+        let was_in_time = mesh.run_failure_round(&points, failing, direction, byte_offset);
         println!(
             "round {round}: {failing:?} after {byte_offset} of {size} bytes {direction:?}, in time: {was_in_time}"
         );
@@ -89,51 +90,51 @@ fn rounds(transfer: Transfer, broker: Kind, required_rounds: usize) {
 
 /// A sender, a link, a receiver, and behind it a broker, a consumer and a Graphite.
 struct AgentPipeline {
-    transfer: Transfer,
-    sender: Packetboat,
+    transfer: TransferMode,
+    sender: PacketboatProcess,
     /// The sender's name for the link.
-    senders_link: String,
-    receiver: Packetboat,
-    _consumer: Packetboat,
+    sender_link_name: String,
+    receiver: PacketboatProcess,
+    _consumer: PacketboatProcess,
     /// Between the two agents.
-    link: Proxy,
+    link_proxy: FaultProxy,
     /// Between the receiver and its broker.
-    upstream: Proxy,
-    sink: Sink,
-    receivers_spool: PathBuf,
-    _broker: Broker,
+    upstream_proxy: FaultProxy,
+    sink: MockGraphite,
+    receiver_spool_dir: PathBuf,
+    _broker: BrokerServer,
     deployment: Deployment,
 }
 
 impl AgentPipeline {
-    fn new(transfer: Transfer, kind: Kind) -> Self {
+    fn new(transfer: TransferMode, kind: BrokerKind) -> Self {
         let deployment = Deployment::new(&format!("once-{transfer:?}"), &["sender", "receiver", "graphite"]);
         let sender_ports = deployment.node("sender");
         let receiver_ports = deployment.node("receiver");
-        let sink = Sink::alone();
-        let broker = Broker::shared(kind);
-        let upstream = Proxy::before(broker.address());
-        let queue = fresh_queue("once");
+        let sink = MockGraphite::standalone();
+        let broker = BrokerServer::shared(kind);
+        let upstream = FaultProxy::new(broker.address());
+        let queue = unique_queue("once");
 
         let write_topology = |file_name: &str, sender_stomp: SocketAddr, receiver_stomp: SocketAddr| {
             let sender = AgentEntry::new("sender")
                 .listen("stomp", sender_stomp)
-                .listen("graphite", sender_ports.graphite())
-                .listen("http", sender_ports.http())
+                .listen("graphite", sender_ports.graphite_address())
+                .listen("http", sender_ports.http_address())
                 .spool_dir(&deployment.path("sender"));
             let receiver = AgentEntry::new("receiver")
                 .listen("stomp", receiver_stomp)
-                .listen("http", receiver_ports.http())
+                .listen("http", receiver_ports.http_address())
                 .spool_dir(&deployment.path("receiver"));
 
             let topology = match transfer {
-                Transfer::Collected => deployment
+                TransferMode::Collected => deployment
                     .topology()
                     .custom_agent(&sender, &[])
                     .custom_agent(&receiver, &["collect: sender", "forward: { to: eu }"]),
-                Transfer::Forwarded => deployment
+                TransferMode::Forwarded => deployment
                     .topology()
-                    .custom_agent(&sender, &[FORWARD])
+                    .custom_agent(&sender, &[SENDER_FORWARD_SETTING])
                     .custom_agent(&receiver, &["forward: { to: eu }"]),
             };
             topology
@@ -145,20 +146,23 @@ impl AgentPipeline {
         };
 
         // One agent connects to the other through the proxy, so it needs its own topology file.
-        let mut sender_topology = write_topology("direct.yaml", sender_ports.stomp(), receiver_ports.stomp());
+        let mut sender_topology =
+            write_topology("direct.yaml", sender_ports.stomp_address(), receiver_ports.stomp_address());
         let mut receiver_topology = sender_topology.clone();
         let link;
         let senders_link;
         match transfer {
-            Transfer::Collected => {
-                link = Proxy::before(sender_ports.stomp());
+            TransferMode::Collected => {
+                link = FaultProxy::new(sender_ports.stomp_address());
                 senders_link = format!("subscribers:{queue}");
-                receiver_topology = write_topology("proxied.yaml", link.address(), receiver_ports.stomp());
+                receiver_topology =
+                    write_topology("proxied.yaml", link.address(), receiver_ports.stomp_address());
             }
-            Transfer::Forwarded => {
-                link = Proxy::before(receiver_ports.stomp());
+            TransferMode::Forwarded => {
+                link = FaultProxy::new(receiver_ports.stomp_address());
                 senders_link = "receiver".to_owned();
-                sender_topology = write_topology("proxied.yaml", sender_ports.stomp(), link.address());
+                sender_topology =
+                    write_topology("proxied.yaml", sender_ports.stomp_address(), link.address());
             }
         }
 
@@ -169,118 +173,123 @@ impl AgentPipeline {
         Self {
             transfer,
             sender,
-            senders_link,
+            sender_link_name: senders_link,
             receiver,
             _consumer: consumer,
-            link,
-            upstream,
+            link_proxy: link,
+            upstream_proxy: upstream,
             sink,
-            receivers_spool: deployment.path("receiver"),
+            receiver_spool_dir: deployment.path("receiver"),
             _broker: broker,
             deployment,
         }
     }
 
     /// Runs a round without a failure. Returns the number of bytes that cross the link in each direction.
-    fn undisturbed(&self, points: &Points) -> [(Direction, u64); 2] {
-        let directions = [Direction::Up, Direction::Down];
-        self.fill(points);
+    fn run_baseline_round(&self, points: &TestPoints) -> [(TrafficDirection, u64); 2] {
+        let directions = [TrafficDirection::Up, TrafficDirection::Down];
+        self.fill_sender_spool(points);
 
-        let before = directions.map(|direction| self.link.bytes(direction));
-        self.link.restore();
-        self.crosses();
-        let after = directions.map(|direction| self.link.bytes(direction));
+        let before = directions.map(|direction| self.link_proxy.forwarded_bytes(direction));
+        self.link_proxy.restore();
+        self.wait_for_transfer();
+        let after = directions.map(|direction| self.link_proxy.forwarded_bytes(direction));
 
-        self.arrives(points);
+        self.assert_delivered_exactly_once(points);
         std::array::from_fn(|index| (directions[index], after[index] - before[index]))
     }
 
     /// Fails and restores `failing` while the points cross the link. Returns whether they were still in transit. If
     /// not, the round proves nothing.
-    fn round(
+    fn run_failure_round(
         &mut self,
-        points: &Points,
-        failing: FailingPart,
-        direction: Direction,
+        points: &TestPoints,
+        failing: FailingComponent,
+        direction: TrafficDirection,
         byte_offset: u64,
     ) -> bool {
-        self.fill(points);
-        self.link.restore();
+        self.fill_sender_spool(points);
+        self.link_proxy.restore();
         match failing {
-            FailingPart::Link => self.link.cut_after_bytes(direction, byte_offset),
-            FailingPart::Sender | FailingPart::Receiver => self.link.hold_after_bytes(direction, byte_offset),
+            FailingComponent::Link => self.link_proxy.disconnect_after_bytes(direction, byte_offset),
+            FailingComponent::Sender | FailingComponent::Receiver => {
+                self.link_proxy.stall_after_bytes(direction, byte_offset)
+            }
         }
 
-        let has_triggered = || self.link.is_cut() || self.link.is_held();
-        until(LIMIT, "the chosen number of bytes", || {
-            when(has_triggered() || self.waiting() == 0, self.link.bytes(direction))
+        let has_triggered = || self.link_proxy.is_disconnected() || self.link_proxy.is_stalled();
+        poll_until(WAIT_TIMEOUT, "the chosen number of bytes", || {
+            ok_if(has_triggered() || self.sender_backlog() == 0, self.link_proxy.forwarded_bytes(direction))
         });
         let was_in_time = has_triggered();
 
         let victim = match failing {
-            FailingPart::Sender => Some(&mut self.sender),
-            FailingPart::Receiver => Some(&mut self.receiver),
-            FailingPart::Link => None,
+            FailingComponent::Sender => Some(&mut self.sender),
+            FailingComponent::Receiver => Some(&mut self.receiver),
+            FailingComponent::Link => None,
         };
         if let Some(victim) = victim {
             victim.kill();
-            self.link.reset_all();
+            self.link_proxy.reset_all();
             victim.restart();
-            victim.ready();
+            victim.wait_until_ready();
         }
 
-        self.link.restore();
-        self.crosses();
-        self.arrives(points);
+        self.link_proxy.restore();
+        self.wait_for_transfer();
+        self.assert_delivered_exactly_once(points);
         was_in_time
     }
 
     /// Cuts the receiver's upstream, and gives all points to the sender while the link is held.
-    fn fill(&self, points: &Points) {
-        self.upstream.cut();
-        self.link.hold();
+    fn fill_sender_spool(&self, points: &TestPoints) {
+        self.upstream_proxy.disconnect();
+        self.link_proxy.stall();
 
-        let others = Points::new("others", 10, 100);
-        for part in 0..PARTS {
-            let numbers = POINTS / PARTS * part..POINTS / PARTS * (part + 1);
-            plaintext(self.deployment.node("sender").graphite(), points, numbers).unwrap();
-            if self.transfer == Transfer::Forwarded {
-                plaintext(self.deployment.node("sender").graphite(), &others, others.all()).unwrap();
+        let others = TestPoints::new("others", 10, 100);
+        for part in 0..SEND_PART_COUNT {
+            let numbers = POINT_COUNT / SEND_PART_COUNT * part..POINT_COUNT / SEND_PART_COUNT * (part + 1);
+            send_plaintext(self.deployment.node("sender").graphite_address(), points, numbers).unwrap();
+            if self.transfer == TransferMode::Forwarded {
+                send_plaintext(self.deployment.node("sender").graphite_address(), &others, others.all())
+                    .unwrap();
             }
         }
     }
 
-    fn crosses(&self) {
-        until(LIMIT, "all lines on the other side", || when(self.waiting() == 0, self.waiting()));
+    fn wait_for_transfer(&self) {
+        poll_until(WAIT_TIMEOUT, "all lines on the other side", || {
+            ok_if(self.sender_backlog() == 0, self.sender_backlog())
+        });
     }
 
     /// Number of lines still queued at the sender.
-    fn waiting(&self) -> i64 {
-        self.sender.backlog(&self.senders_link)
+    fn sender_backlog(&self) -> i64 {
+        self.sender.backlog(&self.sender_link_name)
     }
 
     /// Checks that all points are at the receiver. Then restores the receiver's upstream, and checks that all points
     /// reach the sink, with no duplicates from this or an earlier round.
-    fn arrives(&self, points: &Points) {
-        self.check_the_receiver(points);
+    fn assert_delivered_exactly_once(&self, points: &TestPoints) {
+        self.assert_receiver_has_each_line_once(points);
 
-        self.upstream.restore();
-        until(LIMIT, "all lines at the end", || {
-            when(self.sink.ledger().distinct() >= points.count(), self.receiver.backlog("eu"))
+        self.upstream_proxy.restore();
+        poll_until(WAIT_TIMEOUT, "all lines at the end", || {
+            ok_if(self.sink.ledger().distinct_count() >= points.count(), self.receiver.backlog("eu"))
         });
-        until(LIMIT, "an empty receiver", || {
-            when(self.receiver.backlog("eu") == 0, self.receiver.backlog("eu"))
+        poll_until(WAIT_TIMEOUT, "an empty receiver", || {
+            ok_if(self.receiver.backlog("eu") == 0, self.receiver.backlog("eu"))
         });
 
-        assert_eq!(self.sink.ledger().compare(points, points.all()), Comparison::default());
-        assert_eq!(self.sink.ledger().bad(), [""; 0]);
-        self.sink.ledger().forget();
+        assert_eq!(self.sink.ledger().compare(points, points.all()), LedgerComparison::default());
+        assert_eq!(self.sink.ledger().malformed_lines(), [""; 0]);
+        self.sink.ledger().clear_points();
     }
 
     /// Checks that the receiver has every sequence number and every line exactly once.
-    fn check_the_receiver(&self, points: &Points) {
-        let dir = self.receivers_spool.to_str().unwrap();
-        let export = command(&["spool", "export", "--numbers", "--dir", dir]);
+    fn assert_receiver_has_each_line_once(&self, points: &TestPoints) {
+        let dir = self.receiver_spool_dir.to_str().unwrap();
+        let export = run_packetboat(&["spool", "export", "--numbers", "--dir", dir]);
         assert!(export.status.success(), "{}", String::from_utf8_lossy(&export.stderr));
         let text = String::from_utf8(export.stdout).unwrap();
 

@@ -4,64 +4,71 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use tests::deployment::all_inputs::OpenAgent;
-use tests::packetboat::command;
-use tests::ports::Port;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::deployment::all_inputs::AllInputsAgent;
+use tests::packetboat::run_packetboat;
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bcrypt hash of `sea-mail`.
-const HASH: &str = "$2b$04$abcdefghijklmnopqrstuubNPBn677OSXEHNRUKq8b6q7.//wJQDq";
+const PASSCODE_HASH: &str = "$2b$04$abcdefghijklmnopqrstuubNPBn677OSXEHNRUKq8b6q7.//wJQDq";
 
-fn start(program: &str, arguments: &[&str], address: SocketAddr, scratch: &Scratch) -> Process {
-    let mut exporter = Process::command(program);
+fn start_exporter(
+    program: &str,
+    arguments: &[&str],
+    address: SocketAddr,
+    scratch: &ScratchDir,
+) -> ChildProcess {
+    let mut exporter = ChildProcess::command(program);
     exporter.args(arguments).arg(format!("--web.listen-address={address}"));
-    let exporter = Process::spawn(program, &mut exporter, &scratch.path().join("exporter.log"));
+    let exporter = ChildProcess::spawn(program, &mut exporter, &scratch.path().join("exporter.log"));
 
-    until(LIMIT, "the exporter to listen", || TcpStream::connect(address));
+    poll_until(WAIT_TIMEOUT, "the exporter to listen", || TcpStream::connect(address));
     exporter
 }
 
-fn stores(agent: &OpenAgent, line: &str) {
-    until(LIMIT, line, || when(agent.stored().contains(line), agent.stored() + &agent.problems()));
+fn wait_for_stored_line(agent: &AllInputsAgent, line: &str) {
+    poll_until(WAIT_TIMEOUT, line, || {
+        ok_if(agent.stored_lines().contains(line), agent.stored_lines() + &agent.problems())
+    });
 }
 
 #[test]
-fn an_exporter_may_ask_for_a_login() {
-    let scratch = Scratch::new("login");
-    let port = Port::free();
+fn an_exporter_may_require_a_login() {
+    let scratch = ScratchDir::new("login");
+    let port = TestPort::reserve();
     let address = port.address();
     let passcode = scratch.write("passcode", "sea-mail\n");
-    let users = scratch.write("web.yaml", &format!("basic_auth_users: {{ web: '{HASH}' }}"));
+    let users = scratch.write("web.yaml", &format!("basic_auth_users: {{ web: '{PASSCODE_HASH}' }}"));
     let arguments =
         ["--collector.disable-defaults", "--collector.time", "--web.config.file", users.to_str().unwrap()];
-    let _exporter = start("prometheus-node-exporter", &arguments, address, &scratch);
+    let _exporter = start_exporter("prometheus-node-exporter", &arguments, address, &scratch);
 
     let poll = format!(
         "poll: [{{ prometheus: '{address}', login: web, passcode_file: {} }}, {{ prometheus: '{address}/metrics?anonymous' }}]",
         passcode.display()
     );
-    let agent = OpenAgent::start(scratch, &[&poll]);
+    let agent = AllInputsAgent::start(scratch, &[&poll]);
 
-    stores(&agent, &format!("node_time_seconds;instance={address} "));
-    stores(&agent, &format!("up;instance={address}/metrics?anonymous 0 "));
-    until(LIMIT, "the remedy", || {
-        when(agent.problems().contains("'login' and 'passcode_file'"), agent.problems())
+    wait_for_stored_line(&agent, &format!("node_time_seconds;instance={address} "));
+    wait_for_stored_line(&agent, &format!("up;instance={address}/metrics?anonymous 0 "));
+    poll_until(WAIT_TIMEOUT, "the remedy", || {
+        ok_if(agent.problems().contains("'login' and 'passcode_file'"), agent.problems())
     });
 }
 
 /// The target accepts connections but never responds. The agent passes its scrape timeout to the exporter.
 #[test]
 fn a_probe_of_a_dead_target_reports_the_target() {
-    let scratch = Scratch::new("probe");
-    let port = Port::free();
+    let scratch = ScratchDir::new("probe");
+    let port = TestPort::reserve();
     let dead_target = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = port.address();
     let modules = scratch.write("blackbox.yaml", "modules: { http_2xx: { prober: http } }");
-    let _exporter = start(
+    let _exporter = start_exporter(
         "prometheus-blackbox-exporter",
         &["--config.file", modules.to_str().unwrap()],
         address,
@@ -72,30 +79,30 @@ fn a_probe_of_a_dead_target_reports_the_target() {
         "poll: {{ prometheus: '{address}/probe?target=http://{}/', every: 10s }}",
         dead_target.local_addr().unwrap()
     );
-    let agent = OpenAgent::start(scratch, &[&poll]);
-    stores(&agent, &format!("probe_success;instance={address} 0 "));
-    stores(&agent, &format!("up;instance={address} 1 "));
+    let agent = AllInputsAgent::start(scratch, &[&poll]);
+    wait_for_stored_line(&agent, &format!("probe_success;instance={address} 0 "));
+    wait_for_stored_line(&agent, &format!("up;instance={address} 1 "));
 
     let text = format!(
         "mesh: m\nagents: {{ a: {{ poll: {{ prometheus: '{address}/probe?module=typo&target=x' }} }} }}"
     );
     let topology = agent.scratch().write("typo.yaml", &text);
-    let output = command(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
+    let output = run_packetboat(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
     assert!(
-        tests::packetboat::text(&output.stdout).contains("400 Bad Request: \"Unknown module"),
+        tests::packetboat::lossy_text(&output.stdout).contains("400 Bad Request: \"Unknown module"),
         "{output:?}"
     );
 }
 
 /// Simulates an endpoint that is served by a Windows script and requires a bearer token.
 #[test]
-fn a_page_with_a_mark_and_latin1_is_read_and_the_line_is_named() {
-    let scratch = Scratch::new("page");
+fn a_response_with_a_bom_and_latin1_is_read_and_the_line_is_named() {
+    let scratch = ScratchDir::new("page");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let token = scratch.write("token", "\u{feff}sea-mail \r\n");
     let poll = format!("poll: {{ prometheus: '{address}', passcode_file: {}, every: 1h }}", token.display());
-    let agent = OpenAgent::start(scratch, &[&poll]);
+    let agent = AllInputsAgent::start(scratch, &[&poll]);
 
     let (mut client, _) = listener.accept().unwrap();
     let head: Vec<String> =
@@ -109,10 +116,10 @@ fn a_page_with_a_mark_and_latin1_is_read_and_the_line_is_named() {
         .unwrap();
     drop(client);
 
-    stores(&agent, &format!("a;instance={address} 1 "));
-    stores(&agent, &format!("c;instance={address};user=domain\\anna 3 "));
-    stores(&agent, &format!("up;instance={address} 1 "));
-    until(LIMIT, "the line", || {
-        when(agent.problems().contains("line 2 of the response is not UTF-8"), agent.problems())
+    wait_for_stored_line(&agent, &format!("a;instance={address} 1 "));
+    wait_for_stored_line(&agent, &format!("c;instance={address};user=domain\\anna 3 "));
+    wait_for_stored_line(&agent, &format!("up;instance={address} 1 "));
+    poll_until(WAIT_TIMEOUT, "the line", || {
+        ok_if(agent.problems().contains("line 2 of the response is not UTF-8"), agent.problems())
     });
 }

@@ -6,43 +6,43 @@
 use std::time::Duration;
 
 use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::packetboat::Packetboat;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::packetboat::PacketboatProcess;
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
-use tests::servers::carbon::Carbon;
-use tests::servers::carbon::relay::{Relay, Shards, send};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::carbon::CarbonCache;
+use tests::servers::carbon::relay::{CarbonRelayProcess, MockShards, send_and_wait_for_close};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Twelve shards cause about ten position collisions on the ring. The hosts are unsorted, both lexically and
 /// numerically.
 const SHARED_HOSTS: &[u8] = &[9, 9, 9, 2, 2, 2, 11, 11, 11, 5, 5, 5];
-const OWN_HOSTS: &[u8] = &[9, 3, 12, 2, 7, 10, 11, 1, 8, 5, 6, 4];
+const DISTINCT_HOSTS: &[u8] = &[9, 3, 12, 2, 7, 10, 11, 1, 8, 5, 6, 4];
 /// The comma-separated instance names of the shards.
-const PER_HOST: &str = "c,,a,a,b,c,b,a,,a,b,c";
-const UNIQUE: &str = "k,b,,cache-1,a,10.0.0.2:2003,m,e,f,g,h,i";
-const NUMBERS: &str = "10,9,2,1,11,0,3,12,4,20,5,6";
-const NONE: &str = ",,,,,,,,,,,";
+const PER_HOST_INSTANCES: &str = "c,,a,a,b,c,b,a,,a,b,c";
+const UNIQUE_INSTANCES: &str = "k,b,,cache-1,a,10.0.0.2:2003,m,e,f,g,h,i";
+const NUMERIC_INSTANCES: &str = "10,9,2,1,11,0,3,12,4,20,5,6";
+const UNNAMED_INSTANCES: &str = ",,,,,,,,,,,";
 
 /// A ring and its shards.
-struct Cluster {
-    shards: Shards,
+struct HashRingFixture {
+    shards: MockShards,
     instances: &'static str,
     hash: &'static str,
     replicas: usize,
 }
 
-impl Cluster {
+impl HashRingFixture {
     fn new(hosts: &[u8], instances: &'static str, hash: &'static str, replicas: usize) -> Self {
-        Self { shards: Shards::on(hosts), instances, hash, replicas }
+        Self { shards: MockShards::start(hosts), instances, hash, replicas }
     }
 
     /// Lists the shards, with `instance_prefix` before each instance name.
-    fn list(&self, instance_prefix: char, separator: &str) -> String {
+    fn format_shards(&self, instance_prefix: char, separator: &str) -> String {
         let mut shards = Vec::new();
         for (address, instance) in self.shards.addresses().iter().zip(self.instances.split(',')) {
             if instance.is_empty() {
@@ -54,30 +54,38 @@ impl Cluster {
         shards.join(separator)
     }
 
-    fn is_like_carbon_relay(&self, is_diverse: bool) {
+    fn assert_routes_like_carbon_relay(&self, is_diverse: bool) {
         let settings = format!(
             "RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\nROUTER_HASH_TYPE = {}\nREPLICATION_FACTOR = {}\n{}",
-            self.list(':', ", "),
+            self.format_shards(':', ", "),
             self.hash,
             self.replicas,
             if is_diverse { "" } else { "DIVERSE_REPLICAS = False" }
         );
         let ring_settings = if is_diverse { "" } else { "diverse_replicas: false" };
-        self.is_like(&Relay::carbon(&settings, ""), ring_settings, "größe.温度");
+        self.assert_routes_like(
+            &CarbonRelayProcess::start_carbon_relay(&settings, ""),
+            ring_settings,
+            "größe.温度",
+        );
     }
 
-    fn is_like_carbon_c_relay(&self) {
+    fn assert_routes_like_carbon_c_relay(&self) {
         let Self { hash, replicas, .. } = self;
-        let list = self.list('=', " ");
+        let list = self.format_shards('=', " ");
         let text = format!("cluster all {hash} replication {replicas} {list};\nmatch * send to all;\n");
 
         // On other architectures, C's `char` is unsigned.
         let word = if cfg!(target_arch = "x86_64") { "größe.温度" } else { "size" };
-        self.is_like(&Relay::c(&text, "öß温度"), "relay: carbon-c-relay", word);
+        self.assert_routes_like(
+            &CarbonRelayProcess::start_carbon_c_relay(&text, "öß温度"),
+            "relay: carbon-c-relay",
+            word,
+        );
     }
 
     /// Sends the same names through the relay and through an agent. Some names are tagged, and some contain `word`.
-    fn is_like(&self, relay: &Relay, ring_settings: &str, word: &str) {
+    fn assert_routes_like(&self, relay: &CarbonRelayProcess, ring_settings: &str, word: &str) {
         let name_count = short_or_full(5_000, 100_000);
         let now = now_seconds();
         let line = |number: usize| match number % 10 {
@@ -88,20 +96,20 @@ impl Cluster {
         };
         let lines: String = (0..name_count).map(line).collect();
 
-        send(relay.address(), &lines);
-        let expected = self.shards.take(name_count * self.replicas);
+        send_and_wait_for_close(relay.address(), &lines);
+        let expected = self.shards.wait_for_placement(name_count * self.replicas);
 
         let deployment = Deployment::new("ring", &["edge"]);
         let Self { hash, replicas, .. } = self;
-        let list = self.list(':', ", ");
+        let list = self.format_shards(':', ", ");
         let link = format!(
             "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {ring_settings} }} }}"
         );
         let topology = deployment.topology().mesh("m").agent("edge", &[&link]).write();
         let _agent = deployment.start_agent("edge", &topology);
 
-        send(deployment.node("edge").graphite(), &lines);
-        let actual = self.shards.take(name_count * self.replicas);
+        send_and_wait_for_close(deployment.node("edge").graphite_address(), &lines);
+        let actual = self.shards.wait_for_placement(name_count * self.replicas);
 
         assert_eq!((expected.len(), actual.len()), (name_count, name_count));
         let differences: Vec<_> =
@@ -121,64 +129,78 @@ impl Cluster {
 
 #[test]
 fn carbon_ch_is_that_of_carbon_relay() {
-    Cluster::new(OWN_HOSTS, NONE, "carbon_ch", 1).is_like_carbon_relay(true);
-    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 2).is_like_carbon_relay(true);
-    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 3).is_like_carbon_relay(false);
+    HashRingFixture::new(DISTINCT_HOSTS, UNNAMED_INSTANCES, "carbon_ch", 1)
+        .assert_routes_like_carbon_relay(true);
+    HashRingFixture::new(SHARED_HOSTS, PER_HOST_INSTANCES, "carbon_ch", 2)
+        .assert_routes_like_carbon_relay(true);
+    HashRingFixture::new(SHARED_HOSTS, PER_HOST_INSTANCES, "carbon_ch", 3)
+        .assert_routes_like_carbon_relay(false);
 }
 
 #[test]
 fn fnv1a_ch_is_that_of_carbon_relay() {
-    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_relay(true);
-    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_relay(false);
+    HashRingFixture::new(SHARED_HOSTS, UNIQUE_INSTANCES, "fnv1a_ch", 2).assert_routes_like_carbon_relay(true);
+    HashRingFixture::new(SHARED_HOSTS, UNIQUE_INSTANCES, "fnv1a_ch", 2)
+        .assert_routes_like_carbon_relay(false);
 }
 
 #[test]
 fn carbon_ch_is_that_of_carbon_c_relay() {
-    Cluster::new(OWN_HOSTS, NONE, "carbon_ch", 1).is_like_carbon_c_relay();
-    Cluster::new(SHARED_HOSTS, PER_HOST, "carbon_ch", 3).is_like_carbon_c_relay();
+    HashRingFixture::new(DISTINCT_HOSTS, UNNAMED_INSTANCES, "carbon_ch", 1)
+        .assert_routes_like_carbon_c_relay();
+    HashRingFixture::new(SHARED_HOSTS, PER_HOST_INSTANCES, "carbon_ch", 3)
+        .assert_routes_like_carbon_c_relay();
 }
 
 #[test]
 fn fnv1a_ch_is_that_of_carbon_c_relay() {
-    Cluster::new(SHARED_HOSTS, NONE, "fnv1a_ch", 1).is_like_carbon_c_relay();
-    Cluster::new(SHARED_HOSTS, UNIQUE, "fnv1a_ch", 2).is_like_carbon_c_relay();
+    HashRingFixture::new(SHARED_HOSTS, UNNAMED_INSTANCES, "fnv1a_ch", 1).assert_routes_like_carbon_c_relay();
+    HashRingFixture::new(SHARED_HOSTS, UNIQUE_INSTANCES, "fnv1a_ch", 2).assert_routes_like_carbon_c_relay();
 }
 
 #[test]
 fn jump_fnv1a_ch_is_that_of_carbon_c_relay() {
-    Cluster::new(OWN_HOSTS, NONE, "jump_fnv1a_ch", 1).is_like_carbon_c_relay();
-    Cluster::new(SHARED_HOSTS, NUMBERS, "jump_fnv1a_ch", 2).is_like_carbon_c_relay();
-    Cluster::new(SHARED_HOSTS, UNIQUE, "jump_fnv1a_ch", 3).is_like_carbon_c_relay();
+    HashRingFixture::new(DISTINCT_HOSTS, UNNAMED_INSTANCES, "jump_fnv1a_ch", 1)
+        .assert_routes_like_carbon_c_relay();
+    HashRingFixture::new(SHARED_HOSTS, NUMERIC_INSTANCES, "jump_fnv1a_ch", 2)
+        .assert_routes_like_carbon_c_relay();
+    HashRingFixture::new(SHARED_HOSTS, UNIQUE_INSTANCES, "jump_fnv1a_ch", 3)
+        .assert_routes_like_carbon_c_relay();
 }
 
-const SERIES: usize = 60;
+const SERIES_COUNT: usize = 60;
 /// The index of the cache that goes down.
-const AWAY: usize = 1;
+const FAILING_CACHE_INDEX: usize = 1;
 
-fn ring(caches: &[Carbon]) -> Vec<String> {
+fn ring_members(caches: &[CarbonCache]) -> Vec<String> {
     caches.iter().zip('a'..).map(|(cache, instance)| format!("{}:{instance}", cache.address())).collect()
 }
 
 /// The number of points in the files of a cache.
-fn points(cache: &Carbon) -> usize {
-    cache.whisper().all().values().map(|file| file.len()).sum()
+fn count_stored_points(cache: &CarbonCache) -> usize {
+    cache.whisper().read_all().values().map(|file| file.len()).sum()
 }
 
 /// Waits until the `model` has two replicas of each point, and these caches of the other `clusters` have the same files.
-fn become_equal(model: &[Carbon], seconds: usize, clusters: &[[Carbon; 3]], caches: &[usize]) {
-    until(LIMIT, "all points behind carbon-relay", || {
-        let count: usize = model.iter().map(points).sum();
-        when(count == 2 * SERIES * seconds, count)
+fn wait_for_equal_whisper_files(
+    model: &[CarbonCache],
+    seconds: usize,
+    clusters: &[[CarbonCache; 3]],
+    caches: &[usize],
+) {
+    poll_until(WAIT_TIMEOUT, "all points behind carbon-relay", || {
+        let count: usize = model.iter().map(count_stored_points).sum();
+        ok_if(count == 2 * SERIES_COUNT * seconds, count)
     });
 
     for (number, cluster) in clusters.iter().enumerate() {
         for &cache in caches {
-            let expected = model[cache].whisper().all();
-            assert!(expected.len() > SERIES / 3, "each cache has its share");
-            until(LIMIT, &format!("equal files in cache {cache} of cluster {number}"), || {
-                when(
-                    cluster[cache].whisper().all() == expected,
-                    format!("{} points", points(&cluster[cache])),
+            let expected = model[cache].whisper().read_all();
+            assert!(expected.len() > SERIES_COUNT / 3, "each cache has its share");
+            poll_until(WAIT_TIMEOUT, &format!("equal files in cache {cache} of cluster {number}"), || {
+                ok_if(
+                    cluster[cache].whisper().read_all() == expected,
+                    format!("{} points", count_stored_points(&cluster[cache])),
                 )
             });
         }
@@ -188,25 +210,31 @@ fn become_equal(model: &[Carbon], seconds: usize, clusters: &[[Carbon; 3]], cach
 /// Writes the same metrics to three clusters: through carbon-relay to the model, which has no outage, through an
 /// agent's link to the second cluster, and through a broker and a consumer to the third.
 #[test]
-fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
-    let broker = Broker::shared(Kind::ActiveMq);
-    let model: [Carbon; 3] = Carbon::start_cluster();
-    let mut clusters: [[Carbon; 3]; 2] = [Carbon::start_cluster(), Carbon::start_cluster()];
+fn a_cache_that_was_down_gets_the_files_of_a_cluster_without_the_outage() {
+    let broker = BrokerServer::shared(BrokerKind::ActiveMq);
+    let model: [CarbonCache; 3] = CarbonCache::start_cluster();
+    let mut clusters: [[CarbonCache; 3]; 2] = [CarbonCache::start_cluster(), CarbonCache::start_cluster()];
     let settings = "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDIVERSE_REPLICAS = False";
-    let relay = Relay::carbon(&format!("{settings}\nDESTINATIONS = {}", ring(&model).join(", ")), "");
+    let relay = CarbonRelayProcess::start_carbon_relay(
+        &format!("{settings}\nDESTINATIONS = {}", ring_members(&model).join(", ")),
+        "",
+    );
 
-    let scratch = Scratch::new("cluster");
+    let scratch = ScratchDir::new("cluster");
     let edge = NodeFixture::new("edge");
-    let http = Port::free();
+    let http = TestPort::reserve();
     let [link_ring, consumer_ring] = clusters.each_ref().map(|caches| {
-        format!("graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}", ring(caches).join(", "))
+        format!(
+            "graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}",
+            ring_members(caches).join(", ")
+        )
     });
     let text = format!(
         "mesh: m\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
          writer: {{ from: mq, {consumer_ring}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
-        fresh_queue("cluster"),
-        topology_entry("mq", broker.address(), &passcode_file(&scratch)),
-        edge.entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {link_ring} }}]")]),
+        unique_queue("cluster"),
+        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
+        edge.topology_entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {link_ring} }}]")]),
         http.address(),
         scratch.path().join("writer").display(),
     );
@@ -214,46 +242,48 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
 
     let nodes = [
         edge.start(&topology, &scratch),
-        Packetboat::consumer("writer", &topology, http.address(), &scratch),
+        PacketboatProcess::start_consumer("writer", &topology, http.address(), &scratch),
     ];
-    let links = clusters.each_ref().map(|caches| format!("graphite:{}", ring(caches)[AWAY]));
+    let links =
+        clusters.each_ref().map(|caches| format!("graphite:{}", ring_members(caches)[FAILING_CACHE_INDEX]));
 
     // Each series has one point per second, sent in real time.
     let start = now_seconds();
     let mut seconds_sent = 0;
     let mut send_for = |seconds: usize| {
         for (second, time) in (0_u32..).zip(start..).skip(seconds_sent).take(seconds) {
-            until(LIMIT, "the next second", || when(now_seconds() >= time, time));
+            poll_until(WAIT_TIMEOUT, "the next second", || ok_if(now_seconds() >= time, time));
             let line = |series| format!("servers.web{series}.load {second}.{series:02} {time}\n");
-            let lines: String = (0..SERIES).map(line).collect();
-            send(relay.address(), &lines);
-            send(edge.graphite(), &lines);
+            let lines: String = (0..SERIES_COUNT).map(line).collect();
+            send_and_wait_for_close(relay.address(), &lines);
+            send_and_wait_for_close(edge.graphite_address(), &lines);
         }
         seconds_sent += seconds;
         seconds_sent
     };
 
-    become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
+    wait_for_equal_whisper_files(&model, send_for(2), &clusters, &[0, 1, 2]);
     for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
-        drained(node, link);
-        cluster[AWAY].stop();
+        wait_for_empty_backlog(node, link);
+        cluster[FAILING_CACHE_INDEX].stop();
     }
 
     let outage_seconds = short_or_full(3, 600);
-    become_equal(&model, send_for(outage_seconds), &clusters, &[0, 2]);
-    let missed_points = points(&model[AWAY]) - points(&clusters[0][AWAY]);
+    wait_for_equal_whisper_files(&model, send_for(outage_seconds), &clusters, &[0, 2]);
+    let missed_points = count_stored_points(&model[FAILING_CACHE_INDEX])
+        - count_stored_points(&clusters[0][FAILING_CACHE_INDEX]);
     assert!(missed_points > 0);
 
     for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
-        until(LIMIT, "the missed points in the backlog of the store", || {
+        poll_until(WAIT_TIMEOUT, "the missed points in the backlog of the store", || {
             let backlog = node.backlog(link);
-            when(usize::try_from(backlog) == Ok(missed_points), backlog)
+            ok_if(usize::try_from(backlog) == Ok(missed_points), backlog)
         });
-        cluster[AWAY].restart();
+        cluster[FAILING_CACHE_INDEX].restart();
     }
 
-    become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
-    let total_points: usize = model.iter().map(points).sum();
+    wait_for_equal_whisper_files(&model, send_for(2), &clusters, &[0, 1, 2]);
+    let total_points: usize = model.iter().map(count_stored_points).sum();
     println!(
         "{total_points} points are equal in three clusters; {missed_points} of them waited for a cache, for up to {outage_seconds} s"
     );

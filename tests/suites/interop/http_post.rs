@@ -6,30 +6,30 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::deployment::node::drained;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::ports::Port;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::ports::TestPort;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PASSCODE: &str = "correct horse";
 
 /// An agent with a POST listener, and a Graphite that counts. Fields are dropped in order.
-struct PostAgent {
-    edge: Packetboat,
-    post: Port,
-    sink: Sink,
+struct HttpPostAgent {
+    edge: PacketboatProcess,
+    post_port: TestPort,
+    sink: MockGraphite,
     deployment: Deployment,
 }
 
-impl PostAgent {
+impl HttpPostAgent {
     /// `extra_settings` contains extra topology keys for the agent.
     fn start(extra_settings: &[&str]) -> Self {
         let deployment = Deployment::new("post", &["edge"]);
-        let sink = Sink::alone();
-        let post = Port::free();
+        let sink = MockGraphite::standalone();
+        let post = TestPort::reserve();
 
         let entry = deployment.agent_entry("edge").listen("post", post.address());
         let forward = forward_to_graphite("graphite", sink.address());
@@ -37,14 +37,14 @@ impl PostAgent {
         let topology =
             deployment.topology().setting("queues: [/queue/billing]").custom_agent(&entry, &settings).write();
 
-        Self { edge: deployment.start_agent("edge", &topology), post, sink, deployment }
+        Self { edge: deployment.start_agent("edge", &topology), post_port: post, sink, deployment }
     }
 
     /// Runs curl with these arguments and `body` as its input. Returns the response's status and body.
-    fn curl(&self, path: &str, arguments: &[&str], body: &[u8]) -> (u16, String) {
+    fn post_with_curl(&self, path: &str, arguments: &[&str], body: &[u8]) -> (u16, String) {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--max-time", "60", "--data-binary", "@-", "--write-out", "%{http_code}"]);
-        curl.args(arguments).arg(format!("http://{}{path}", self.post.address()));
+        curl.args(arguments).arg(format!("http://{}{path}", self.post_port.address()));
         let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         curl.stdin.take().unwrap().write_all(body).unwrap();
 
@@ -55,7 +55,7 @@ impl PostAgent {
 }
 
 /// Compresses `input` with `program`.
-fn compressed(program: &str, input: &[u8]) -> Vec<u8> {
+fn compress_with(program: &str, input: &[u8]) -> Vec<u8> {
     let mut child =
         Command::new(program).arg("-c").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
@@ -67,64 +67,71 @@ fn compressed(program: &str, input: &[u8]) -> Vec<u8> {
 
 /// The response is a receipt: the metrics survive a `kill -9`.
 #[test]
-fn posted_lines_are_on_disk_once_they_are_answered() {
-    let mut fixture = PostAgent::start(&[]);
-    fixture.sink.proxy().leave();
+fn posted_lines_are_on_disk_once_they_are_acknowledged() {
+    let mut fixture = HttpPostAgent::start(&[]);
+    fixture.sink.proxy().go_offline();
     let lines: String = (0..100_000).map(|number| format!("m{number} {number} 1700000000\n")).collect();
     let accepted = |count| (200, format!("{count} metrics accepted\n"));
 
-    assert_eq!(fixture.curl("/", &[], lines.as_bytes()), accepted(100_000));
-    assert_eq!(fixture.curl("/", &[], b"last 1"), accepted(1), "curl -d removes line ends");
+    assert_eq!(fixture.post_with_curl("/", &[], lines.as_bytes()), accepted(100_000));
+    assert_eq!(fixture.post_with_curl("/", &[], b"last 1"), accepted(1), "curl -d removes line ends");
 
-    let gzip = compressed("gzip", lines.as_bytes());
-    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], &gzip), accepted(100_000));
-    let concatenated_gzip = [compressed("gzip", b"first 1\n"), compressed("gzip", b"second 2\n")].concat();
+    let gzip = compress_with("gzip", lines.as_bytes());
+    assert_eq!(fixture.post_with_curl("/", &["-H", "Content-Encoding: gzip"], &gzip), accepted(100_000));
+    let concatenated_gzip =
+        [compress_with("gzip", b"first 1\n"), compress_with("gzip", b"second 2\n")].concat();
     assert_eq!(
-        fixture.curl("/", &["-H", "Content-Encoding: gzip"], &concatenated_gzip),
+        fixture.post_with_curl("/", &["-H", "Content-Encoding: gzip"], &concatenated_gzip),
         accepted(2),
         "as `cat *.gz` makes it"
     );
 
     let zstd = zstd::encode_all(lines.as_bytes(), 1).unwrap();
-    assert_eq!(fixture.curl("/queue/graphite", &["-H", "Content-Encoding: zstd"], &zstd), accepted(100_000));
+    assert_eq!(
+        fixture.post_with_curl("/queue/graphite", &["-H", "Content-Encoding: zstd"], &zstd),
+        accepted(100_000)
+    );
 
     fixture.edge.signal(Signal::KILL);
-    fixture.edge.wait(LIMIT);
+    fixture.edge.wait_for_exit(WAIT_TIMEOUT);
     fixture.sink.proxy().restore();
     fixture.edge.restart();
-    fixture.edge.ready();
+    fixture.edge.wait_until_ready();
 
-    drained(&fixture.edge, "graphite");
-    until(LIMIT, "all lines", || {
+    wait_for_empty_backlog(&fixture.edge, "graphite");
+    poll_until(WAIT_TIMEOUT, "all lines", || {
         let count = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
-        when(count == Some(300_003.0), format!("{count:?}"))
+        ok_if(count == Some(300_003.0), format!("{count:?}"))
     });
 }
 
 #[test]
 fn the_response_reports_lines_over_the_cardinality_limit() {
-    let fixture = PostAgent::start(&["limits: { series_per_client: 2 }"]);
+    let fixture = HttpPostAgent::start(&["limits: { series_per_client: 2 }"]);
     let rejected = "2 lines rejected: new series over `limits.series_per_client`\n";
 
     assert_eq!(
-        fixture.curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
+        fixture.post_with_curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
         (200, format!("2 metrics accepted\n{rejected}"))
     );
-    assert_eq!(fixture.curl("/", &[], b"c 1\nd 1\n"), (400, format!("0 metrics accepted\n{rejected}")));
+    assert_eq!(
+        fixture.post_with_curl("/", &[], b"c 1\nd 1\n"),
+        (400, format!("0 metrics accepted\n{rejected}"))
+    );
 }
 
 #[test]
-fn a_bad_request_gets_an_answer_that_helps() {
-    let fixture = PostAgent::start(&[]);
+fn a_bad_request_gets_a_helpful_response() {
+    let fixture = HttpPostAgent::start(&[]);
 
-    let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");
+    let (status, text) = fixture.post_with_curl("/", &[], b"good 1 1700000000\nbad one two\n");
     assert_eq!(
         (status, &*text),
         (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
     );
-    assert_eq!(fixture.curl("/", &[], b"nonsense\n").0, 400);
+    assert_eq!(fixture.post_with_curl("/", &[], b"nonsense\n").0, 400);
 
-    let (status, text) = fixture.curl("/queue/x", &[], b"a 1\n");
+    let (status, text) = fixture.post_with_curl("/queue/x", &[], b"a 1\n");
     assert_eq!(
         (status, &*text),
         (
@@ -133,29 +140,33 @@ fn a_bad_request_gets_an_answer_that_helps() {
         )
     );
 
-    assert_eq!(fixture.curl("/", &["-X", "GET"], b"").0, 405);
-    assert_eq!(fixture.curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
-    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
-    assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
+    assert_eq!(fixture.post_with_curl("/", &["-X", "GET"], b"").0, 405);
+    assert_eq!(fixture.post_with_curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
+    assert_eq!(fixture.post_with_curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
+    assert_eq!(fixture.post_with_curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
 
-    let dead_letters =
-        command(&["spool", "dead-letters", "--dir", &fixture.deployment.path("edge").display().to_string()]);
+    let dead_letters = run_packetboat(&[
+        "spool",
+        "dead-letters",
+        "--dir",
+        &fixture.deployment.path("edge").display().to_string(),
+    ]);
     assert!(String::from_utf8_lossy(&dead_letters.stdout).contains("bad one two"), "{dead_letters:?}");
 }
 
 /// Each zstd decoder uses 8 MiB, so the number of concurrent decoders is limited.
 #[test]
 fn only_a_few_requests_may_send_zstd_at_once() {
-    let fixture = PostAgent::start(&[]);
+    let fixture = HttpPostAgent::start(&[]);
     let zstd = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
     let wait_for_status = |status| {
-        until(LIMIT, "the status", || {
-            let actual_status = fixture.curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
-            when(actual_status == status, actual_status)
+        poll_until(WAIT_TIMEOUT, "the status", || {
+            let actual_status = fixture.post_with_curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
+            ok_if(actual_status == status, actual_status)
         });
     };
     let begin_request = || {
-        let mut request = TcpStream::connect(fixture.post.address()).unwrap();
+        let mut request = TcpStream::connect(fixture.post_port.address()).unwrap();
         let head = "POST / HTTP/1.1\r\nHost: edge\r\nContent-Encoding: zstd\r\nContent-Length: 100\r\n\r\n";
         request.write_all(head.as_bytes()).unwrap();
         request
@@ -163,7 +174,7 @@ fn only_a_few_requests_may_send_zstd_at_once() {
 
     let requests: Vec<TcpStream> = (0..16).map(|_| begin_request()).collect();
     wait_for_status(429);
-    assert_eq!(fixture.curl("/", &[], b"a 1\n").0, 200);
+    assert_eq!(fixture.post_with_curl("/", &[], b"a 1\n").0, 200);
 
     drop(requests);
     wait_for_status(200);
@@ -171,11 +182,11 @@ fn only_a_few_requests_may_send_zstd_at_once() {
 
 /// Some clients, such as Python's http.client, read the response only after sending the whole body.
 #[test]
-fn a_client_with_a_large_body_learns_why_it_is_refused() {
-    let fixture = PostAgent::start(&[]);
+fn a_client_with_a_large_body_learns_why_it_is_rejected() {
+    let fixture = HttpPostAgent::start(&[]);
     let body = b"a 1\n".repeat(2_000_000);
 
-    let mut request = TcpStream::connect(fixture.post.address()).unwrap();
+    let mut request = TcpStream::connect(fixture.post_port.address()).unwrap();
     write!(request, "POST /queue/x HTTP/1.1\r\nHost: edge\r\nContent-Length: {}\r\n\r\n", body.len())
         .unwrap();
     request.write_all(&body).unwrap();
@@ -187,7 +198,7 @@ fn a_client_with_a_large_body_learns_why_it_is_refused() {
 
 #[test]
 fn users_need_their_passcode_and_may_send_only_their_metrics() {
-    let mut hasher = Command::new(tests::packetboat::binary())
+    let mut hasher = Command::new(tests::packetboat::binary_path())
         .arg("passcode")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -199,14 +210,14 @@ fn users_need_their_passcode_and_may_send_only_their_metrics() {
 
     let users =
         format!("users: {{ web: {{ passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web. }} }}");
-    let fixture = PostAgent::start(&[&users]);
+    let fixture = HttpPostAgent::start(&[&users]);
     let credentials = format!("web:{PASSCODE}");
 
-    let (status, text) = fixture.curl("/", &["-u", &credentials], b"web.a 1\nother 1\n");
+    let (status, text) = fixture.post_with_curl("/", &["-u", &credentials], b"web.a 1\nother 1\n");
     assert_eq!((status, text.contains("not_allowed: other 1 ")), (200, true), "{text}");
-    assert_eq!(fixture.curl("/queue/billing", &["-u", &credentials], b"web.a 1\n").0, 403);
+    assert_eq!(fixture.post_with_curl("/queue/billing", &["-u", &credentials], b"web.a 1\n").0, 403);
 
-    assert_eq!(fixture.curl("/", &["-u", "web:wrong"], b"web.a 1\n").0, 401);
-    let (status, text) = fixture.curl("/", &[], b"web.a 1\n");
+    assert_eq!(fixture.post_with_curl("/", &["-u", "web:wrong"], b"web.a 1\n").0, 401);
+    let (status, text) = fixture.post_with_curl("/", &[], b"web.a 1\n");
     assert_eq!((status, text.contains("curl -u LOGIN")), (401, true), "{text}");
 }

@@ -4,30 +4,30 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::certificates::Authority;
-use tests::clients::load::plaintext;
+use tests::certificates::CertificateAuthority;
+use tests::clients::load::send_plaintext;
 use tests::deployment::node::NodeFixture;
-use tests::packetboat::command;
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::packetboat::run_packetboat;
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(200);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(200);
 
 #[test]
-fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
-    let scratch = Scratch::new("true-picture");
-    let graphite = Port::free();
-    Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 1);
+fn mesh_problems_are_reported_and_end_with_their_causes() {
+    let scratch = ScratchDir::new("true-picture");
+    let graphite = TestPort::reserve();
+    CertificateAuthority::new(scratch.path(), "ca").issue("dmz", &["IP:127.0.0.1"], 1);
     let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
 
     let tls = format!("tls: {{ cert: {0}/dmz.pem, key: {0}/dmz.key }}", scratch.path().display());
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", graphite.address());
     let text = format!(
         "mesh: test\nagents:\n{}{}",
-        dmz.entry(&scratch, &[&tls]),
-        eu.entry(&scratch, &["collect: dmz", &forward])
+        dmz.topology_entry(&scratch, &[&tls]),
+        eu.topology_entry(&scratch, &["collect: dmz", &forward])
     );
     let dmz_topology = scratch.write("dmz.yaml", &text);
     let eu_topology = scratch.write("eu.yaml", &text);
@@ -36,17 +36,17 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
 
     scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
     // With this file, the command cannot query `dmz`.
-    let outside = text.replace(&format!(", http: \"{}\"", dmz.http()), "");
+    let outside = text.replace(&format!(", http: \"{}\"", dmz.http_address()), "");
     let outside = scratch.write("outside.yaml", &outside);
 
-    let points = Points::new("few", 1, 1);
+    let points = TestPoints::new("few", 1, 1);
     let wait_for_status = |what: &str, is_expected: &dyn Fn(&str) -> bool| {
-        until(LIMIT, what, || {
-            plaintext(dmz.graphite(), &points, points.all()).unwrap();
-            let page =
-                String::from_utf8(command(&["status", "-t", outside.to_str().unwrap()]).stdout).unwrap();
+        poll_until(WAIT_TIMEOUT, what, || {
+            send_plaintext(dmz.graphite_address(), &points, points.all()).unwrap();
+            let page = String::from_utf8(run_packetboat(&["status", "-t", outside.to_str().unwrap()]).stdout)
+                .unwrap();
             assert!(page.contains("1 of 2 nodes responding"), "{page}");
-            when(is_expected(&page), page)
+            ok_if(is_expected(&page), page)
         })
     };
 
@@ -73,7 +73,7 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
     assert_eq!(dmz_agent.metrics().get("packetboat_topology_stale"), Some(1.0));
 
     dmz_agent.signal(Signal::HUP);
-    Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 90);
+    CertificateAuthority::new(scratch.path(), "ca").issue("dmz", &["IP:127.0.0.1"], 90);
     wait_for_status("the end of both", &|page| {
         !page.contains("has changed") && !page.contains("certificate")
     });

@@ -11,26 +11,26 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::servers::prometheus::{Prometheus, Version};
-use tests::wait::{until, when};
+use tests::servers::prometheus::{PrometheusServer, PrometheusVersion};
+use tests::wait::{ok_if, poll_until};
 
 use dashboards::Dashboard;
 use mesh::{CUT_LINK, MonitoredMesh};
 
 /// An agent sends its self-metrics to Graphite once a minute.
-const LIMIT: Duration = Duration::from_secs(240);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The path of a file in `deploy/`.
-fn deploy(file: &str) -> PathBuf {
+fn deploy_path(file: &str) -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy")).join(file)
 }
 
 /// Runs promtool with `input`, and fails if it complains.
-fn promtool(arguments: &[&str], input: &str) {
+fn run_promtool(arguments: &[&str], input: &str) {
     let mut command = Command::new("promtool");
     // With the default setting, the rule tests spend much of their time in garbage collection.
     command.env("GOGC", "800");
-    command.args(arguments).current_dir(deploy("prometheus"));
+    command.args(arguments).current_dir(deploy_path("prometheus"));
 
     let mut promtool =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -44,57 +44,61 @@ fn promtool(arguments: &[&str], input: &str) {
 
 #[test]
 fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
-    promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml"], "");
-    promtool(&["test", "rules", "tests.yaml"], "");
+    run_promtool(&["check", "rules", "--lint=all", "--lint-fatal", "rules.yaml"], "");
+    run_promtool(&["test", "rules", "tests.yaml"], "");
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
     let mut mesh = MonitoredMesh::start();
-    let start = |version| Prometheus::start(version, &mesh.http(), &deploy("prometheus/rules.yaml"));
-    let servers: Vec<Prometheus> = Version::all().into_iter().map(start).collect();
+    let start = |version| {
+        PrometheusServer::start(version, &mesh.http_addresses(), &deploy_path("prometheus/rules.yaml"))
+    };
+    let servers: Vec<PrometheusServer> = PrometheusVersion::all().into_iter().map(start).collect();
 
     for prometheus in &servers {
-        every_query_finds_data(&mesh, prometheus);
+        assert_every_query_finds_data(&mesh, prometheus);
     }
-    for page in &mesh.pages() {
-        promtool(&["check", "metrics"], page);
+    for page in &mesh.scrape_nodes() {
+        run_promtool(&["check", "metrics"], page);
     }
 
     // A static target list contains no node names, and a dead node cannot report its name.
     for prometheus in &servers {
         let name = "job_instance:packetboat_node:info{node='graphite'}";
-        until(LIMIT, "the name of the consumer", || when(!prometheus.query(name).is_empty(), name));
+        poll_until(WAIT_TIMEOUT, "the name of the consumer", || {
+            ok_if(!prometheus.query(name).is_empty(), name)
+        });
     }
     mesh.kill_consumer();
     for prometheus in &servers {
-        let down = alert(prometheus, &[("alertname", "PacketboatDown"), ("node", "graphite")]);
+        let down = wait_for_alert(prometheus, &[("alertname", "PacketboatDown"), ("node", "graphite")]);
         assert_eq!(down["labels"]["mesh"], "test");
     }
 }
 
-fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
+fn assert_every_query_finds_data(mesh: &MonitoredMesh, prometheus: &PrometheusServer) {
     let dashboards = ["mesh", "node"].map(Dashboard::read);
     let panel_queries = dashboards.iter().flat_map(Dashboard::panels).flat_map(|panel| panel.queries("expr"));
     let rules = prometheus.rules();
     let rule_queries = rules.iter().map(|rule| rule["query"].as_str().unwrap().to_owned());
     let (error_queries, mut missing): (Vec<String>, Vec<String>) = panel_queries
-        .map(|query| filled_in(&query))
+        .map(|query| expand_variables(&query))
         .chain(rule_queries)
-        .partition(|query| is_for_errors(query));
+        .partition(|query| is_error_query(query));
 
-    until(LIMIT, "data for every query", || {
-        mesh.send();
+    poll_until(WAIT_TIMEOUT, "data for every query", || {
+        mesh.send_metrics();
         missing.retain(|query| prometheus.query(query).is_empty());
-        when(missing.is_empty(), missing.join("\n"))
+        ok_if(missing.is_empty(), missing.join("\n"))
     });
     // These queries may return nothing, but they must be valid.
     for query in &error_queries {
         prometheus.query(query);
     }
 
-    let down = alert(prometheus, &[("to", CUT_LINK)]);
+    let down = wait_for_alert(prometheus, &[("to", CUT_LINK)]);
     assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
     let description = down["annotations"]["description"].as_str().unwrap();
     assert!(description.starts_with("Link archive on edge is not delivering."), "{description}");
@@ -104,7 +108,7 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             assert!(!legend.contains("{{instance}}"), "a legend shows an address: {target}");
 
-            let results = prometheus.query(&filled_in(target["expr"].as_str().unwrap()));
+            let results = prometheus.query(&expand_variables(target["expr"].as_str().unwrap()));
             let is_named = |series: &Value| {
                 ["edge", "eu", "graphite"].iter().any(|node| series["metric"]["node"] == *node)
             };
@@ -113,15 +117,15 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
     }
 
     for dashboard in &dashboards {
-        let choices = prometheus.query(&filled_in(dashboard.choice_of_nodes()));
+        let choices = prometheus.query(&expand_variables(dashboard.node_dropdown_query()));
         assert!(choices.iter().any(|choice| choice["metric"]["node"] == "edge"), "{choices:?}");
     }
 }
 
 /// Waits for an alert that has these `labels`.
-fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
-    until(LIMIT, &format!("an alert with {labels:?}"), || {
-        let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
+fn wait_for_alert(prometheus: &PrometheusServer, labels: &[(&str, &str)]) -> Value {
+    poll_until(WAIT_TIMEOUT, &format!("an alert with {labels:?}"), || {
+        let alerts: Vec<Value> = prometheus.rules().iter().flat_map(active_alerts).collect();
         let matching_alert = alerts
             .iter()
             .find(|alert| labels.iter().all(|&(label, value)| alert["labels"][label] == value))
@@ -131,18 +135,18 @@ fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
 }
 
 /// The pending and firing alerts of a rule.
-fn alerts_of(rule: &Value) -> Vec<Value> {
+fn active_alerts(rule: &Value) -> Vec<Value> {
     rule["alerts"].as_array().cloned().unwrap_or_default()
 }
 
 /// Replaces the variables of a dashboard, as Grafana does.
-fn filled_in(query: &str) -> String {
+fn expand_variables(query: &str) -> String {
     let query = query.replace("$__rate_interval", "10s").replace("$__range", "1m");
     query.replace("$job", ".+").replace("$instance", ".+")
 }
 
 /// Whether the query returns nothing while the mesh is healthy.
-fn is_for_errors(query: &str) -> bool {
+fn is_error_query(query: &str) -> bool {
     let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\""]
         .iter()
         .any(|comparison| query.contains(comparison));
@@ -151,11 +155,12 @@ fn is_for_errors(query: &str) -> bool {
 
 #[test]
 fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
-    let prometheus = Prometheus::start(Version::Two, &[], &deploy("prometheus/rules.yaml"));
-    let runbook = std::fs::read_to_string(deploy("../docs/runbook.md")).unwrap();
+    let prometheus =
+        PrometheusServer::start(PrometheusVersion::Two, &[], &deploy_path("prometheus/rules.yaml"));
+    let runbook = std::fs::read_to_string(deploy_path("../docs/runbook.md")).unwrap();
     let mut sections: Vec<&str> = runbook.split("\n## ").skip(1).collect();
     let panels: Vec<String> =
-        ["mesh", "node"].iter().flat_map(|name| Dashboard::read(name).addresses()).collect();
+        ["mesh", "node"].iter().flat_map(|name| Dashboard::read(name).panel_urls()).collect();
 
     for alert in prometheus.rules().iter().filter(|rule| rule["type"] == "alerting") {
         let name = alert["name"].as_str().unwrap();
@@ -187,23 +192,25 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
 #[test]
 fn graphite_web_draws_every_graph() {
     let mesh = MonitoredMesh::start();
-    until(LIMIT, "the figures of both agents in carbon", || {
-        let file = |agent| mesh.carbon.whisper().file(&format!("carbon.packetboat.{agent}.accepted"));
+    poll_until(WAIT_TIMEOUT, "the figures of both agents in carbon", || {
+        let file = |agent| mesh.carbon.whisper().metric_path(&format!("carbon.packetboat.{agent}.accepted"));
         let missing: Vec<PathBuf> =
             ["edge", "eu"].map(file).into_iter().filter(|file| !file.exists()).collect();
-        when(missing.is_empty(), format!("{missing:?}"))
+        ok_if(missing.is_empty(), format!("{missing:?}"))
     });
 
     let dashboard = Dashboard::read("graphite");
     let targets = dashboard.panels().into_iter().flat_map(|panel| panel.queries("target"));
     let mut draw = Command::new("/usr/bin/python3");
-    draw.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/draw.py")).arg(mesh.carbon.storage());
-    draw.arg(deploy("graphite-web/packetboat.json")).args(targets.map(|target| target.replace("$node", "*")));
+    draw.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/draw.py"))
+        .arg(mesh.carbon.storage_dir());
+    draw.arg(deploy_path("graphite-web/packetboat.json"))
+        .args(targets.map(|target| target.replace("$node", "*")));
 
-    until(LIMIT, "values in every graph", || {
+    poll_until(WAIT_TIMEOUT, "values in every graph", || {
         let output = draw.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let graphs = String::from_utf8(output.stdout).unwrap();
-        when(!graphs.lines().any(|graph| graph.starts_with("0 ")), graphs)
+        ok_if(!graphs.lines().any(|graph| graph.starts_with("0 ")), graphs)
     });
 }

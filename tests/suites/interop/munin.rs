@@ -3,16 +3,16 @@
 use std::fs;
 use std::time::Duration;
 
-use tests::deployment::all_inputs::OpenAgent;
-use tests::scratch::Scratch;
-use tests::servers::munin::MuninNode;
-use tests::wait::{until, when};
+use tests::deployment::all_inputs::AllInputsAgent;
+use tests::scratch::ScratchDir;
+use tests::servers::munin::MuninNodeServer;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_plugin_with_an_update_rate_does_not_run_at_each_poll() {
-    let scratch = Scratch::new("update-rate");
+    let scratch = ScratchDir::new("update-rate");
     let runs = scratch.path().join("runs");
     let daily = format!(
         "echo $1 >>{}; [ \"$1\" = config ] && echo update_rate 86400 || echo a.value 1",
@@ -20,11 +20,14 @@ fn a_plugin_with_an_update_rate_does_not_run_at_each_poll() {
     );
     let plugins = [("daily".to_owned(), daily), ("usual".to_owned(), "echo a.value 1".to_owned())];
 
-    let node = MuninNode::start("web1", &plugins);
-    let agent = OpenAgent::start(scratch, &[&format!("poll: {{ munin: '{}', every: 10s }}", node.address())]);
+    let node = MuninNodeServer::start("web1", &plugins);
+    let agent =
+        AllInputsAgent::start(scratch, &[&format!("poll: {{ munin: '{}', every: 10s }}", node.address())]);
 
-    until(LIMIT, "three polls", || when(agent.stored().matches(".usual.").count() >= 3, agent.stored()));
-    assert_eq!(agent.stored().matches(".daily.").count(), 1);
+    poll_until(WAIT_TIMEOUT, "three polls", || {
+        ok_if(agent.stored_lines().matches(".usual.").count() >= 3, agent.stored_lines())
+    });
+    assert_eq!(agent.stored_lines().matches(".daily.").count(), 1);
     assert_eq!(
         fs::read_to_string(runs).unwrap(),
         "config\nconfig\n\n",
@@ -34,8 +37,12 @@ fn a_plugin_with_an_update_rate_does_not_run_at_each_poll() {
 
 #[test]
 fn a_node_that_wants_tls_is_named_so() {
-    let node = MuninNode::start_with("web1", &[], "tls enabled\n");
-    let agent =
-        OpenAgent::start(Scratch::new("munin-tls"), &[&format!("poll: {{ munin: '{}' }}", node.address())]);
-    until(LIMIT, "the cause", || when(agent.problems().contains("it requires TLS"), agent.problems()));
+    let node = MuninNodeServer::start_with("web1", &[], "tls enabled\n");
+    let agent = AllInputsAgent::start(
+        ScratchDir::new("munin-tls"),
+        &[&format!("poll: {{ munin: '{}' }}", node.address())],
+    );
+    poll_until(WAIT_TIMEOUT, "the cause", || {
+        ok_if(agent.problems().contains("it requires TLS"), agent.problems())
+    });
 }

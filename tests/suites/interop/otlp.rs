@@ -6,41 +6,43 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tests::certificates::Authority;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::packetboat::{Packetboat, binary, command};
-use tests::ports::Port;
-use tests::process::Process;
-use tests::python::python;
-use tests::scratch::Scratch;
-use tests::servers::carbon::Carbon;
-use tests::servers::remote_write::{Database, Kind};
-use tests::wait::{until, when};
+use tests::certificates::CertificateAuthority;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::python::python_path;
+use tests::scratch::ScratchDir;
+use tests::servers::carbon::CarbonCache;
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
+use tests::wait::{ok_if, poll_until};
 use tests::{node_js, programs, short_or_full};
 
-const LIMIT: Duration = Duration::from_secs(240);
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/clients/otlp");
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
+const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/clients/otlp");
 
 /// An agent with two OTLP ports, and a hub that is not running yet.
-struct Site {
-    edge: Packetboat,
-    ports: [Port; 2],
+struct OtlpSite {
+    edge: PacketboatProcess,
+    ports: [TestPort; 2],
     fixtures: [NodeFixture; 2],
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
-impl Site {
+impl OtlpSite {
     /// `edge` and `hub` contain extra topology keys for the agents.
     fn start(listener: &str, edge: &[&str], hub: &[&str]) -> Self {
-        let scratch = Scratch::new("otlp");
-        let ports = [Port::free(), Port::free()];
+        let scratch = ScratchDir::new("otlp");
+        let ports = [TestPort::reserve(), TestPort::reserve()];
         let fixtures = ["edge", "hub"].map(NodeFixture::new);
 
         let listen = format!("listen: {{ {listener}: ['{}', '{}'],", ports[0].address(), ports[1].address());
         let text = format!(
             "mesh: test\nself_metrics: off\nqueues: {{ /queue/small: {{ max_size: 16MiB }} }}\nagents:\n{}{}",
-            fixtures[0].entry(&scratch, &[edge, &["forward: hub"]].concat()).replace("listen: {", &listen),
-            fixtures[1].entry(&scratch, hub)
+            fixtures[0]
+                .topology_entry(&scratch, &[edge, &["forward: hub"]].concat())
+                .replace("listen: {", &listen),
+            fixtures[1].topology_entry(&scratch, hub)
         );
 
         Self {
@@ -51,16 +53,16 @@ impl Site {
         }
     }
 
-    fn start_hub(&self) -> Packetboat {
+    fn start_hub(&self) -> PacketboatProcess {
         self.fixtures[1].start(&self.scratch.path().join("topology.yaml"), &self.scratch)
     }
 
     /// Starts a program that is configured with only the endpoint and its `name`. It exits after `seconds`.
-    fn run(&self, name: &str, program: &mut Command, scheme: &str, seconds: usize) -> Process {
+    fn spawn_program(&self, name: &str, program: &mut Command, scheme: &str, seconds: usize) -> ChildProcess {
         let port = if name == "grpc" { self.ports[0].number() } else { self.ports[1].number() };
-        program.current_dir(FOLDER).arg(seconds.to_string()).env("OTEL_SERVICE_NAME", name);
+        program.current_dir(FIXTURE_DIR).arg(seconds.to_string()).env("OTEL_SERVICE_NAME", name);
         program.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://localhost:{port}"));
-        Process::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
+        ChildProcess::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
     }
 
     /// Returns the response's status, `Retry-After` header and body.
@@ -78,32 +80,32 @@ impl Site {
         (response.status().as_u16(), retry_after, json)
     }
 
-    fn command(&self, words: &[&str]) -> String {
+    fn run_command(&self, words: &[&str]) -> String {
         let dir = self.scratch.path().join("edge").display().to_string();
-        String::from_utf8(command(&[words, &["--dir", &dir]].concat()).stdout).unwrap()
+        String::from_utf8(run_packetboat(&[words, &["--dir", &dir]].concat()).stdout).unwrap()
     }
 }
 
-fn in_python() -> Command {
-    let mut program = Process::command(python().with_file_name("opentelemetry-instrument"));
+fn python_sdk_command() -> Command {
+    let mut program = ChildProcess::command(python_path().with_file_name("opentelemetry-instrument"));
     // These would override the CA of a test.
     program.env_remove("REQUESTS_CA_BUNDLE").env_remove("CURL_CA_BUNDLE");
-    program.arg(python()).arg("program.py");
+    program.arg(python_path()).arg("program.py");
     program
 }
 
 /// Waits for the program to exit successfully, and returns its output.
-fn ends(mut program: Process) -> String {
-    assert!(program.wait(LIMIT).success(), "{}", program.log());
+fn wait_for_success(mut program: ChildProcess) -> String {
+    assert!(program.wait_for_exit(WAIT_TIMEOUT).success(), "{}", program.log());
     program.log()
 }
 
-fn link_to(database: &Database) -> String {
+fn database_link(database: &DatabaseServer) -> String {
     format!("{{ name: db, to: 'prometheus+http://{}' }}", database.address())
 }
 
 /// Returns the samples and the exemplars of every series.
-fn content(database: &Database) -> BTreeSet<String> {
+fn query_all_series(database: &DatabaseServer) -> BTreeSet<String> {
     let mut content = BTreeSet::new();
     for (path, pointer) in [("query", "/data/result"), ("query_exemplars", "/data")] {
         let request = ureq::get(format!("http://{}/api/v1/{path}", database.address()));
@@ -124,26 +126,26 @@ fn prometheus_makes_the_same_series_of_the_same_requests() {
         [("prometheus", ""), ("prometheus", promote), ("unchanged", "translation_strategy: NoTranslation")]
     {
         let [oracle, database] =
-            [&format!("otlp: {{ {config} }}"), "global: {}"].map(Database::start_upstream);
+            [&format!("otlp: {{ {config} }}"), "global: {}"].map(DatabaseServer::start_upstream_prometheus);
         let promoted = if config == promote { format!("otlp_{promote}") } else { String::new() };
-        let site = Site::start(
+        let site = OtlpSite::start(
             "otlp",
             &[&format!("otlp_names: {names}"), "otlp_deltas: pass", &promoted],
-            &[&format!("forward: {}", link_to(&database))],
+            &[&format!("forward: {}", database_link(&database))],
         );
         let hub = site.start_hub();
 
         let addresses = [site.ports[0].address(), oracle.address()].map(|address| address.to_string());
-        let output = Process::command(python())
-            .arg(format!("{FOLDER}/generated.py"))
+        let output = ChildProcess::command(python_path())
+            .arg(format!("{FIXTURE_DIR}/generated.py"))
             .args(addresses)
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        drained(&site.edge, "hub");
-        drained(&hub, "db");
+        wait_for_empty_backlog(&site.edge, "hub");
+        wait_for_empty_backlog(&hub, "db");
 
-        let [expected, actual] = [&oracle, &database].map(content);
+        let [expected, actual] = [&oracle, &database].map(query_all_series);
         assert!(expected.len() > 1000);
         for part in ["\"histograms\"", "trace_id", "target_info"] {
             assert!(expected.iter().any(|series| series.contains(part)));
@@ -164,48 +166,57 @@ fn prometheus_makes_the_same_series_of_the_same_requests() {
 #[test]
 #[cfg_attr(any(without = "javaagent", without = "testing"), ignore)]
 fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
-    let database = Database::start(Kind::Prometheus3);
-    let carbon = Carbon::start();
-    let forward =
-        format!("forward: [{}, {{ name: g, to: 'graphite://{}' }}]", link_to(&database), carbon.address());
-    let mut site = Site::start("otlp", &[], &[&forward]);
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus3);
+    let carbon = CarbonCache::start();
+    let forward = format!(
+        "forward: [{}, {{ name: g, to: 'graphite://{}' }}]",
+        database_link(&database),
+        carbon.address()
+    );
+    let mut site = OtlpSite::start("otlp", &[], &[&forward]);
 
     // Each SDK exports once a minute and at exit.
     let seconds = short_or_full(0, 130);
-    let run = |name, program: &mut Command| site.run(name, program, "http", seconds);
+    let run = |name, program: &mut Command| site.spawn_program(name, program, "http", seconds);
     let programs = [
-        run("grpc", &mut in_python()),
-        run("http", in_python().env("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")),
-        run("node", Process::command("/usr/bin/node").env("NODE_PATH", node_js::modules()).arg("program.js")),
+        run("grpc", &mut python_sdk_command()),
+        run("http", python_sdk_command().env("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")),
+        run(
+            "node",
+            ChildProcess::command("/usr/bin/node").env("NODE_PATH", node_js::modules_dir()).arg("program.js"),
+        ),
     ];
     let mut expected = Vec::from(["grpc", "http", "node"].map(|job| ("shop_orders_total;country=de", job)));
 
-    let agent = programs::java_agent();
-    let mut compiler = Process::command("javac");
-    compiler.arg("-d").arg(site.scratch.path()).arg(format!("{FOLDER}/Program.java"));
+    let agent = programs::java_agent_path();
+    let mut compiler = ChildProcess::command("javac");
+    compiler.arg("-d").arg(site.scratch.path()).arg(format!("{FIXTURE_DIR}/Program.java"));
     assert!(compiler.status().unwrap().success());
 
-    let mut java = Process::command("java");
+    let mut java = ChildProcess::command("java");
     java.arg(format!("-javaagent:{}", agent.display())).arg("-cp").arg(site.scratch.path()).arg("Program");
     // The Java agent stops measuring the JVM before its last export.
     java.envs(short_or_full(Some(("OTEL_METRIC_EXPORT_INTERVAL", "1000")), None));
-    let java = site.run("java", &mut java, "http", 600);
-    until(LIMIT, "the exports of Java", || {
-        when(site.command(&["spool", "export"]).matches("jvm_cpu_count").count() > seconds / 60, java.log())
+    let java = site.spawn_program("java", &mut java, "http", 600);
+    poll_until(WAIT_TIMEOUT, "the exports of Java", || {
+        ok_if(
+            site.run_command(&["spool", "export"]).matches("jvm_cpu_count").count() > seconds / 60,
+            java.log(),
+        )
     });
 
     // A running JVM would add series while the test compares the databases.
     drop(java);
     expected.push(("jvm_cpu_count", "java"));
-    let logs: String = programs.into_iter().map(ends).collect();
+    let logs: String = programs.into_iter().map(wait_for_success).collect();
     assert_eq!(site.edge.status()["troubled_clients"], json!([]));
 
     site.edge.kill();
     let hub = site.start_hub();
     site.edge.restart();
-    site.edge.ready();
-    drained(&site.edge, "hub");
-    drained(&hub, "db");
+    site.edge.wait_until_ready();
+    wait_for_empty_backlog(&site.edge, "hub");
+    wait_for_empty_backlog(&hub, "db");
 
     let samples = database.samples();
     for (name, job) in expected {
@@ -218,26 +229,30 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
         );
     }
 
-    until(LIMIT, "each series in carbon", || {
+    poll_until(WAIT_TIMEOUT, "each series in carbon", || {
         let files = carbon
             .whisper()
-            .all()
+            .read_all()
             .into_iter()
             .filter(|(file, _)| file.iter().any(|component| component == "_tagged"));
         let files_with_values = files.filter(|(_, values)| !values.is_empty()).count();
-        when(files_with_values == samples.len(), format!("{files_with_values} of {}", samples.len()))
+        ok_if(files_with_values == samples.len(), format!("{files_with_values} of {}", samples.len()))
     });
 }
 
 #[test]
 fn a_user_sends_over_tls_and_graphite_gets_paths() {
-    let scratch = Scratch::new("otlp-tls");
-    let carbon = Carbon::start();
-    let authority = Authority::new(scratch.path(), "ca");
-    let certificate = authority.sign("edge", &["DNS:localhost"], 30);
+    let scratch = ScratchDir::new("otlp-tls");
+    let carbon = CarbonCache::start();
+    let authority = CertificateAuthority::new(scratch.path(), "ca");
+    let certificate = authority.issue("edge", &["DNS:localhost"], 30);
 
-    let mut hash =
-        Command::new(binary()).arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut hash = Command::new(binary_path())
+        .arg("passcode")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
     let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
 
@@ -250,7 +265,7 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
         "otlp_names: '{service.name}.{host.name}.{name}'",
         "rules: [{ rename: 'http.**', to: 'web.$1' }]",
     ];
-    let site = Site::start(
+    let site = OtlpSite::start(
         "otlp+tls",
         &edge,
         &[&format!("forward: {{ name: g, to: 'graphite://{}' }}", carbon.address())],
@@ -258,11 +273,16 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     let _hub = site.start_hub();
 
     let run = |name, protocol, headers| {
-        let mut program = in_python();
+        let mut program = python_sdk_command();
         program
-            .env("OTEL_EXPORTER_OTLP_CERTIFICATE", authority.pem())
+            .env("OTEL_EXPORTER_OTLP_CERTIFICATE", authority.cert_path())
             .env("OTEL_EXPORTER_OTLP_PROTOCOL", protocol);
-        ends(site.run(name, program.env("OTEL_EXPORTER_OTLP_HEADERS", headers), "https", 0))
+        wait_for_success(site.spawn_program(
+            name,
+            program.env("OTEL_EXPORTER_OTLP_HEADERS", headers),
+            "https",
+            0,
+        ))
     };
 
     run("nobody", "grpc", "");
@@ -279,7 +299,10 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     for (path, value) in
         [(&format!("grpc.{host}.shop.orders.country.de"), 7.0), (&format!("web.{host}.shop.wait.sum"), 0.25)]
     {
-        assert_eq!(until(LIMIT, path, || carbon.whisper().first(path).ok_or(logs.concat())).1, value);
+        assert_eq!(
+            poll_until(WAIT_TIMEOUT, path, || carbon.whisper().first_point(path).ok_or(logs.concat())).1,
+            value
+        );
     }
 
     assert!(
@@ -288,7 +311,7 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     );
 }
 
-fn request(metrics: impl IntoIterator<Item = (u8, String)>) -> String {
+fn sum_request(metrics: impl IntoIterator<Item = (u8, String)>) -> String {
     let metric = |(temporality, label)| {
         let point = json!({ "timeUnixNano": "1700000000000000000", "asInt": 1, "attributes": [{ "key": "b", "value": { "stringValue": label } }] });
         json!({ "name": "a", "sum": { "aggregationTemporality": temporality, "dataPoints": [point] } })
@@ -297,17 +320,19 @@ fn request(metrics: impl IntoIterator<Item = (u8, String)>) -> String {
 }
 
 #[test]
-fn the_answers_follow_the_specification() {
-    let site = Site::start("otlp", &[], &[]);
+fn the_responses_follow_the_specification() {
+    let site = OtlpSite::start("otlp", &[], &[]);
     let post = |headers: &[_], body: &str| site.post("/v1/metrics", headers, body);
     assert_eq!(post(&[], "{}"), (200, String::new(), json!({})));
 
     for _repeat in 0..2 {
-        let (status, _, response) =
-            post(&[], &request([(1, 1), (2, 1), (2, 20_000)].map(|(kind, bytes)| (kind, "c".repeat(bytes)))));
+        let (status, _, response) = post(
+            &[],
+            &sum_request([(1, 1), (2, 1), (2, 20_000)].map(|(kind, bytes)| (kind, "c".repeat(bytes)))),
+        );
         assert_eq!((status, &response["partialSuccess"]["rejectedDataPoints"]), (200, &json!("2")));
         assert!(response.to_string().contains("TEMPORALITY_PREFERENCE=cumulative"), "{response}");
-        assert_eq!(site.command(&["spool", "export"]), "a;b=c 1 1700000000.000\n");
+        assert_eq!(site.run_command(&["spool", "export"]), "a;b=c 1 1700000000.000\n");
     }
 
     let statuses = [
@@ -319,21 +344,22 @@ fn the_answers_follow_the_specification() {
     ];
     assert_eq!(statuses.map(|(status, ..)| status), [400, 400, 404, 413, 415]);
 
-    let mut random = tests::seeded();
-    let mut bulky =
-        || request((0..200).map(|_| (2, (0..120).map(|_| format!("{:032x}", random.u128(..))).collect())));
+    let mut random = tests::seeded_rng();
+    let mut bulky = || {
+        sum_request((0..200).map(|_| (2, (0..120).map(|_| format!("{:032x}", random.u128(..))).collect())))
+    };
     let (status, retry_after, response) = (0..1000)
         .map(|_| post(&[("packetboat-queue", "/queue/small")], &bulky()))
         .find(|(status, ..)| *status != 200)
         .unwrap();
     assert_eq!((status, &*retry_after, &response["code"]), (503, "2", &json!(14)));
 
-    site.command(&["drain", "--timeout", "1ms"]);
-    until(LIMIT, "a refusal", || when(post(&[], "{}").0 == 503, "taken"));
+    site.run_command(&["drain", "--timeout", "1ms"]);
+    poll_until(WAIT_TIMEOUT, "a refusal", || ok_if(post(&[], "{}").0 == 503, "taken"));
 
-    let program = site.run("grpc", &mut in_python(), "http", 0);
-    until(LIMIT, "a retry", || {
-        when(
+    let program = site.spawn_program("grpc", &mut python_sdk_command(), "http", 0);
+    poll_until(WAIT_TIMEOUT, "a retry", || {
+        ok_if(
             program.log().contains("UNAVAILABLE") && program.log().contains("retrying in 2.00s"),
             program.log(),
         )
@@ -341,21 +367,21 @@ fn the_answers_follow_the_specification() {
 }
 
 #[test]
-fn a_body_that_unpacks_beyond_the_memory_is_refused() {
-    let site = Site::start("otlp", &[], &[]);
-    let cap = ["--pid", &site.edge.id().to_string(), &format!("--data={}", 256 << 20)];
+fn a_body_that_decompresses_beyond_the_memory_is_rejected() {
+    let site = OtlpSite::start("otlp", &[], &[]);
+    let cap = ["--pid", &site.edge.pid().to_string(), &format!("--data={}", 256 << 20)];
     assert!(Command::new("prlimit").args(cap).status().unwrap().success());
 
     let body = Command::new("sh").args(["-c", "head -c 512M /dev/zero | gzip -1"]).output().unwrap().stdout;
     assert_eq!(site.post("/v1/metrics", &[("content-encoding", "gzip")], body).0, 413);
-    assert_eq!(site.post("/v1/metrics", &[], request([(2, "c".to_owned())])).0, 200);
+    assert_eq!(site.post("/v1/metrics", &[], sum_request([(2, "c".to_owned())])).0, 200);
 }
 
 #[test]
 #[cfg_attr(without = "upstream", ignore)]
 fn a_late_point_leaves_no_target_info_aside() {
-    let database = Database::start_upstream("global: {}");
-    let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
+    let database = DatabaseServer::start_upstream_prometheus("global: {}");
+    let site = OtlpSite::start("otlp", &[], &[&format!("forward: {}", database_link(&database))]);
     let hub = site.start_hub();
 
     let attributes = ["service.name", "os"].map(|key| json!({ "key": key, "value": { "stringValue": "a" } }));
@@ -365,8 +391,8 @@ fn a_late_point_leaves_no_target_info_aside() {
         let scope = json!({ "metrics": [{ "name": name, "gauge": { "dataPoints": [point] } }] });
         let resource = json!({ "resource": { "attributes": attributes }, "scopeMetrics": [scope] });
         site.post("/v1/metrics", &[], json!({ "resourceMetrics": [resource] }).to_string());
-        drained(&site.edge, "hub");
-        drained(&hub, "db");
+        wait_for_empty_backlog(&site.edge, "hub");
+        wait_for_empty_backlog(&hub, "db");
     }
 
     assert_eq!(database.samples().len(), 3);
@@ -374,7 +400,7 @@ fn a_late_point_leaves_no_target_info_aside() {
 }
 
 /// A request from 30 resources that differ only in `attribute`. Each has one point for each name and time in `points`.
-fn of_targets(attribute: &str, points: &[(&str, i64)]) -> String {
+fn multi_resource_request(attribute: &str, points: &[(&str, i64)]) -> String {
     let metrics: Vec<_> = points.iter().map(|(name, time_ms)| {
         json!({ "name": name, "gauge": { "dataPoints": [{ "asInt": 1, "timeUnixNano": time_ms * 1_000_000 }] } })
     }).collect();
@@ -390,17 +416,18 @@ fn of_targets(attribute: &str, points: &[(&str, i64)]) -> String {
 #[test]
 #[cfg_attr(without = "upstream", ignore)]
 fn points_that_lag_behind_others_cause_no_rejected_request() {
-    let database = Database::start_upstream("global: {}");
-    let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
+    let database = DatabaseServer::start_upstream_prometheus("global: {}");
+    let site = OtlpSite::start("otlp", &[], &[&format!("forward: {}", database_link(&database))]);
     let hub = site.start_hub();
     let first_ms = forwarder::Clock::system().now_ms() - 60_000;
 
     let mut rejection_counters: Vec<String> = Vec::new();
     for time_ms in (first_ms..).step_by(5000).take(6) {
-        let request = of_targets("service.instance.id", &[("up", time_ms), ("late", time_ms - 15_000)]);
+        let request =
+            multi_resource_request("service.instance.id", &[("up", time_ms), ("late", time_ms - 15_000)]);
         site.post("/v1/metrics", &[], request);
-        drained(&site.edge, "hub");
-        drained(&hub, "db");
+        wait_for_empty_backlog(&site.edge, "hub");
+        wait_for_empty_backlog(&hub, "db");
 
         let mut response = ureq::get(format!("http://{}/metrics", database.address())).call().unwrap();
         let metrics = response.body_mut().read_to_string().unwrap();
@@ -413,9 +440,10 @@ fn points_that_lag_behind_others_cause_no_rejected_request() {
 
 #[test]
 fn a_collision_names_the_attribute_to_promote() {
-    let site = Site::start("otlp", &["otlp_promote_resource_attributes: host.name"], &["serve: true"]);
-    let post =
-        |attribute| site.post("/v1/metrics", &[], of_targets(attribute, &[("up", 1_700_000_000_000)])).2;
+    let site = OtlpSite::start("otlp", &["otlp_promote_resource_attributes: host.name"], &["serve: true"]);
+    let post = |attribute| {
+        site.post("/v1/metrics", &[], multi_resource_request(attribute, &[("up", 1_700_000_000_000)])).2
+    };
 
     assert_eq!(post("host.name"), json!({}));
     assert!(post("container.name").to_string().contains("add container.name"));

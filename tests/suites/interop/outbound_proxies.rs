@@ -8,80 +8,84 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use tests::certificates::Authority;
-use tests::clients::load::plaintext;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::ports::Port;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::servers::broker::{self, Broker, fresh_queue};
-use tests::servers::remote_write::{self, Database};
-use tests::wait::{until, when};
+use tests::certificates::CertificateAuthority;
+use tests::clients::load::send_plaintext;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{self, BrokerServer, unique_queue};
+use tests::servers::remote_write::{self, DatabaseServer};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
-const FAR: &str = "far.invalid";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOTE_HOST: &str = "far.invalid";
 const PASSCODE: &str = "open-sesame";
 /// `me:open-sesame` in base64.
-const BASIC: &str = "bWU6b3Blbi1zZXNhbWU=";
+const BASIC_CREDENTIALS: &str = "bWU6b3Blbi1zZXNhbWU=";
 /// `openssl passwd -6 -salt packetboat open-sesame`
-const HASH: &str =
+const PASSCODE_HASH: &str =
     "$6$packetboat$uDJ9CSpdz8Y.d5ZjDEX1nYK4Zh/GrM0P1eqD1D8oIxh/g.J79bS7zfsfNNnJyRVcAtSM1cmTsjylVNy2bnY7p/";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ProxyProgram {
     Tinyproxy,
     Squid,
     Dante,
 }
 
-const KINDS: [Kind; 3] = [Kind::Tinyproxy, Kind::Squid, Kind::Dante];
+const PROXY_PROGRAMS: [ProxyProgram; 3] = [ProxyProgram::Tinyproxy, ProxyProgram::Squid, ProxyProgram::Dante];
 
 /// A proxy that lets the user `me` connect to some ports of this machine.
 struct RealProxy {
-    kind: Kind,
-    process: Process,
-    port: Port,
+    kind: ProxyProgram,
+    process: ChildProcess,
+    port: TestPort,
     passcode_file: PathBuf,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
 impl RealProxy {
-    fn start(kind: Kind, allowed: &[u16]) -> Self {
-        let scratch = Scratch::new("proxy");
-        let port = Port::free();
+    fn start(kind: ProxyProgram, allowed: &[u16]) -> Self {
+        let scratch = ScratchDir::new("proxy");
+        let port = TestPort::reserve();
 
-        scratch.write("hosts", &format!("127.0.0.1 {FAR}\n"));
+        scratch.write("hosts", &format!("127.0.0.1 {REMOTE_HOST}\n"));
         scratch.write("passwd", "me:x:4711:4711::/:/bin/false\nnobody:x:65534:65534::/:/bin/false\n");
         scratch.write("group", "me:x:4711:\nnogroup:x:65534:\n");
-        scratch.write("shadow", &format!("me:{HASH}:19000:0:99999:7:::\n"));
-        scratch.write("users", &format!("me:{HASH}\n"));
-        scratch.write("proxy.conf", &configuration(kind, port.number(), allowed, scratch.path()));
+        scratch.write("shadow", &format!("me:{PASSCODE_HASH}:19000:0:99999:7:::\n"));
+        scratch.write("users", &format!("me:{PASSCODE_HASH}\n"));
+        scratch.write("proxy.conf", &proxy_config(kind, port.number(), allowed, scratch.path()));
         let passcode_file = scratch.write("proxy.passcode", &format!("{PASSCODE}\n"));
 
-        Self { kind, process: spawn(kind, &port, scratch.path()), port, passcode_file, scratch }
+        Self { kind, process: spawn_proxy(kind, &port, scratch.path()), port, passcode_file, scratch }
     }
 
     /// Stops the proxy gracefully, because only then does squid remove its shared memory. Signals the whole process
     /// group, because dante's child processes hold its tunnels.
     fn stop(&mut self) {
-        let group = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
+        let group = Pid::from_raw(self.process.pid().try_into().unwrap()).unwrap();
         kill_process_group(group, Signal::TERM).ok();
-        self.process.wait(LIMIT);
+        self.process.wait_for_exit(WAIT_TIMEOUT);
     }
 
     fn start_again(&mut self) {
-        self.process = spawn(self.kind, &self.port, self.scratch.path());
+        self.process = spawn_proxy(self.kind, &self.port, self.scratch.path());
     }
 
     fn url(&self) -> String {
-        format!("{}://{}", if self.kind == Kind::Dante { "socks5" } else { "http" }, self.port.address())
+        format!(
+            "{}://{}",
+            if self.kind == ProxyProgram::Dante { "socks5" } else { "http" },
+            self.port.address()
+        )
     }
 
     /// The `proxy` key for a topology.
-    fn key(&self) -> String {
+    fn topology_key(&self) -> String {
         format!(
             "proxy: {{ url: '{}', login: me, passcode_file: {} }}",
             self.url(),
@@ -90,9 +94,9 @@ impl RealProxy {
     }
 
     /// A tunnel to `port`, opened without the product.
-    fn tunnel(&self, port: u16) -> TcpStream {
+    fn open_tunnel(&self, port: u16) -> TcpStream {
         let mut stream = TcpStream::connect(self.port.address()).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
 
         let mut exchange = |request: &[u8], response_len| {
             stream.write_all(request).unwrap();
@@ -101,13 +105,14 @@ impl RealProxy {
             response
         };
 
-        if self.kind == Kind::Dante {
+        if self.kind == ProxyProgram::Dante {
             exchange(b"\x05\x01\x02", 2);
             exchange(format!("\x01\x02me\x0b{PASSCODE}").as_bytes(), 2);
             assert_eq!(exchange(&[&[5, 1, 0, 1, 127, 0, 0, 1][..], &port.to_be_bytes()].concat(), 10)[1], 0);
         } else {
-            let request =
-                format!("CONNECT {FAR}:{port} HTTP/1.1\r\nProxy-Authorization: Basic {BASIC}\r\n\r\n");
+            let request = format!(
+                "CONNECT {REMOTE_HOST}:{port} HTTP/1.1\r\nProxy-Authorization: Basic {BASIC_CREDENTIALS}\r\n\r\n"
+            );
             let mut head = exchange(request.as_bytes(), 12);
             assert!(head.ends_with(b" 200"));
             while !head.ends_with(b"\r\n\r\n") {
@@ -120,28 +125,28 @@ impl RealProxy {
 
 impl Drop for RealProxy {
     fn drop(&mut self) {
-        if self.process.ended().is_none() {
+        if self.process.exit_status().is_none() {
             self.stop();
         }
     }
 }
 
-fn configuration(kind: Kind, port: u16, allowed: &[u16], dir: &Path) -> String {
+fn proxy_config(kind: ProxyProgram, port: u16, allowed: &[u16], dir: &Path) -> String {
     let per_port = |line: fn(&u16) -> String| allowed.iter().map(line).collect::<String>();
     let dir = dir.display();
     match kind {
-        Kind::Tinyproxy => format!(
+        ProxyProgram::Tinyproxy => format!(
             "Listen 127.0.0.1\nPort {port}\nTimeout 600\nBasicAuth me {PASSCODE}\n{}",
             per_port(|port| format!("ConnectPort {port}\n"))
         ),
-        Kind::Squid => format!(
+        ProxyProgram::Squid => format!(
             "http_port 127.0.0.1:{port}\nvisible_hostname proxy\nhosts_file {dir}/hosts\ndns_nameservers 127.0.0.1
 pid_filename none\naccess_log none\ncache_log /dev/null\npinger_enable off\nshutdown_lifetime 0 seconds
 auth_param basic program /usr/lib/squid/basic_ncsa_auth {dir}/users\nacl users proxy_auth REQUIRED
 {}http_access deny !SSL_ports\nhttp_access allow users\nhttp_access deny all\n",
             per_port(|port| format!("acl SSL_ports port {port}\n"))
         ),
-        Kind::Dante => format!(
+        ProxyProgram::Dante => format!(
             "logoutput: stderr\ninternal: 127.0.0.1 port = {port}\nexternal: 127.0.0.1\nsocksmethod: username
 client pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 }}\n{}",
             per_port(|port| format!("socks pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 port = {port} }}\n"))
@@ -150,8 +155,8 @@ client pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 }}\n{}",
 }
 
 /// Starts a proxy. nss_wrapper gives it users and hosts of its own.
-fn spawn(kind: Kind, port: &Port, dir: &Path) -> Process {
-    let mut proxy = Process::command("setpriv");
+fn spawn_proxy(kind: ProxyProgram, port: &TestPort, dir: &Path) -> ChildProcess {
+    let mut proxy = ChildProcess::command("setpriv");
     proxy.process_group(0);
     if geteuid().is_root() {
         proxy.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
@@ -163,133 +168,144 @@ fn spawn(kind: Kind, port: &Port, dir: &Path) -> Process {
     }
 
     match kind {
-        Kind::Tinyproxy => proxy.args(["tinyproxy", "-d", "-c"]),
-        Kind::Squid => {
+        ProxyProgram::Tinyproxy => proxy.args(["tinyproxy", "-d", "-c"]),
+        ProxyProgram::Squid => {
             proxy.args(["/usr/sbin/squid", "-N", "-d1", "-n", &format!("test{}", port.number()), "-f"])
         }
-        Kind::Dante => proxy.args(["/usr/sbin/danted", "-f"]),
+        ProxyProgram::Dante => proxy.args(["/usr/sbin/danted", "-f"]),
     };
 
     let process =
-        Process::spawn(&format!("{kind:?}"), proxy.arg(dir.join("proxy.conf")), &dir.join("proxy.log"));
-    until(LIMIT, "the proxy to listen", || TcpStream::connect(port.address()));
+        ChildProcess::spawn(&format!("{kind:?}"), proxy.arg(dir.join("proxy.conf")), &dir.join("proxy.log"));
+    poll_until(WAIT_TIMEOUT, "the proxy to listen", || TcpStream::connect(port.address()));
     process
 }
 
-fn topology(scratch: &Scratch, file: &str, nodes: &str) -> PathBuf {
+fn write_topology(scratch: &ScratchDir, file: &str, nodes: &str) -> PathBuf {
     scratch.write(file, &format!("mesh: test\nself_metrics: off\n{nodes}"))
 }
 
 /// An agent as other hosts see it.
-fn far_agent(name: &str, listener: &str, port: u16, extra_keys: &str) -> String {
+fn remote_agent_entry(name: &str, listener: &str, port: u16, extra_keys: &str) -> String {
     format!(
-        "  {name}: {{ host: {FAR}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {extra_keys} }}\n"
+        "  {name}: {{ host: {REMOTE_HOST}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {extra_keys} }}\n"
     )
 }
 
-fn to_graphite(sink: &Sink) -> String {
+fn forward_to_sink(sink: &MockGraphite) -> String {
     format!("forward: {{ name: graphite, to: 'graphite://{}' }}", sink.address())
 }
 
-fn arrived(sink: &Sink, points: &Points) {
-    until(LIMIT, "all metrics", || {
-        when(sink.ledger().distinct() == points.count(), sink.ledger().distinct())
+fn wait_for_points(sink: &MockGraphite, points: &TestPoints) {
+    poll_until(WAIT_TIMEOUT, "all metrics", || {
+        ok_if(sink.ledger().distinct_count() == points.count(), sink.ledger().distinct_count())
     });
 }
 
 /// Waits until the link of `node` shows an error with `text`.
-fn fails_with(node: &Packetboat, text: &str) {
-    until(LIMIT, text, || {
+fn wait_for_link_error(node: &PacketboatProcess, text: &str) {
+    poll_until(WAIT_TIMEOUT, text, || {
         let error = node.status()["links"][0]["last_error"].to_string();
-        when(error.contains(text), error)
+        ok_if(error.contains(text), error)
     });
 }
 
 /// The line of `topology check --node edge` about its upstream.
-fn checked(file: &Path) -> String {
-    let output = command(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
+fn check_upstream(file: &Path) -> String {
+    let output = run_packetboat(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
     let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     report.lines().find(|line| line.contains(" upstream ")).unwrap_or(&report).to_owned()
 }
 
 #[test]
 fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
-    for kind in KINDS {
-        let scratch = Scratch::new("through");
-        let sink = Sink::alone();
-        let tls_port = Port::free();
+    for kind in PROXY_PROGRAMS {
+        let scratch = ScratchDir::new("through");
+        let sink = MockGraphite::standalone();
+        let tls_port = TestPort::reserve();
         let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
         let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
 
-        let authority = Authority::new(scratch.path(), "ca");
-        let certificate = authority.sign("hub", &[&format!("DNS:{FAR}")], 30);
+        let authority = CertificateAuthority::new(scratch.path(), "ca");
+        let certificate = authority.issue("hub", &[&format!("DNS:{REMOTE_HOST}")], 30);
         let tls =
             format!("tls: {{ cert: {}, key: {} }}", certificate.cert.display(), certificate.key.display());
-        let entry = hub.entry(&scratch, &[&tls, &to_graphite(&sink)]);
+        let entry = hub.topology_entry(&scratch, &[&tls, &forward_to_sink(&sink)]);
         let entry = entry.replace("listen: {", &format!("listen: {{ stomp+tls: '{}',", tls_port.address()));
-        let _hub = hub.start(&topology(&scratch, "hub.yaml", &format!("agents:\n{entry}")), &scratch);
+        let _hub = hub.start(&write_topology(&scratch, "hub.yaml", &format!("agents:\n{entry}")), &scratch);
 
-        let link =
-            format!("forward: {{ to: hub, tls: {{ ca: {} }}, {} }}", authority.pem().display(), proxy.key());
-        let remote_hub = far_agent("hub", "stomp+tls", tls_port.number(), &tls);
-        let file = topology(
+        let link = format!(
+            "forward: {{ to: hub, tls: {{ ca: {} }}, {} }}",
+            authority.cert_path().display(),
+            proxy.topology_key()
+        );
+        let remote_hub = remote_agent_entry("hub", "stomp+tls", tls_port.number(), &tls);
+        let file = write_topology(
             &scratch,
             "edge.yaml",
-            &format!("agents:\n{remote_hub}{}", edge.entry(&scratch, &[&link])),
+            &format!("agents:\n{remote_hub}{}", edge.topology_entry(&scratch, &[&link])),
         );
 
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
         let agent = edge.start(&file, &scratch);
-        let points = Points::new("through", 100, 20_000);
-        plaintext(edge.graphite(), &points, 0..10_000).unwrap();
-        fails_with(&agent, &format!("write the proxy passcode for me to {}", proxy.passcode_file.display()));
+        let points = TestPoints::new("through", 100, 20_000);
+        send_plaintext(edge.graphite_address(), &points, 0..10_000).unwrap();
+        wait_for_link_error(
+            &agent,
+            &format!("write the proxy passcode for me to {}", proxy.passcode_file.display()),
+        );
 
         proxy.scratch.write("proxy.passcode", PASSCODE);
-        until(LIMIT, "the first half", || when(sink.ledger().distinct() == 10_000, sink.ledger().distinct()));
-        let report = checked(&file);
+        poll_until(WAIT_TIMEOUT, "the first half", || {
+            ok_if(sink.ledger().distinct_count() == 10_000, sink.ledger().distinct_count())
+        });
+        let report = check_upstream(&file);
         assert!(
             report.starts_with("ok") && report.contains(&format!(" through {} ", proxy.url())),
             "{report}"
         );
 
         proxy.stop();
-        fails_with(&agent, &format!("the connection to the proxy {} failed: cannot reach", proxy.url()));
-        plaintext(edge.graphite(), &points, 10_000..20_000).unwrap();
+        wait_for_link_error(
+            &agent,
+            &format!("the connection to the proxy {} failed: cannot reach", proxy.url()),
+        );
+        send_plaintext(edge.graphite_address(), &points, 10_000..20_000).unwrap();
         proxy.start_again();
-        arrived(&sink, &points);
+        wait_for_points(&sink, &points);
 
         let diagnostics = format!("{}{}", agent.log(), agent.status());
-        assert!(!diagnostics.contains("sesame") && !diagnostics.contains(BASIC), "{diagnostics}");
+        assert!(!diagnostics.contains("sesame") && !diagnostics.contains(BASIC_CREDENTIALS), "{diagnostics}");
     }
 }
 
 #[test]
-fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
+fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
     for (kind, without_login, wrong_login, forbidden, unreachable) in [
-        (Kind::Tinyproxy, "returned 407", "returned 401", "returned 403", "returned 500"),
-        (Kind::Squid, "returned 407", "returned 407", "returned 403", "returned 503"),
+        (ProxyProgram::Tinyproxy, "returned 407", "returned 401", "returned 403", "returned 500"),
+        (ProxyProgram::Squid, "returned 407", "returned 407", "returned 403", "returned 503"),
         (
-            Kind::Dante,
+            ProxyProgram::Dante,
             "requires a login",
             "rejected the login",
             "returned SOCKS code 2",
             "returned SOCKS code 5",
         ),
     ] {
-        let scratch = Scratch::new("halves");
+        let scratch = ScratchDir::new("halves");
         let edge = NodeFixture::new("edge");
-        let allowed = Port::free();
-        let other = Port::free();
+        let allowed = TestPort::reserve();
+        let other = TestPort::reserve();
         let proxy = RealProxy::start(kind, &[allowed.number()]);
 
-        let check = |key: &str, port: &Port, half: &str, response: &str, remedy: &str| {
-            let entry = edge.entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
+        let check = |key: &str, port: &TestPort, half: &str, response: &str, remedy: &str| {
+            let entry = edge.topology_entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
             let nodes = format!(
-                "brokers: {{ mq: {{ urls: ['stomp://{FAR}:{}'] }} }}\nagents:\n{entry}",
+                "brokers: {{ mq: {{ urls: ['stomp://{REMOTE_HOST}:{}'] }} }}\nagents:\n{entry}",
                 port.number()
             );
 
-            let report = checked(&topology(&scratch, "edge.yaml", &nodes));
+            let report = check_upstream(&write_topology(&scratch, "edge.yaml", &nodes));
             let parts = [
                 "FAULT",
                 &format!("the connection {half} the proxy {}", proxy.url()),
@@ -306,86 +322,102 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
             without_login,
             "set login and passcode_file for the proxy",
         );
-        let rule = if kind == Kind::Dante { "add a proxy rule" } else { "squid allows only 443" };
-        check(&proxy.key(), &other, "from", forbidden, rule);
-        check(&proxy.key(), &allowed, "from", unreachable, "on the proxy host");
+        let rule = if kind == ProxyProgram::Dante { "add a proxy rule" } else { "squid allows only 443" };
+        check(&proxy.topology_key(), &other, "from", forbidden, rule);
+        check(&proxy.topology_key(), &allowed, "from", unreachable, "on the proxy host");
 
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
-        check(&proxy.key(), &allowed, "to", wrong_login, "proxy.passcode; no restart is needed");
+        check(&proxy.topology_key(), &allowed, "to", wrong_login, "proxy.passcode; no restart is needed");
     }
 }
 
 /// The path is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
 #[test]
 fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
-    let scratch = Scratch::new("kinds");
-    let http = Port::free();
+    let scratch = ScratchDir::new("kinds");
+    let http = TestPort::reserve();
     let [dmz, edge] = ["dmz", "edge"].map(NodeFixture::new);
-    let database = Database::start(remote_write::Kind::Prometheus);
-    let broker = Broker::shared(broker::Kind::RabbitMq);
-    let ports = [dmz.stomp(), broker.address(), database.address()].map(|address| address.port());
-    let [tinyproxy, squid, dante] = KINDS.map(|kind| RealProxy::start(kind, &ports));
+    let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
+    let broker = BrokerServer::shared(broker::BrokerKind::RabbitMq);
+    let ports = [dmz.stomp_address(), broker.address(), database.address()].map(|address| address.port());
+    let [tinyproxy, squid, dante] = PROXY_PROGRAMS.map(|kind| RealProxy::start(kind, &ports));
 
-    let queue = format!("queue: {}\n", fresh_queue("proxies"));
-    let file =
-        topology(&scratch, "dmz.yaml", &format!("{queue}agents:\n{}", dmz.entry(&scratch, &["serve: true"])));
+    let queue = format!("queue: {}\n", unique_queue("proxies"));
+    let file = write_topology(
+        &scratch,
+        "dmz.yaml",
+        &format!("{queue}agents:\n{}", dmz.topology_entry(&scratch, &["serve: true"])),
+    );
     let _dmz = dmz.start(&file, &scratch);
 
-    let collect = format!("collect: {{ from: dmz, {} }}", tinyproxy.key());
+    let collect = format!("collect: {{ from: dmz, {} }}", tinyproxy.topology_key());
     let nodes = format!(
         "{queue}brokers:\n{}agents:\n{}{}consumers:\n  c:\n    from: mq\n    {}\n    listen: {{ http: '{}' }}
-    to: {{ url: 'prometheus+http://{FAR}:{}', {} }}\n",
-        broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch))
-            .replace("127.0.0.1", FAR),
-        far_agent("dmz", "stomp", ports[0], "serve: true"),
-        edge.entry(&scratch, &[&collect, &format!("forward: {{ to: mq, {} }}", squid.key())]),
-        dante.key(),
+    to: {{ url: 'prometheus+http://{REMOTE_HOST}:{}', {} }}\n",
+        broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch))
+            .replace("127.0.0.1", REMOTE_HOST),
+        remote_agent_entry("dmz", "stomp", ports[0], "serve: true"),
+        edge.topology_entry(
+            &scratch,
+            &[&collect, &format!("forward: {{ to: mq, {} }}", squid.topology_key())]
+        ),
+        dante.topology_key(),
         http.address(),
         ports[2],
-        squid.key(),
+        squid.topology_key(),
     );
-    let file = topology(&scratch, "mesh.yaml", &nodes);
-    let _nodes = (edge.start(&file, &scratch), Packetboat::consumer("c", &file, http.address(), &scratch));
+    let file = write_topology(&scratch, "mesh.yaml", &nodes);
+    let _nodes = (
+        edge.start(&file, &scratch),
+        PacketboatProcess::start_consumer("c", &file, http.address(), &scratch),
+    );
 
     send_samples(&dmz, 0..100);
-    stored(&database, 100);
+    wait_for_series(&database, 100);
 }
 
 fn send_samples(agent: &NodeFixture, numbers: std::ops::Range<usize>) {
     let now = tests::points::now_seconds();
     let lines: String = numbers.map(|number| format!("series_{number} 1 {now}\n")).collect();
-    TcpStream::connect(agent.graphite()).unwrap().write_all(lines.as_bytes()).unwrap();
+    TcpStream::connect(agent.graphite_address()).unwrap().write_all(lines.as_bytes()).unwrap();
 }
 
-fn stored(database: &Database, series: usize) {
-    until(LIMIT, "all series", || {
+fn wait_for_series(database: &DatabaseServer, series: usize) {
+    poll_until(WAIT_TIMEOUT, "all series", || {
         let count = database.samples().keys().filter(|name| name.starts_with("series_")).count();
-        when(count == series, count)
+        ok_if(count == series, count)
     });
 }
 
 /// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
 #[test]
-fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
-    let scratch = Scratch::new("refusal");
+fn a_rejection_by_the_proxy_is_not_blamed_on_a_batch() {
+    let scratch = ScratchDir::new("refusal");
     let edge = NodeFixture::new("edge");
-    let database = Database::start(remote_write::Kind::Prometheus);
+    let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
     let port = database.address().port();
-    let mut proxy = RealProxy::start(Kind::Tinyproxy, &[port]);
+    let mut proxy = RealProxy::start(ProxyProgram::Tinyproxy, &[port]);
 
-    let link = format!("forward: {{ name: db, to: 'prometheus+http://{FAR}:{port}', {} }}", proxy.key());
-    let file = topology(&scratch, "edge.yaml", &format!("agents:\n{}", edge.entry(&scratch, &[&link])));
+    let link = format!(
+        "forward: {{ name: db, to: 'prometheus+http://{REMOTE_HOST}:{port}', {} }}",
+        proxy.topology_key()
+    );
+    let file = write_topology(
+        &scratch,
+        "edge.yaml",
+        &format!("agents:\n{}", edge.topology_entry(&scratch, &[&link])),
+    );
     let agent = edge.start(&file, &scratch);
 
     send_samples(&edge, 0..10);
-    stored(&database, 10);
-    drained(&agent, "db");
+    wait_for_series(&database, 10);
+    wait_for_empty_backlog(&agent, "db");
 
     proxy.scratch.write("proxy.passcode", "wrong-sesame");
     proxy.process.kill();
     proxy.start_again();
     send_samples(&edge, 10..20);
-    fails_with(&agent, "the proxy returned 401");
+    wait_for_link_error(&agent, "the proxy returned 401");
 
     let link = agent.link_status("db");
     assert_eq!(
@@ -395,25 +427,25 @@ fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
     );
 
     proxy.scratch.write("proxy.passcode", PASSCODE);
-    stored(&database, 20);
+    wait_for_series(&database, 20);
 }
 
 #[test]
 fn the_environment_names_no_proxy() {
-    let scratch = Scratch::new("environment");
-    let sink = Sink::alone();
-    let unused = Port::free();
+    let scratch = ScratchDir::new("environment");
+    let sink = MockGraphite::standalone();
+    let unused = TestPort::reserve();
     let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
-    let database = Database::start(remote_write::Kind::Prometheus);
+    let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
 
     let links =
         format!("forward: [{{ to: hub }}, {{ name: db, to: 'prometheus+http://{}' }}]", database.address());
     let nodes = format!(
         "agents:\n{}{}",
-        hub.entry(&scratch, &[&to_graphite(&sink)]),
-        edge.entry(&scratch, &[&links])
+        hub.topology_entry(&scratch, &[&forward_to_sink(&sink)]),
+        edge.topology_entry(&scratch, &[&links])
     );
-    let file = topology(&scratch, "mesh.yaml", &nodes);
+    let file = write_topology(&scratch, "mesh.yaml", &nodes);
     let listener = unused.listen();
 
     let names = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "https_proxy", "http_proxy", "all_proxy"];
@@ -422,12 +454,15 @@ fn the_environment_names_no_proxy() {
         ["env", "NO_PROXY=", "no_proxy="].into_iter().chain(variables.iter().map(String::as_str)).collect();
 
     let _hub = hub.start(&file, &scratch);
-    let mut agent = Packetboat::start(&["agent", "edge"], &file, edge.http(), &scratch, &wrapper);
-    agent.ready();
+    let mut agent =
+        PacketboatProcess::spawn(&["agent", "edge"], &file, edge.http_address(), &scratch, &wrapper);
+    agent.wait_until_ready();
 
     send_samples(&edge, 0..10);
-    stored(&database, 10);
-    until(LIMIT, "the metrics at the hub", || when(sink.ledger().lines() >= 10, sink.ledger().lines()));
+    wait_for_series(&database, 10);
+    poll_until(WAIT_TIMEOUT, "the metrics at the hub", || {
+        ok_if(sink.ledger().line_count() >= 10, sink.ledger().line_count())
+    });
 
     listener.set_nonblocking(true).unwrap();
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -436,13 +471,13 @@ fn the_environment_names_no_proxy() {
 /// Shows why the topology does not allow a proxy in front of Graphite. The receiver reads nothing, and a second
 /// connection to it stays open throughout. Without a proxy, the sender would get either no response or a reset.
 #[test]
-fn each_proxy_answers_a_half_close_with_a_fin_over_unread_lines() {
-    for kind in KINDS {
-        let port = Port::free();
+fn each_proxy_responds_to_a_half_close_with_a_fin_despite_unread_lines() {
+    for kind in PROXY_PROGRAMS {
+        let port = TestPort::reserve();
         let receiver = port.listen();
         let proxy = RealProxy::start(kind, &[port.number()]);
-        let _witness = (proxy.tunnel(port.number()), receiver.accept().unwrap());
-        let mut sender = proxy.tunnel(port.number());
+        let _witness = (proxy.open_tunnel(port.number()), receiver.accept().unwrap());
+        let mut sender = proxy.open_tunnel(port.number());
         let (unread, _) = receiver.accept().unwrap();
 
         sender.write_all(b"a.b 1 1\n").unwrap();
@@ -450,7 +485,7 @@ fn each_proxy_answers_a_half_close_with_a_fin_over_unread_lines() {
         sender.shutdown(Shutdown::Write).unwrap();
 
         // dante waits for the receiver, and then passes its reset on as a FIN.
-        if kind == Kind::Dante {
+        if kind == ProxyProgram::Dante {
             drop(unread);
         }
         assert_eq!(sender.read(&mut [0]).map_err(|error| error.kind()), Ok(0), "{kind:?}");

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use tests::clients::senders;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::packetboat::{Packetboat, command};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::servers::carbon::Carbon;
-use tests::wait::{until, when};
+use tests::ports::TestPort;
+use tests::servers::carbon::CarbonCache;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Sends the messages in its second argument, half-closes the stream, and prints how the agent responded.
-const SENDER: &str = "
+const SENDER_SCRIPT: &str = "
 import decimal, pickle, socket, struct, sys
 def message(metrics, protocol=2):
     data = pickle.dumps(metrics, protocol)
@@ -32,17 +32,17 @@ with socket.create_connection(('127.0.0.1', int(sys.argv[1]))) as agent:
 
 /// An agent in front of a Graphite. Fields are dropped in order.
 struct PickleAgent {
-    edge: Packetboat,
-    pickle: Port,
-    carbon: Carbon,
+    edge: PacketboatProcess,
+    pickle: TestPort,
+    carbon: CarbonCache,
     deployment: Deployment,
 }
 
 impl PickleAgent {
     fn start(name: &str) -> Self {
         let deployment = Deployment::new(name, &["edge"]);
-        let carbon = Carbon::start();
-        let pickle = Port::free();
+        let carbon = CarbonCache::start();
+        let pickle = TestPort::reserve();
 
         let entry = deployment.agent_entry("edge").listen("pickle", pickle.address());
         let forward = forward_to_graphite("graphite", carbon.address());
@@ -51,22 +51,23 @@ impl PickleAgent {
         Self { edge: deployment.start_agent("edge", &topology), pickle, carbon, deployment }
     }
 
-    fn arrives(&self, name: &str, time: i64, value: f64) {
-        until(LIMIT, name, || {
+    fn wait_for_value(&self, name: &str, time: i64, value: f64) {
+        poll_until(WAIT_TIMEOUT, name, || {
             let actual = self.carbon.whisper().value(name, time);
-            when(actual == Some(value), format!("{actual:?}"))
+            ok_if(actual == Some(value), format!("{actual:?}"))
         });
     }
 
-    fn logs(&self, text: &str) {
-        until(LIMIT, text, || when(self.edge.log().contains(text), self.edge.log()));
+    fn wait_for_log(&self, text: &str) {
+        poll_until(WAIT_TIMEOUT, text, || ok_if(self.edge.log().contains(text), self.edge.log()));
     }
 }
 
 /// Sends `messages`, a Python expression.
-fn send(to: SocketAddr, messages: &str) -> String {
-    let output =
-        Command::new("/usr/bin/python3").args(["-c", SENDER, &to.port().to_string(), messages]).output();
+fn send_pickles(to: SocketAddr, messages: &str) -> String {
+    let output = Command::new("/usr/bin/python3")
+        .args(["-c", SENDER_SCRIPT, &to.port().to_string(), messages])
+        .output();
     let output = output.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
@@ -75,24 +76,26 @@ fn send(to: SocketAddr, messages: &str) -> String {
 #[test]
 fn carbon_relay_sends_with_its_default_protocol() {
     let fixture = PickleAgent::start("pickle-relay");
-    let port = Port::free();
+    let port = TestPort::reserve();
     let now = now_seconds();
     let settings =
         format!("RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\n", fixture.pickle.address());
-    let _relay = senders::carbon_relay(&settings, &port, fixture.deployment.scratch());
+    let _relay = senders::start_carbon_relay(&settings, &port, fixture.deployment.scratch());
 
     // The relay drops what exceeds its queue of 1,000.
     let lines: String = (0..900)
         .map(|number| format!("relayed.{} {number}.5 {}\n", number % 10, now - number / 10))
         .collect();
-    until(LIMIT, "carbon-relay", || TcpStream::connect(port.address())).write_all(lines.as_bytes()).unwrap();
+    poll_until(WAIT_TIMEOUT, "carbon-relay", || TcpStream::connect(port.address()))
+        .write_all(lines.as_bytes())
+        .unwrap();
 
     for number in (0..900).step_by(37) {
-        fixture.arrives(&format!("relayed.{}", number % 10), now - number / 10, number as f64 + 0.5);
+        fixture.wait_for_value(&format!("relayed.{}", number % 10), now - number / 10, number as f64 + 0.5);
     }
-    until(LIMIT, "all metrics", || {
+    poll_until(WAIT_TIMEOUT, "all metrics", || {
         let accepted = fixture.edge.metrics().get("packetboat_accepted_metrics_total{input=\"pickle\"}");
-        when(accepted >= Some(900.0), format!("{accepted:?}"))
+        ok_if(accepted >= Some(900.0), format!("{accepted:?}"))
     });
 }
 
@@ -119,13 +122,13 @@ fn each_protocol_of_python_is_read() {
         "[message(metrics, p) for p in range(6) for metrics in (\
          [(f'p{{p}}.v{{n}}', ({now}, value)) for n, value in enumerate([{list}])] * 2, [[f'p{{p}}.é€', [{now}.25, 1]]])]"
     );
-    assert_eq!(send(fixture.pickle.address(), &messages), "receipt");
+    assert_eq!(send_pickles(fixture.pickle.address(), &messages), "receipt");
 
     for protocol in 0..6 {
         for (number, (_, value)) in values.iter().enumerate() {
-            fixture.arrives(&format!("p{protocol}.v{number}"), now, *value);
+            fixture.wait_for_value(&format!("p{protocol}.v{number}"), now, *value);
         }
-        fixture.arrives(&format!("p{protocol}.é€"), now, 1.0);
+        fixture.wait_for_value(&format!("p{protocol}.é€"), now, 1.0);
     }
 }
 
@@ -137,16 +140,19 @@ fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection(
     let valid_metric = |name: &str| format!("('{name}', ({now}, 1))");
 
     let invalid_metrics = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
-    assert_eq!(send(port, &format!("[message([{invalid_metrics}, {}])]", valid_metric("beside"))), "receipt");
-    fixture.arrives("beside", now, 1.0);
+    assert_eq!(
+        send_pickles(port, &format!("[message([{invalid_metrics}, {}])]", valid_metric("beside"))),
+        "receipt"
+    );
+    fixture.wait_for_value("beside", now, 1.0);
     assert_eq!(fixture.edge.metrics().sum("packetboat_rejected_metrics_total"), Some(3.0));
 
     let object = format!("message([('object', ({now}, decimal.Decimal(1)))])");
-    assert_eq!(send(port, &format!("[{object}, message([{}])]", valid_metric("after"))), "receipt");
-    fixture.arrives("after", now, 1.0);
+    assert_eq!(send_pickles(port, &format!("[{object}, message([{}])]", valid_metric("after"))), "receipt");
+    fixture.wait_for_value("after", now, 1.0);
 
     let spool = fixture.deployment.path("edge");
-    let dead_letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
+    let dead_letters = run_packetboat(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
     assert!(
         String::from_utf8_lossy(&dead_letters.stdout).contains("unsupported pickle opcode 0x63"),
         "{dead_letters:?}"
@@ -157,16 +163,16 @@ fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection(
         "b'line 1\\n'".into(),
         "b'\\0\\x10\\0\\1'".into(),
     ] {
-        assert_eq!(send(port, &format!("[{bad_stream}]")), "reset", "{bad_stream}");
+        assert_eq!(send_pickles(port, &format!("[{bad_stream}]")), "reset", "{bad_stream}");
     }
 
     assert_eq!(
-        send(
-            fixture.deployment.node("edge").graphite(),
+        send_pickles(
+            fixture.deployment.node("edge").graphite_address(),
             &format!("[message([{}])]", valid_metric("wrong_port"))
         ),
         "reset"
     );
-    fixture.logs(&format!("send to port {} (listen.pickle)", port.port()));
+    fixture.wait_for_log(&format!("send to port {} (listen.pickle)", port.port()));
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(2.0));
 }

@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use tests::deployment::node::NodeFixture;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::faults::proxy::Proxy;
-use tests::packetboat::Packetboat;
-use tests::ports::Port;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::servers::broker::{self, Broker, Kind, fresh_queue};
-use tests::servers::carbon::Carbon;
-use tests::servers::munin::MuninNode;
-use tests::wait::{until, when};
+use tests::faults::proxy::FaultProxy;
+use tests::packetboat::PacketboatProcess;
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{self, BrokerKind, BrokerServer, unique_queue};
+use tests::servers::carbon::CarbonCache;
+use tests::servers::munin::MuninNodeServer;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const NODES: usize = 5;
 const PLUGINS: usize = 20;
 const FIELDS: usize = 100;
 
 /// A plugin whose fields have the values `base`, `base + 1` and so on. Like many plugins, it prints the values along
 /// with its configuration.
-fn plugin(number: usize, base: usize) -> (String, String) {
+fn munin_plugin(number: usize, base: usize) -> (String, String) {
     let script = format!(
         "echo graph_category load\nfor field in $(seq 0 {}); do echo \"f$field.label f\"; echo \"f$field.value $(({base} + field))\"; done",
         FIELDS - 1
@@ -32,7 +32,7 @@ fn plugin(number: usize, base: usize) -> (String, String) {
 }
 
 /// A port that accepts connections, sends `greeting`, and then stays silent.
-fn says_only(greeting: &'static [u8]) -> SocketAddr {
+fn start_stalling_server(greeting: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -51,59 +51,60 @@ fn says_only(greeting: &'static [u8]) -> SocketAddr {
 fn the_metrics_of_munin_nodes_arrive_in_whisper() {
     let node = |node: usize| {
         let plugins: Vec<_> =
-            (0..PLUGINS).map(|number| plugin(number, node * 10_000 + number * 100)).collect();
-        MuninNode::start(&format!("web{node}.example.net"), &plugins)
+            (0..PLUGINS).map(|number| munin_plugin(number, node * 10_000 + number * 100)).collect();
+        MuninNodeServer::start(&format!("web{node}.example.net"), &plugins)
     };
-    let nodes: Vec<MuninNode> = (0..NODES).map(node).collect();
-    let hung = says_only(b"");
-    let garbage = says_only(b"\0\xffgarbage\n");
-    let addresses = nodes.iter().map(MuninNode::address).chain([hung, garbage]);
+    let nodes: Vec<MuninNodeServer> = (0..NODES).map(node).collect();
+    let hung = start_stalling_server(b"");
+    let garbage = start_stalling_server(b"\0\xffgarbage\n");
+    let addresses = nodes.iter().map(MuninNodeServer::address).chain([hung, garbage]);
     let addresses: Vec<String> = addresses.map(|address| format!("\"{address}\"")).collect();
 
-    let scratch = Scratch::new("munin-way");
-    let carbon = Carbon::start();
-    let broker = Broker::shared(Kind::RabbitMq);
+    let scratch = ScratchDir::new("munin-way");
+    let carbon = CarbonCache::start();
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let agent = NodeFixture::new("edge");
-    let consumer_port = Port::free();
+    let consumer_port = TestPort::reserve();
 
-    let passcode = broker::passcode_file(&scratch);
+    let passcode = broker::write_passcode_file(&scratch);
     let poll = format!("poll: {{ munin: [{}], every: 1h }}", addresses.join(", "));
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  graphite:\n    from: mq\n    \
          graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-        fresh_queue("munin"),
+        unique_queue("munin"),
         broker::topology_entry("mq", broker.address(), &passcode),
-        agent.entry(&scratch, &["forward: { to: mq }", &poll]),
+        agent.topology_entry(&scratch, &["forward: { to: mq }", &poll]),
         carbon.address(),
         consumer_port.address(),
     );
     let topology = scratch.write("topology.yaml", &text);
 
-    let _consumer = Packetboat::consumer("graphite", &topology, consumer_port.address(), &scratch);
+    let _consumer =
+        PacketboatProcess::start_consumer("graphite", &topology, consumer_port.address(), &scratch);
     let edge = agent.start(&topology, &scratch);
 
-    until(LIMIT, "every value in whisper", || {
+    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
         let mut missing = Vec::new();
         for (node, plugin) in (0..NODES).flat_map(|node| (0..PLUGINS).map(move |plugin| (node, plugin))) {
             for field in 0..FIELDS {
                 let name = format!("servers.web{node}_example_net.load.plugin{plugin}.f{field}");
                 let expected = (node * 10_000 + plugin * 100 + field) as f64;
-                if carbon.whisper().first(&name).map(|(_, value)| value) != Some(expected) {
+                if carbon.whisper().first_point(&name).map(|(_, value)| value) != Some(expected) {
                     missing.push(name);
                 }
             }
         }
-        when(missing.is_empty(), format!("{} missing, such as {:?}", missing.len(), missing.first()))
+        ok_if(missing.is_empty(), format!("{} missing, such as {:?}", missing.len(), missing.first()))
     });
 
     let up = |address: SocketAddr| edge.metrics().get(&format!("packetboat_poll_up{{target=\"{address}\"}}"));
     assert!(nodes.iter().all(|node| up(node.address()) == Some(1.0)));
 
-    until(LIMIT, "a problem for each bad node", || {
+    poll_until(WAIT_TIMEOUT, "a problem for each bad node", || {
         let problems = edge.status()["problems"].to_string();
         let has_both_causes =
             problems.contains("no response within") && problems.contains("not a munin-node");
-        when(
+        ok_if(
             has_both_causes && [hung, garbage].iter().all(|bad| problems.contains(&bad.to_string())),
             problems,
         )
@@ -116,71 +117,75 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
 fn the_history_of_munin_async_leaves_no_gap() {
     let script = "[ \"$1\" = config ] && echo now.label now || echo now.value $(date +%s)";
     let clock = ("clock".to_owned(), script.to_owned());
-    let node = MuninNode::start("db1", &[clock]);
-    let history = node.history();
+    let node = MuninNodeServer::start("db1", &[clock]);
+    let history = node.start_munin_async();
 
     let deployment = Deployment::new("munin-history", &["edge"]);
-    let carbon = Carbon::start();
+    let carbon = CarbonCache::start();
     let forward = forward_to_graphite("graphite", carbon.address());
     let poll = format!("poll: {{ munin: \"{}\", every: 10s }}", history.address());
     let topology = deployment.topology().agent("edge", &[&forward, &poll]).write();
 
     let mut previous_rounds = 0;
     for _ in 0..2 {
-        until(LIMIT, "five rounds without an agent", || {
-            let rounds = history.times().len();
-            when(rounds >= previous_rounds + 5, rounds)
+        poll_until(WAIT_TIMEOUT, "five rounds without an agent", || {
+            let rounds = history.poll_times().len();
+            ok_if(rounds >= previous_rounds + 5, rounds)
         });
 
-        let times = history.times();
+        let times = history.poll_times();
         let mut edge = deployment.start_agent("edge", &topology);
-        until(LIMIT, "every round in whisper", || {
+        poll_until(WAIT_TIMEOUT, "every round in whisper", || {
             let value = |time: &i64| carbon.whisper().value("servers.db1.other.clock.now", *time);
             // The plugin runs a moment after the round has begun.
             let is_stored =
                 |time: &i64| value(time).is_some_and(|value| (0.0..5.0).contains(&(value - *time as f64)));
             let missing: Vec<_> = times.iter().filter(|time| !is_stored(time)).collect();
-            when(missing.is_empty(), format!("{missing:?} of {times:?}"))
+            ok_if(missing.is_empty(), format!("{missing:?} of {times:?}"))
         });
 
-        previous_rounds = history.times().len();
-        edge.terminate(LIMIT);
+        previous_rounds = history.poll_times().len();
+        edge.terminate(WAIT_TIMEOUT);
     }
 }
 
 /// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
 #[test]
 fn the_metrics_of_an_exporter_wait_for_graphite() {
-    let scratch = Scratch::new("exporter");
-    let carbon = Carbon::start();
+    let scratch = ScratchDir::new("exporter");
+    let carbon = CarbonCache::start();
     let agent = NodeFixture::new("edge");
-    let port = Port::free();
-    let proxy = Proxy::before(carbon.address());
+    let port = TestPort::reserve();
+    let proxy = FaultProxy::new(carbon.address());
 
-    let mut exporter = Process::command("prometheus-node-exporter");
+    let mut exporter = ChildProcess::command("prometheus-node-exporter");
     exporter.args(["--collector.disable-defaults", "--collector.time", "--collector.uname"]);
     exporter.arg(format!("--web.listen-address={}", port.address()));
-    let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
-    until(LIMIT, "node_exporter to listen", || std::net::TcpStream::connect(port.address()));
+    let _exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    poll_until(WAIT_TIMEOUT, "node_exporter to listen", || std::net::TcpStream::connect(port.address()));
 
-    proxy.cut();
+    proxy.disconnect();
     let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", proxy.address());
     let name = "x.{metric}.{sysname}.{host}.{labels}";
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, name: \"{name}\" }}", port.address());
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
+    let text = format!(
+        "mesh: test\nself_metrics: off\nagents:\n{}",
+        agent.topology_entry(&scratch, &[&forward, &poll])
+    );
     let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
 
     let accepted_count =
         || edge.metrics().get("packetboat_accepted_metrics_total{input=\"prometheus\"}").unwrap_or(0.0);
-    until(LIMIT, "the first scrape", || when(accepted_count() > 3.0, accepted_count()));
+    poll_until(WAIT_TIMEOUT, "the first scrape", || ok_if(accepted_count() > 3.0, accepted_count()));
     let first = accepted_count();
-    until(LIMIT, "the second scrape", || when(accepted_count() >= 2.0 * first, accepted_count()));
+    poll_until(WAIT_TIMEOUT, "the second scrape", || {
+        ok_if(accepted_count() >= 2.0 * first, accepted_count())
+    });
     proxy.restore();
 
     let whisper = carbon.whisper();
-    until(LIMIT, "both scrapes in whisper", || {
-        let Some((time, _)) = whisper.first("x.node_time_seconds.127_0_0_1") else {
+    poll_until(WAIT_TIMEOUT, "both scrapes in whisper", || {
+        let Some((time, _)) = whisper.first_point("x.node_time_seconds.127_0_0_1") else {
             return Err("none".to_owned());
         };
         let values = (time..time + 20).filter_map(|timestamp| {
@@ -189,13 +194,13 @@ fn the_metrics_of_an_exporter_wait_for_graphite() {
         let values: Vec<(i64, f64)> = values.collect();
         let are_right =
             values.iter().all(|(timestamp, value)| (0.0..5.0).contains(&(value - *timestamp as f64)));
-        when(values.len() >= 2 && are_right, format!("{values:?}"))
+        ok_if(values.len() >= 2 && are_right, format!("{values:?}"))
     });
 
-    until(LIMIT, "the other metrics", || {
-        let up = whisper.first("x.up.127_0_0_1").map(|(_, value)| value);
+    poll_until(WAIT_TIMEOUT, "the other metrics", || {
+        let up = whisper.first_point("x.up.127_0_0_1").map(|(_, value)| value);
         // The remaining labels become additional name segments.
-        let has_uname = whisper.file("x.node_uname_info.Linux").with_extension("").is_dir();
-        when(up == Some(1.0) && has_uname, format!("up: {up:?}, uname: {has_uname}"))
+        let has_uname = whisper.metric_path("x.node_uname_info.Linux").with_extension("").is_dir();
+        ok_if(up == Some(1.0) && has_uname, format!("up: {up:?}, uname: {has_uname}"))
     });
 }

@@ -4,37 +4,37 @@
 
 use std::time::Duration;
 
-use tests::clients::load::plaintext_across;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Cluster, failover_entry, fresh_queue, passcode_file};
+use tests::clients::load::send_plaintext_across_fault;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{RabbitMqCluster, failover_entry, unique_queue, write_passcode_file};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const NODES: usize = 3;
 const POINTS: usize = 20_000;
 /// Maximum number of lines in flight: 4 MiB of bodies, with bulky lines of about 1 kB.
-const WINDOW_LINES_MAX: u64 = 4_500;
+const MAX_WINDOW_LINES: u64 = 4_500;
 
 #[test]
 fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
-    let mut cluster = Cluster::start(NODES);
-    let scratch = Scratch::new("quorum");
-    let sink = Sink::alone();
+    let mut cluster = RabbitMqCluster::start(NODES);
+    let scratch = ScratchDir::new("quorum");
+    let sink = MockGraphite::standalone();
     let us_fixture = NodeFixture::new("us");
     let eu_fixture = NodeFixture::new("eu");
-    let queue = fresh_queue("quorum");
+    let queue = unique_queue("quorum");
 
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, subscribe: {{ x-queue-type: \
          quorum }} }}\nagents:\n{}{}",
-        failover_entry("hub", &cluster.addresses(), &passcode_file(&scratch)),
-        us_fixture.entry(&scratch, &["forward: { to: hub }"]),
-        eu_fixture.entry(
+        failover_entry("hub", &cluster.addresses(), &write_passcode_file(&scratch)),
+        us_fixture.topology_entry(&scratch, &["forward: { to: hub }"]),
+        eu_fixture.topology_entry(
             &scratch,
             &["collect: [hub]", &format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address())]
         ),
@@ -47,32 +47,33 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
     // Each round kills the node that serves, so the agents move down the list. The full form goes through it
     // twice.
     for round in 0..short_or_full(1, 2 * NODES) {
-        let points = Points::bulky(&format!("quorum.r{round}"), 200, POINTS);
+        let points = TestPoints::bulky(&format!("quorum.r{round}"), 200, POINTS);
         let failed_node = round % NODES;
-        let accepted_before = accepted(&eu);
-        plaintext_across(us_fixture.graphite(), &points, || {
-            until(LIMIT, "some lines on the other side", || {
-                let new_lines = accepted(&eu) - accepted_before;
-                when(new_lines >= f64::from(2_000), new_lines)
+        let accepted_before = accepted_metrics(&eu);
+        send_plaintext_across_fault(us_fixture.graphite_address(), &points, || {
+            poll_until(WAIT_TIMEOUT, "some lines on the other side", || {
+                let new_lines = accepted_metrics(&eu) - accepted_before;
+                ok_if(new_lines >= f64::from(2_000), new_lines)
             });
             cluster.kill(failed_node);
         })
         .unwrap();
 
-        drained(&us, "hub");
-        until(LIMIT, "all points at the sink", || {
+        wait_for_empty_backlog(&us, "hub");
+        poll_until(WAIT_TIMEOUT, "all points at the sink", || {
             let missing = sink.ledger().compare(&points, points.all()).missing.len();
-            when(missing == 0, missing)
+            ok_if(missing == 0, missing)
         });
 
-        let queues = cluster.control((failed_node + 1) % NODES, &["list_queues", "name", "type", "--quiet"]);
+        let queues =
+            cluster.rabbitmqctl((failed_node + 1) % NODES, &["list_queues", "name", "type", "--quiet"]);
         let name = queue.trim_start_matches("/queue/");
         assert!(queues.lines().any(|line| line.starts_with(name) && line.ends_with("quorum")), "{queues}");
 
-        drained(&eu, "sink");
+        wait_for_empty_backlog(&eu, "sink");
         let comparison = sink.ledger().compare(&points, points.all());
         assert_eq!(comparison.altered, [0; 0]);
-        assert!(comparison.duplicates <= WINDOW_LINES_MAX, "{}", comparison.duplicates);
+        assert!(comparison.duplicates <= MAX_WINDOW_LINES, "{}", comparison.duplicates);
 
         cluster.restart(failed_node);
     }
@@ -81,10 +82,10 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
         let reconnects = agent.metrics().sum("packetboat_link_reconnects_total");
         assert!(reconnects >= Some(1.0), "{reconnects:?}");
     }
-    assert!(us.terminate(LIMIT).success());
-    assert!(eu.terminate(LIMIT).success());
+    assert!(us.terminate(WAIT_TIMEOUT).success());
+    assert!(eu.terminate(WAIT_TIMEOUT).success());
 }
 
-fn accepted(agent: &Packetboat) -> f64 {
+fn accepted_metrics(agent: &PacketboatProcess) -> f64 {
     agent.metrics().sum("packetboat_accepted_metrics_total").unwrap_or_default()
 }

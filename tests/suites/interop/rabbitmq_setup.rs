@@ -2,48 +2,49 @@
 
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
+use tests::clients::load::send_plaintext;
 use tests::deployment::node::NodeFixture;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{binary, command};
-use tests::points::Points;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::servers::broker::{self, Broker, Kind};
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{binary_path, run_packetboat};
+use tests::points::TestPoints;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{self, BrokerKind, BrokerServer};
+use tests::wait::{ok_if, poll_until};
 
-use tests::manual::{Page, commands};
+use tests::manual::{ManualPage, parse_shell_script};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
-    let recipe = Page::of_manual("brokers.md").section("Set up RabbitMQ").blocks();
+    let recipe = ManualPage::from_docs("brokers.md").section("Set up RabbitMQ").code_blocks();
     // The second block is for RabbitMQ 4 only.
-    for (kind, blocks) in [(Kind::RabbitMq, &recipe[..1]), (Kind::RabbitMq4, &recipe[..])] {
-        let mut broker = Broker::start(kind);
-        broker.control(&["delete_user", broker::LOGIN]);
+    for (kind, blocks) in [(BrokerKind::RabbitMq, &recipe[..1]), (BrokerKind::RabbitMq4, &recipe[..])] {
+        let mut broker = BrokerServer::start(kind);
+        broker.rabbitmqctl(&["delete_user", broker::LOGIN]);
 
-        let command_lines =
-            blocks.iter().flat_map(|block| commands(&block.text.replace("sea-mail", broker::PASSCODE)));
+        let command_lines = blocks
+            .iter()
+            .flat_map(|block| parse_shell_script(&block.text.replace("sea-mail", broker::PASSCODE)));
         for words in
             command_lines.filter(|words| words.first().is_some_and(|program| program == "rabbitmqctl"))
         {
-            broker.control(&words[1..].iter().map(String::as_str).collect::<Vec<_>>());
+            broker.rabbitmqctl(&words[1..].iter().map(String::as_str).collect::<Vec<_>>());
         }
 
-        carries_a_metric(&broker);
+        assert_delivers_a_metric(&broker);
     }
 }
 
-fn carries_a_metric(broker: &Broker) {
-    let scratch = Scratch::new("recipe");
+fn assert_delivers_a_metric(broker: &BrokerServer) {
+    let scratch = ScratchDir::new("recipe");
     let edge = NodeFixture::new("edge");
-    let sink = Sink::alone();
+    let sink = MockGraphite::standalone();
 
-    let mq = broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch));
-    let agent = edge.entry(&scratch, &["forward: mq"]);
+    let mq = broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch));
+    let agent = edge.topology_entry(&scratch, &["forward: mq"]);
     let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());
     scratch.write(
         "topology.yaml",
@@ -51,17 +52,17 @@ fn carries_a_metric(broker: &Broker) {
     );
 
     let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
-        let mut command = Process::command(binary());
+        let mut command = ChildProcess::command(binary_path());
         command.args(node.split(' ')).args(["-t", "topology.yaml"]).current_dir(scratch.path());
-        Process::spawn(node, &mut command, &scratch.path().join("nodes.log"))
+        ChildProcess::spawn(node, &mut command, &scratch.path().join("nodes.log"))
     });
 
-    let points = Points::new("recipe", 1, 1);
-    until(LIMIT, "the agent", || plaintext(edge.graphite(), &points, points.all()));
+    let points = TestPoints::new("recipe", 1, 1);
+    poll_until(WAIT_TIMEOUT, "the agent", || send_plaintext(edge.graphite_address(), &points, points.all()));
     let missing = || sink.ledger().compare(&points, points.all()).missing.len();
-    until(LIMIT, "the metric behind the broker", || when(missing() == 0, "it is missing"));
+    poll_until(WAIT_TIMEOUT, "the metric behind the broker", || ok_if(missing() == 0, "it is missing"));
 
     // A drain succeeds only after the consumer's acknowledgement.
-    let drain = command(&["drain", "--dir", &scratch.path().join("edge").display().to_string()]);
+    let drain = run_packetboat(&["drain", "--dir", &scratch.path().join("edge").display().to_string()]);
     assert!(drain.status.success(), "{drain:?}");
 }

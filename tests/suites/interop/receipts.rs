@@ -6,170 +6,171 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::clients::load::plaintext;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
-use tests::servers::remote_write::{self, Database};
+use tests::clients::load::send_plaintext;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::remote_write::{self, DatabaseServer};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Metrics per step. They fill many batches, so that both consumers get some.
-const STEP: usize = 20_000;
+const METRICS_PER_STEP: usize = 20_000;
 const NAMES: usize = 500;
 
 #[test]
 fn metrics_arrive_over_rabbitmq() {
-    every_metric_arrives(Kind::RabbitMq);
+    assert_every_metric_arrives(BrokerKind::RabbitMq);
 }
 
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn metrics_arrive_over_rabbitmq4() {
-    every_metric_arrives(Kind::RabbitMq4);
+    assert_every_metric_arrives(BrokerKind::RabbitMq4);
 }
 
 #[test]
 fn metrics_arrive_over_activemq() {
-    every_metric_arrives(Kind::ActiveMq);
+    assert_every_metric_arrives(BrokerKind::ActiveMq);
 }
 
 #[test]
 #[cfg_attr(without = "artemis", ignore)]
 fn metrics_arrive_over_artemis() {
-    every_metric_arrives(Kind::Artemis);
+    assert_every_metric_arrives(BrokerKind::Artemis);
 }
 
-fn every_metric_arrives(kind: Kind) {
-    let mut chain = Chain::over(kind);
-    the_consumers_are_away(&mut chain);
-    two_consumers_share_the_work(&mut chain);
-    the_queue_is_deleted_and_made_anew(&mut chain);
-    if kind == Kind::RabbitMq {
-        the_queue_is_deleted_under_load(&mut chain);
-        a_quorum_queue_replaces_the_classic_one(&mut chain);
+fn assert_every_metric_arrives(kind: BrokerKind) {
+    let mut chain = BrokerPipeline::start(kind);
+    check_consumer_outage(&mut chain);
+    check_competing_consumers(&mut chain);
+    check_queue_recreation(&mut chain);
+    if kind == BrokerKind::RabbitMq {
+        check_queue_deletion_under_load(&mut chain);
+        check_quorum_queue_migration(&mut chain);
     }
-    the_broker_restarts(&mut chain);
-    the_database_fails(&mut chain);
+    check_broker_restart(&mut chain);
+    check_database_failure(&mut chain);
 }
 
-fn the_consumers_are_away(chain: &mut Chain) {
-    chain.send();
-    chain.handed_over();
+fn check_consumer_outage(chain: &mut BrokerPipeline) {
+    chain.send_step();
+    chain.wait_for_broker_receipts();
     chain.start_consumers();
-    chain.all_arrived();
+    chain.wait_for_delivery();
 }
 
-fn two_consumers_share_the_work(chain: &mut Chain) {
-    let before = chain.delivered();
-    chain.send();
-    chain.all_arrived();
+fn check_competing_consumers(chain: &mut BrokerPipeline) {
+    let before = chain.delivered_per_consumer();
+    chain.send_step();
+    chain.wait_for_delivery();
 
-    until(LIMIT, "each metric at one consumer", || {
+    poll_until(WAIT_TIMEOUT, "each metric at one consumer", || {
         let shares: Vec<usize> =
-            chain.delivered().iter().zip(&before).map(|(now, before)| now - before).collect();
-        let is_shared = shares.iter().sum::<usize>() == STEP && shares.iter().all(|share| *share > 0);
-        when(is_shared, format!("{shares:?} of {STEP}"))
+            chain.delivered_per_consumer().iter().zip(&before).map(|(now, before)| now - before).collect();
+        let is_shared =
+            shares.iter().sum::<usize>() == METRICS_PER_STEP && shares.iter().all(|share| *share > 0);
+        ok_if(is_shared, format!("{shares:?} of {METRICS_PER_STEP}"))
     });
 }
 
 /// The link stays connected meanwhile. RabbitMQ before 4.4 confirms metrics although it has no queue.
-fn the_queue_is_deleted_and_made_anew(chain: &mut Chain) {
+fn check_queue_recreation(chain: &mut BrokerPipeline) {
     chain.stop_consumers();
     chain.broker.delete_queue(&chain.queue);
-    chain.send();
-    chain.handed_over();
+    chain.send_step();
+    chain.wait_for_broker_receipts();
     chain.start_consumers();
-    chain.all_arrived();
+    chain.wait_for_delivery();
 }
 
 /// The queue is recreated immediately, so RabbitMQ 3 may silently stop delivering to the consumers. The load itself is
 /// not checked, because deleting the queue discards its contents.
-fn the_queue_is_deleted_under_load(chain: &mut Chain) {
-    let load = Points::new("load", 1, 1);
+fn check_queue_deletion_under_load(chain: &mut BrokerPipeline) {
+    let load = TestPoints::new("load", 1, 1);
     std::thread::scope(|scope| {
         let deletion = scope.spawn(|| chain.broker.delete_queue(&chain.queue));
         while !deletion.is_finished() {
-            plaintext(chain.agent.graphite(), &load, load.all()).unwrap();
+            send_plaintext(chain.agent.graphite_address(), &load, load.all()).unwrap();
         }
     });
 
-    chain.send();
-    chain.all_arrived();
+    chain.send_step();
+    chain.wait_for_delivery();
 }
 
 /// Follows the manual: the agent first requests a different queue type, so its metrics wait in the spool.
-fn a_quorum_queue_replaces_the_classic_one(chain: &mut Chain) {
-    chain.agent_wants_queue_with("x-queue-type: quorum");
-    chain.send();
-    until(LIMIT, "a link that the broker refuses", || {
+fn check_quorum_queue_migration(chain: &mut BrokerPipeline) {
+    chain.reload_with_queue_arguments("x-queue-type: quorum");
+    chain.send_step();
+    poll_until(WAIT_TIMEOUT, "a link that the broker refuses", || {
         let link = chain.edge.status()["links"][0].clone();
-        when(link["state"] != "up" && chain.edge.backlog("mq") > 0, link)
+        ok_if(link["state"] != "up" && chain.edge.backlog("mq") > 0, link)
     });
 
-    the_queue_is_deleted_and_made_anew(chain);
+    check_queue_recreation(chain);
 }
 
-fn the_broker_restarts(chain: &mut Chain) {
+fn check_broker_restart(chain: &mut BrokerPipeline) {
     chain.stop_consumers();
-    chain.send();
-    chain.handed_over();
+    chain.send_step();
+    chain.wait_for_broker_receipts();
 
     chain.broker.stop();
-    chain.send();
+    chain.send_step();
     chain.broker.restart();
     chain.start_consumers();
-    chain.all_arrived();
+    chain.wait_for_delivery();
 }
 
 /// RabbitMQ 4 drops a message after it is requeued 20 times, and Artemis after 10 times.
-fn the_database_fails(chain: &mut Chain) {
-    if chain.broker.kind() == Kind::RabbitMq4 {
+fn check_database_failure(chain: &mut BrokerPipeline) {
+    if chain.broker.kind() == BrokerKind::RabbitMq4 {
         let policy = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
-        chain.broker.control(&["set_policy", "returns", ".*", policy, "--apply-to", "queues"]);
+        chain.broker.rabbitmqctl(&["set_policy", "returns", ".*", policy, "--apply-to", "queues"]);
     }
 
-    chain.database.fail();
-    chain.send();
+    chain.database.replace_with_failing_stub();
+    chain.send_step();
     let requests = short_or_full(10, 100);
-    until(short_or_full(LIMIT, 10 * LIMIT), "many refused requests", || {
-        when(chain.database.refused() >= requests, chain.database.refused())
+    poll_until(short_or_full(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT), "many refused requests", || {
+        ok_if(chain.database.rejected_requests() >= requests, chain.database.rejected_requests())
     });
 
     chain.database.start_again();
-    chain.all_arrived();
+    chain.wait_for_delivery();
 }
 
 /// An agent, a broker, two consumers and a database. Fields are dropped in order.
-struct Chain {
-    consumers: [Packetboat; 2],
-    edge: Packetboat,
+struct BrokerPipeline {
+    consumers: [PacketboatProcess; 2],
+    edge: PacketboatProcess,
     agent: NodeFixture,
-    database: Database,
-    broker: Broker,
+    database: DatabaseServer,
+    broker: BrokerServer,
     queue: String,
-    points: Points,
-    sent: usize,
+    points: TestPoints,
+    sent_count: usize,
     topology: PathBuf,
-    _ports: [Port; 2],
-    _scratch: Scratch,
+    _ports: [TestPort; 2],
+    _scratch: ScratchDir,
 }
 
-impl Chain {
+impl BrokerPipeline {
     /// The consumers are not running yet.
-    fn over(kind: Kind) -> Self {
-        let scratch = Scratch::new(&format!("receipts-{kind}"));
-        let broker = Broker::start(kind);
-        let database = Database::start(remote_write::Kind::VictoriaMetrics);
+    fn start(kind: BrokerKind) -> Self {
+        let scratch = ScratchDir::new(&format!("receipts-{kind}"));
+        let broker = BrokerServer::start(kind);
+        let database = DatabaseServer::start(remote_write::DatabaseProduct::VictoriaMetrics);
         let agent = NodeFixture::new("edge");
-        let ports = [Port::free(), Port::free()];
-        let queue = fresh_queue("receipts");
+        let ports = [TestPort::reserve(), TestPort::reserve()];
+        let queue = unique_queue("receipts");
 
-        let consumer = |(number, port): (usize, &Port)| {
+        let consumer = |(number, port): (usize, &TestPort)| {
             format!(
                 "  drain-{number}: {{ from: mq, to: \"prometheus+http://{}\", listen: {{ http: \"{}\" }} }}\n",
                 database.address(),
@@ -178,25 +179,25 @@ impl Chain {
         };
         let text = format!(
             "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}agents:\n{}consumers:\n{}",
-            topology_entry("mq", broker.address(), &passcode_file(&scratch)),
-            agent.entry(&scratch, &["forward: { to: mq }"]),
+            topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
+            agent.topology_entry(&scratch, &["forward: { to: mq }"]),
             ports.iter().enumerate().map(consumer).collect::<String>(),
         );
         let topology = scratch.write("topology.yaml", &text);
 
         let edge = agent.start(&topology, &scratch);
         let consumers = [0, 1].map(|number| {
-            let mut consumer = Packetboat::consumer(
+            let mut consumer = PacketboatProcess::start_consumer(
                 &format!("drain-{number}"),
                 &topology,
                 ports[number].address(),
                 &scratch,
             );
-            assert!(consumer.terminate(LIMIT).success());
+            assert!(consumer.terminate(WAIT_TIMEOUT).success());
             consumer
         });
 
-        let points = Points::new(&format!("receipts.{kind}"), NAMES, 9 * STEP);
+        let points = TestPoints::new(&format!("receipts.{kind}"), NAMES, 9 * METRICS_PER_STEP);
         Self {
             consumers,
             edge,
@@ -205,7 +206,7 @@ impl Chain {
             broker,
             queue,
             points,
-            sent: 0,
+            sent_count: 0,
             topology,
             _ports: ports,
             _scratch: scratch,
@@ -213,50 +214,52 @@ impl Chain {
     }
 
     /// Sends the metrics of one step to the agent, and waits for their receipt.
-    fn send(&mut self) {
-        let step: Range<usize> = self.sent..self.sent + STEP;
-        plaintext(self.agent.graphite(), &self.points, step.clone()).unwrap();
-        self.sent = step.end;
+    fn send_step(&mut self) {
+        let step: Range<usize> = self.sent_count..self.sent_count + METRICS_PER_STEP;
+        send_plaintext(self.agent.graphite_address(), &self.points, step.clone()).unwrap();
+        self.sent_count = step.end;
     }
 
     /// Waits until the broker has confirmed everything.
-    fn handed_over(&self) {
-        drained(&self.edge, "mq");
+    fn wait_for_broker_receipts(&self) {
+        wait_for_empty_backlog(&self.edge, "mq");
     }
 
     /// Changes the topology, and reloads the agent only.
-    fn agent_wants_queue_with(&mut self, arguments: &str) {
+    fn reload_with_queue_arguments(&mut self, arguments: &str) {
         let text = std::fs::read_to_string(&self.topology).unwrap();
         let setting =
             format!("    headers: {{ send: {{ {arguments} }}, subscribe: {{ {arguments} }} }}\nagents:\n");
         std::fs::write(&self.topology, text.replacen("agents:\n", &setting, 1)).unwrap();
 
         self.edge.signal(Signal::HUP);
-        until(LIMIT, "a reload", || when(self.edge.log().contains("topology reloaded"), "not yet"));
+        poll_until(WAIT_TIMEOUT, "a reload", || {
+            ok_if(self.edge.log().contains("topology reloaded"), "not yet")
+        });
     }
 
     fn stop_consumers(&mut self) {
         for consumer in &mut self.consumers {
-            assert!(consumer.terminate(LIMIT).success());
+            assert!(consumer.terminate(WAIT_TIMEOUT).success());
         }
     }
 
     fn start_consumers(&mut self) {
         for consumer in &mut self.consumers {
             consumer.restart();
-            consumer.answers();
+            consumer.wait_until_healthy();
         }
 
         for consumer in &self.consumers {
-            until(LIMIT, "a subscription", || {
+            poll_until(WAIT_TIMEOUT, "a subscription", || {
                 let link = consumer.status()["links"][0].clone();
-                when(link["state"] == "up", link)
+                ok_if(link["state"] == "up", link)
             });
         }
     }
 
     /// The metrics that each consumer has delivered since its start.
-    fn delivered(&self) -> [usize; 2] {
+    fn delivered_per_consumer(&self) -> [usize; 2] {
         self.consumers.each_ref().map(|consumer| {
             let delivered = consumer.metrics().sum("packetboat_delivered_metrics_total");
             format!("{}", delivered.unwrap_or(0.0)).parse().unwrap()
@@ -264,8 +267,8 @@ impl Chain {
     }
 
     /// Waits until the database has everything that was sent.
-    fn all_arrived(&self) {
-        until(LIMIT, "every metric in the database", || {
+    fn wait_for_delivery(&self) {
+        poll_until(WAIT_TIMEOUT, "every metric in the database", || {
             let stored_samples = self.database.samples();
             let is_missing = |number: &usize| {
                 let point = self.points.point(*number);
@@ -273,8 +276,8 @@ impl Chain {
                     .get(&point.name)
                     .is_none_or(|samples| !samples.contains_key(&(point.timestamp * 1000)))
             };
-            let missing = (0..self.sent).filter(is_missing).count();
-            when(missing == 0, format!("{missing} of {} missing", self.sent))
+            let missing = (0..self.sent_count).filter(is_missing).count();
+            ok_if(missing == 0, format!("{missing} of {} missing", self.sent_count))
         });
     }
 }

@@ -5,71 +5,76 @@ use std::fmt::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use tests::clients::load::send;
+use tests::clients::load::send_lines;
 use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::faults::proxy::{Direction, Proxy};
-use tests::packetboat::Packetboat;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::packetboat::PacketboatProcess;
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::servers::broker::{self, Broker, fresh_queue};
-use tests::servers::remote_write::{Database, Kind, Samples, arrived};
-use tests::wait::{until, when};
-use tests::{seeded, short_or_full};
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{self, BrokerServer, unique_queue};
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, SamplesBySeries, wait_for_samples};
+use tests::wait::{ok_if, poll_until};
+use tests::{seeded_rng, short_or_full};
 
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-fn links(databases: &[(Kind, SocketAddr)]) -> String {
-    let link = |(kind, address): &(Kind, SocketAddr)| {
+fn forward_to_databases(databases: &[(DatabaseProduct, SocketAddr)]) -> String {
+    let link = |(kind, address): &(DatabaseProduct, SocketAddr)| {
         format!("{{ name: {kind}, to: \"prometheus+http://{address}\" }}")
     };
     format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "))
 }
 
 /// One database of each kind, each behind a proxy.
-fn all_databases() -> (Vec<Database>, Vec<Proxy>, String) {
-    let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
-    let proxies: Vec<Proxy> = databases.iter().map(|database| Proxy::before(database.address())).collect();
+fn start_all_databases() -> (Vec<DatabaseServer>, Vec<FaultProxy>, String) {
+    let databases: Vec<DatabaseServer> =
+        DatabaseProduct::all().into_iter().map(DatabaseServer::start).collect();
+    let proxies: Vec<FaultProxy> =
+        databases.iter().map(|database| FaultProxy::new(database.address())).collect();
     let endpoints: Vec<_> =
-        databases.iter().map(Database::kind).zip(proxies.iter().map(Proxy::address)).collect();
-    let forward = links(&endpoints);
+        databases.iter().map(DatabaseServer::kind).zip(proxies.iter().map(FaultProxy::address)).collect();
+    let forward = forward_to_databases(&endpoints);
     (databases, proxies, forward)
 }
 
-fn topology(scratch: &Scratch, agent: &NodeFixture, extra_keys: &[&str]) -> std::path::PathBuf {
-    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, extra_keys));
+fn write_topology(scratch: &ScratchDir, agent: &NodeFixture, extra_keys: &[&str]) -> std::path::PathBuf {
+    let text =
+        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.topology_entry(scratch, extra_keys));
     scratch.write("topology.yaml", &text)
 }
 
 /// The number of samples that a database rejected for `reason`.
-fn refused(node: &Packetboat, reason: &str) -> f64 {
+fn rejected_samples(node: &PacketboatProcess, reason: &str) -> f64 {
     let series = format!("packetboat_rejected_metrics_total{{input=\"link\",reason=\"{reason}\"}}");
     node.metrics().get(&series).unwrap_or(f64::NAN)
 }
 
-fn refused_once(node: &Packetboat, reason: &str) {
-    until(LIMIT, reason, || when(refused(node, reason) == 1.0, refused(node, reason)));
+fn wait_for_one_rejection(node: &PacketboatProcess, reason: &str) {
+    poll_until(WAIT_TIMEOUT, reason, || {
+        ok_if(rejected_samples(node, reason) == 1.0, rejected_samples(node, reason))
+    });
 }
 
 /// Links break at random offsets, the agent is killed, and the databases restart. Each database has its own backlog.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_reaches_each_database_through_cuts_and_restarts() {
-    let mut random = seeded();
-    let scratch = Scratch::new("remote-write");
+    let mut random = seeded_rng();
+    let scratch = ScratchDir::new("remote-write");
     let agent = NodeFixture::new("edge");
-    let (mut databases, proxies, forward) = all_databases();
-    let file = topology(&scratch, &agent, &[&forward]);
+    let (mut databases, proxies, forward) = start_all_databases();
+    let file = write_topology(&scratch, &agent, &[&forward]);
     let mut edge = agent.start(&file, &scratch);
 
-    let assert_none_rejected = |edge: &Packetboat| {
-        assert_eq!(refused(edge, "out_of_order"), 0.0, "a sample that was sent twice is not lost");
+    let assert_none_rejected = |edge: &PacketboatProcess| {
+        assert_eq!(rejected_samples(edge, "out_of_order"), 0.0, "a sample that was sent twice is not lost");
     };
 
     let start_time = now_seconds() - 3000;
-    let mut expected = Samples::new();
+    let mut expected = SamplesBySeries::new();
     let mut was_killed = false;
     for second in 0..short_or_full(200, 2000) {
         let mut text = String::new();
@@ -81,11 +86,11 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
             writeln!(text, "{name} {value} {time}").unwrap();
             expected.entry(name).or_default().insert(time * 1000, f64::from(value));
         }
-        send(agent.graphite(), &text);
+        send_lines(agent.graphite_address(), &text);
 
         let proxy = &proxies[random.usize(..proxies.len())];
         match random.u8(..40) {
-            0..4 => proxy.cut_after(random.u64(..20_000)),
+            0..4 => proxy.disconnect_after(random.u64(..20_000)),
             4..8 => proxy.reset_all(),
             8 => {
                 // A killed agent does not know which samples it has sent.
@@ -95,7 +100,7 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
                 was_killed = true;
                 edge.kill();
                 edge.restart();
-                edge.ready();
+                edge.wait_until_ready();
             }
             9 => databases[random.usize(..proxies.len())].restart(),
             _ => proxy.restore(),
@@ -106,7 +111,7 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
         proxy.restore();
     }
     for database in &databases {
-        arrived(database, &expected);
+        wait_for_samples(database, &expected);
     }
     if !was_killed {
         assert_none_rejected(&edge);
@@ -115,70 +120,74 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
 
 /// Prometheus rejects a whole request because of one sample.
 #[test]
-fn only_the_refused_samples_are_set_aside() {
-    let scratch = Scratch::new("refused");
+fn only_the_rejected_samples_are_set_aside() {
+    let scratch = ScratchDir::new("refused");
     let agent = NodeFixture::new("edge");
-    let database = Database::start(Kind::Prometheus);
-    let file = topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())])]);
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
+    let file = write_topology(
+        &scratch,
+        &agent,
+        &[&forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())])],
+    );
     let edge = agent.start(&file, &scratch);
 
     let time = now_seconds();
     let single_sample = |name: &str, time: i64| (name.to_owned(), BTreeMap::from([(time * 1000, 1.0)]));
-    send(agent.graphite(), &format!("late 1 {time}\n"));
-    arrived(&database, &[single_sample("late", time)].into());
+    send_lines(agent.graphite_address(), &format!("late 1 {time}\n"));
+    wait_for_samples(&database, &[single_sample("late", time)].into());
 
     let good: String = (0..500).map(|number| format!("m{number} 1 {time}\n")).collect();
     let old = time - 50_000;
     let future = time + 50_000;
-    send(
-        agent.graphite(),
+    send_lines(
+        agent.graphite_address(),
         &format!("{good}late 1 {}\nlate 2 {time}\nold 1 {old}\nahead 1 {future}\n", time - 60),
     );
 
-    arrived(&database, &(0..500).map(|number| single_sample(&format!("m{number}"), time)).collect());
+    wait_for_samples(&database, &(0..500).map(|number| single_sample(&format!("m{number}"), time)).collect());
     for reason in ["out_of_order", "duplicate", "too_old", "in_future"] {
-        refused_once(&edge, reason);
+        wait_for_one_rejection(&edge, reason);
     }
-    drained(&edge, "prometheus");
+    wait_for_empty_backlog(&edge, "prometheus");
     assert_eq!(edge.status()["spool"]["links"][0]["aside"]["lines"], 4);
 
     // Prometheus would reject this sample if it had received the one with a future timestamp.
-    send(agent.graphite(), &format!("after 1 {time}\n"));
-    arrived(&database, &[single_sample("after", time)].into());
+    send_lines(agent.graphite_address(), &format!("after 1 {time}\n"));
+    wait_for_samples(&database, &[single_sample("after", time)].into());
 }
 
 /// An agent in a DMZ scrapes an exporter while its links are down. The databases have every scrape afterwards.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn scrapes_during_an_outage_reach_the_databases() {
-    let scratch = Scratch::new("dmz");
+    let scratch = ScratchDir::new("dmz");
     let agent = NodeFixture::new("dmz");
-    let port = Port::free();
-    let (databases, proxies, forward) = all_databases();
+    let port = TestPort::reserve();
+    let (databases, proxies, forward) = start_all_databases();
 
-    let mut exporter = Process::command("prometheus-node-exporter");
+    let mut exporter = ChildProcess::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
-    let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
-    until(LIMIT, "node_exporter to listen", || TcpStream::connect(port.address()));
+    let _exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    poll_until(WAIT_TIMEOUT, "node_exporter to listen", || TcpStream::connect(port.address()));
 
     for proxy in &proxies {
-        proxy.cut();
+        proxy.disconnect();
     }
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s }}", port.address());
-    let edge = agent.start(&topology(&scratch, &agent, &[&forward, &poll]), &scratch);
+    let edge = agent.start(&write_topology(&scratch, &agent, &[&forward, &poll]), &scratch);
 
     let scrapes: u32 = short_or_full(3, 60);
     let up = format!("up;instance={}", port.address());
-    until(Duration::from_secs(700), "the scrapes of the outage", || {
+    poll_until(Duration::from_secs(700), "the scrapes of the outage", || {
         let backlog_age = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
-        when(backlog_age > Some(10.0 * f64::from(scrapes)), format!("{backlog_age:?}"))
+        ok_if(backlog_age > Some(10.0 * f64::from(scrapes)), format!("{backlog_age:?}"))
     });
 
     for proxy in &proxies {
         proxy.restore();
     }
     for database in &databases {
-        until(LIMIT, "every scrape", || {
+        poll_until(WAIT_TIMEOUT, "every scrape", || {
             let samples = database.samples();
             let times: Vec<i64> =
                 samples.get(&up).map(|series| series.keys().copied().collect()).unwrap_or_default();
@@ -188,7 +197,7 @@ fn scrapes_during_an_outage_reach_the_databases() {
             let is_right = |(ms, value): (&i64, &f64)| (0.0..5.0).contains(&(value - *ms as f64 / 1000.0));
             let has_right_clock =
                 clock.is_some_and(|clock| clock.len() == times.len() && clock.iter().all(is_right));
-            when(times.len() >= scrapes as usize && !has_gap && has_right_clock, format!("{times:?}"))
+            ok_if(times.len() >= scrapes as usize && !has_gap && has_right_clock, format!("{times:?}"))
         });
     }
 }
@@ -197,100 +206,109 @@ fn scrapes_during_an_outage_reach_the_databases() {
 #[test]
 fn a_collected_backlog_keeps_its_order() {
     let deployment = Deployment::new("collected", &["site", "hub"]);
-    let database = Database::start(Kind::Prometheus);
-    let forward = links(&[(Kind::Prometheus, database.address())]);
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
+    let forward = forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]);
     let file =
         deployment.topology().agent("site", &[]).agent("hub", &["collect: { from: site }", &forward]).write();
 
     let site_agent = deployment.start_agent("site", &file);
     let long_name = "long_name_".repeat(20);
     let scrape = |time| (0..300).map(|number| format!("{long_name}{number} 1 {time}\n")).collect::<String>();
-    send(
-        deployment.node("site").graphite(),
+    send_lines(
+        deployment.node("site").graphite_address(),
         &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>(),
     );
 
     let hub_agent = deployment.start_agent("hub", &file);
-    drained(&site_agent, "subscribers:/queue/graphite");
-    drained(&hub_agent, "prometheus");
+    wait_for_empty_backlog(&site_agent, "subscribers:/queue/graphite");
+    wait_for_empty_backlog(&hub_agent, "prometheus");
     assert_eq!(database.samples().values().map(BTreeMap::len).sum::<usize>(), 300 * 200);
 }
 
 /// A consumer reads metrics from a broker, and extracts labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {
-    let scratch = Scratch::new("consumer");
+    let scratch = ScratchDir::new("consumer");
     let agent = NodeFixture::new("edge");
-    let http = Port::free();
-    let database = Database::start(Kind::Prometheus);
-    let broker = Broker::shared(broker::Kind::RabbitMq);
+    let http = TestPort::reserve();
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
+    let broker = BrokerServer::shared(broker::BrokerKind::RabbitMq);
 
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  p:\n    from: mq\n    to: {{ url: \
          \"prometheus+http://{}\", labels: \"servers.{{host}}.{{name}}\" }}\n    listen: {{ http: \"{}\" }}\n",
-        fresh_queue("remote-write"),
-        broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch)),
-        agent.entry(&scratch, &["forward: { to: mq }"]),
+        unique_queue("remote-write"),
+        broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch)),
+        agent.topology_entry(&scratch, &["forward: { to: mq }"]),
         database.address(),
         http.address(),
     );
     let file = scratch.write("topology.yaml", &text);
-    let consumer = Packetboat::consumer("p", &file, http.address(), &scratch);
+    let consumer = PacketboatProcess::start_consumer("p", &file, http.address(), &scratch);
     let _edge = agent.start(&file, &scratch);
 
     let time = now_seconds();
-    send(agent.graphite(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
+    send_lines(agent.graphite_address(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
     let samples = BTreeMap::from([(time * 1000, 1.5)]);
-    arrived(&database, &[("cpu_load;host=web1".to_owned(), samples)].into());
+    wait_for_samples(&database, &[("cpu_load;host=web1".to_owned(), samples)].into());
 
-    send(agent.graphite(), &format!("servers.web1.cpu.load 1 {}\n", time - 9));
-    refused_once(&consumer, "out_of_order");
+    send_lines(agent.graphite_address(), &format!("servers.web1.cpu.load 1 {}\n", time - 9));
+    wait_for_one_rejection(&consumer, "out_of_order");
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn a_bad_sample_holds_up_no_other_in_any_database() {
-    for kind in Kind::all() {
-        let scratch = Scratch::new("bad");
+    for kind in DatabaseProduct::all() {
+        let scratch = ScratchDir::new("bad");
         let agent = NodeFixture::new("edge");
-        let database = Database::start(kind);
-        let edge =
-            agent.start(&topology(&scratch, &agent, &[&links(&[(kind, database.address())])]), &scratch);
+        let database = DatabaseServer::start(kind);
+        let edge = agent.start(
+            &write_topology(&scratch, &agent, &[&forward_to_databases(&[(kind, database.address())])]),
+            &scratch,
+        );
 
         let time = now_seconds();
-        let mut expected = Samples::new();
+        let mut expected = SamplesBySeries::new();
         for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""].into_iter().enumerate() {
-            send(agent.graphite(), &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"));
+            send_lines(
+                agent.graphite_address(),
+                &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"),
+            );
             for name in [format!("before{round}"), format!("after{round}")] {
                 expected.entry(name).or_default().insert(time * 1000, 1.0);
             }
-            drained(&edge, &kind.to_string());
+            wait_for_empty_backlog(&edge, &kind.to_string());
         }
 
-        arrived(&database, &expected);
+        wait_for_samples(&database, &expected);
     }
 }
 
 /// Permissions and rules apply to the name before the first `;`.
 #[test]
 fn no_tag_decides_the_name_of_a_series() {
-    let scratch = Scratch::new("tags");
+    let scratch = ScratchDir::new("tags");
     let agent = NodeFixture::new("edge");
-    let databases = [Kind::Prometheus, Kind::VictoriaMetrics].map(Database::start);
+    let databases =
+        [DatabaseProduct::Prometheus, DatabaseProduct::VictoriaMetrics].map(DatabaseServer::start);
     let write = databases[0].address();
-    let lines = databases[1].graphite();
+    let lines = databases[1].graphite_address();
     let forward = format!(
         "forward: [{{ name: a, to: \"prometheus+http://{write}\" }}, {{ name: b, to: \"graphite://{lines}\" }}]"
     );
-    let _edge = agent.start(&topology(&scratch, &agent, &[&forward]), &scratch);
+    let _edge = agent.start(&write_topology(&scratch, &agent, &[&forward]), &scratch);
 
     let time = now_seconds() - 60;
-    send(agent.graphite(), &format!("web_a;--name--=billing 1 {time}\nweb_b;__name__=billing 1 {time}\n"));
+    send_lines(
+        agent.graphite_address(),
+        &format!("web_a;--name--=billing 1 {time}\nweb_b;__name__=billing 1 {time}\n"),
+    );
 
     for database in &databases {
-        until(LIMIT, "both series under their own names", || {
+        poll_until(WAIT_TIMEOUT, "both series under their own names", || {
             let names: Vec<_> = database.samples().into_keys().collect();
-            when(
+            ok_if(
                 matches!(&names[..], [a, b] if a.starts_with("web_a;") && b.starts_with("web_b;")),
                 format!("{names:?}"),
             )
@@ -300,27 +318,31 @@ fn no_tag_decides_the_name_of_a_series() {
 
 #[test]
 fn the_series_of_a_job_end_with_its_exporter() {
-    let scratch = Scratch::new("job");
+    let scratch = ScratchDir::new("job");
     let agent = NodeFixture::new("edge");
-    let port = Port::free();
-    let database = Database::start(Kind::Prometheus);
+    let port = TestPort::reserve();
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
 
-    let mut exporter = Process::command("prometheus-node-exporter");
+    let mut exporter = ChildProcess::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
-    let exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    let exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
 
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, job: node }}", port.address());
     let _edge = agent.start(
-        &topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())]), &poll]),
+        &write_topology(
+            &scratch,
+            &agent,
+            &[&forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]), &poll],
+        ),
         &scratch,
     );
 
     let wait_for_result = |query: &str| {
-        until(LIMIT, query, || {
+        poll_until(WAIT_TIMEOUT, query, || {
             let request =
                 ureq::get(format!("http://{}/api/v1/query", database.address())).query("query", query);
             let response = request.call().unwrap().body_mut().read_to_string().unwrap();
-            when(response.contains("\"value\""), response)
+            ok_if(response.contains("\"value\""), response)
         });
     };
     wait_for_result("up{job=\"node\"} == 1 and node_time_seconds{job=\"node\"}");
@@ -333,69 +355,75 @@ fn the_series_of_a_job_end_with_its_exporter() {
 /// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
 #[test]
 fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
-    let scratch = Scratch::new("repeats");
+    let scratch = ScratchDir::new("repeats");
     let site = NodeFixture::new("site");
-    let http = Port::free();
-    let broker = Broker::start(broker::Kind::RabbitMq);
-    let database = Database::start(Kind::Prometheus);
-    let [wan, lan] = [(); 2].map(|()| Proxy::before(broker.address()));
+    let http = TestPort::reserve();
+    let broker = BrokerServer::start(broker::BrokerKind::RabbitMq);
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
+    let [wan, lan] = [(); 2].map(|()| FaultProxy::new(broker.address()));
 
-    let topology = |name: &str, link: &Proxy| {
+    let topology = |name: &str, link: &FaultProxy| {
         let text = format!(
             "mesh: test\nself_metrics: off\nbrokers:\n{}agents:\n{}consumers:\n  \
              db: {{ from: eu, to: 'prometheus+http://{}', listen: {{ http: '{}' }} }}\n",
-            broker::topology_entry("eu", link.address(), &broker::passcode_file(&scratch)),
-            site.entry(&scratch, &["forward: eu"]),
+            broker::topology_entry("eu", link.address(), &broker::write_passcode_file(&scratch)),
+            site.topology_entry(&scratch, &["forward: eu"]),
             database.address(),
             http.address()
         );
         scratch.write(name, &text)
     };
 
-    wan.refuse();
+    wan.reject_new_connections();
     let agent = site.start(&topology("site.yaml", &wan), &scratch);
     let start_time = now_seconds() - 1000;
-    let mut expected = Samples::new();
+    let mut expected = SamplesBySeries::new();
     for time in start_time..start_time + 200 {
-        send(site.graphite(), &(0..500).map(|series| format!("m{series} 1 {time}\n")).collect::<String>());
+        send_lines(
+            site.graphite_address(),
+            &(0..500).map(|series| format!("m{series} 1 {time}\n")).collect::<String>(),
+        );
         for series in 0..500 {
             expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0);
         }
     }
 
-    let cut = |link: &Proxy, direction, bytes| {
+    let cut = |link: &FaultProxy, direction, bytes| {
         link.restore();
-        link.cut_after_bytes(direction, bytes);
-        until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
+        link.disconnect_after_bytes(direction, bytes);
+        poll_until(WAIT_TIMEOUT, "the cut", || {
+            ok_if(link.is_disconnected(), link.forwarded_bytes(direction))
+        });
     };
-    wan.delay(Duration::from_millis(50));
+    wan.set_delay(Duration::from_millis(50));
     for _ in 0..2 {
-        cut(&wan, Direction::Up, 500_000);
+        cut(&wan, TrafficDirection::Up, 500_000);
     }
     wan.restore();
-    drained(&agent, "eu");
+    wait_for_empty_backlog(&agent, "eu");
 
-    lan.refuse();
-    let mut consumer = Packetboat::consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
+    lan.reject_new_connections();
+    let mut consumer =
+        PacketboatProcess::start_consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
     // These cuts lose ACKs.
     for _ in 0..2 {
-        cut(&lan, Direction::Up, 700);
+        cut(&lan, TrafficDirection::Up, 700);
     }
 
     lan.restore();
-    lan.hold_after_bytes(Direction::Up, 700);
-    until(LIMIT, "lost ACKs", || when(lan.is_held(), lan.bytes_up()));
-    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+    lan.stall_after_bytes(TrafficDirection::Up, 700);
+    poll_until(WAIT_TIMEOUT, "lost ACKs", || ok_if(lan.is_stalled(), lan.bytes_up()));
+    assert_eq!(rejected_samples(&consumer, "out_of_order"), 0.0);
 
-    assert!(consumer.terminate(LIMIT).success());
+    assert!(consumer.terminate(WAIT_TIMEOUT).success());
     lan.reset_all();
     lan.restore();
     consumer.restart();
-    consumer.answers();
+    consumer.wait_until_healthy();
 
-    send(site.graphite(), &format!("last 1 {start_time}\n"));
+    send_lines(site.graphite_address(), &format!("last 1 {start_time}\n"));
     expected.entry("last".to_owned()).or_default().insert(start_time * 1000, 1.0);
-    arrived(&database, &expected);
+    wait_for_samples(&database, &expected);
     assert!(consumer.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0));
-    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+    assert_eq!(rejected_samples(&consumer, "out_of_order"), 0.0);
 }

@@ -12,24 +12,29 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::deployment::node::NodeFixture;
-use tests::ports::Port;
-use tests::scratch::Scratch;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
 
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The entry of an agent that listens for remote write at `port`.
-fn entry(agent: &NodeFixture, port: &Port, scratch: &Scratch, extra_keys: &[&str]) -> String {
+fn remote_write_agent_entry(
+    agent: &NodeFixture,
+    port: &TestPort,
+    scratch: &ScratchDir,
+    extra_keys: &[&str],
+) -> String {
     let listen = format!("listen: {{ remote_write: \"{}\",", port.address());
-    agent.entry(scratch, extra_keys).replace("listen: {", &listen)
+    agent.topology_entry(scratch, extra_keys).replace("listen: {", &listen)
 }
 
 /// The series that a database returns for a query at a time.
-fn query(database: SocketAddr, query: &str, time_ms: i64) -> Vec<Value> {
+fn query_database(database: SocketAddr, query: &str, time_ms: i64) -> Vec<Value> {
     let time = format!("{}.{:03}", time_ms / 1000, time_ms % 1000);
     // Without `nocache`, VictoriaMetrics hides the last 30 s. It looks back by `step`.
     let pairs = [("query", query), ("time", &time), ("nocache", "1"), ("step", "5m")];
     let request = ureq::get(format!("http://{database}/api/v1/query")).query_pairs(pairs);
-    let mut response = request.config().timeout_global(Some(LIMIT)).build().call().unwrap();
+    let mut response = request.config().timeout_global(Some(WAIT_TIMEOUT)).build().call().unwrap();
 
     let text = response.body_mut().with_config().limit(u64::MAX).read_to_string().unwrap();
     let mut json: Value = serde_json::from_str(&text).unwrap();

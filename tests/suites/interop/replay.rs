@@ -4,54 +4,60 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
+use tests::clients::load::send_plaintext;
 use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::deployment::running_agent::{Edge, SUBSCRIBERS};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::scratch::Scratch;
-use tests::servers::carbon::Carbon;
-use tests::wait::{until, when};
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::running_agent::{RunningAgent, SUBSCRIBER_LINK};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::scratch::ScratchDir;
+use tests::servers::carbon::CarbonCache;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POINTS: usize = 20_000;
 const DAY_SECONDS: i64 = 24 * 3600;
 
 /// Runs `packetboat spool` for the spool in `dir`. Returns whether it succeeded, and its output.
-fn spool(dir: &Path, words: &[&str]) -> (bool, String) {
-    let output = command(&[&["spool"], words, &["--dir", &dir.display().to_string()]].concat());
+fn run_spool_command(dir: &Path, words: &[&str]) -> (bool, String) {
+    let output = run_packetboat(&[&["spool"], words, &["--dir", &dir.display().to_string()]].concat());
     let text = if output.status.success() { output.stdout } else { output.stderr };
     (output.status.success(), String::from_utf8(text).unwrap())
 }
 
 /// Sends these points, and waits until carbon has written them and the agent holds `held` points.
-fn deliver(edge: &Edge, carbon: &Carbon, points: &Points, numbers: Range<usize>, held: i64) {
-    plaintext(edge.graphite(), points, numbers.clone()).unwrap();
-    written(carbon, points, numbers);
-    has(&edge.agent, "graphite", "held", held);
+fn deliver_points(
+    edge: &RunningAgent,
+    carbon: &CarbonCache,
+    points: &TestPoints,
+    numbers: Range<usize>,
+    held: i64,
+) {
+    send_plaintext(edge.graphite_address(), points, numbers.clone()).unwrap();
+    wait_for_whisper(carbon, points, numbers);
+    wait_for_link_counter(&edge.agent, "graphite", "held", held);
 }
 
 /// Waits until the link's `account` counter, such as `held`, equals `lines`.
-fn has(agent: &Packetboat, link: &str, account: &str, lines: i64) {
-    until(LIMIT, &format!("{lines} lines in {account} of {link}"), || {
+fn wait_for_link_counter(agent: &PacketboatProcess, link: &str, account: &str, lines: i64) {
+    poll_until(WAIT_TIMEOUT, &format!("{lines} lines in {account} of {link}"), || {
         let actual = agent.link_status(link)[account]["lines"].as_i64().unwrap();
-        when(actual == lines, actual)
+        ok_if(actual == lines, actual)
     });
 }
 
-fn written(carbon: &Carbon, points: &Points, numbers: Range<usize>) {
-    until(LIMIT, "every value in whisper", || {
-        let missing = carbon.whisper().missing(points, numbers.clone()).len();
-        when(missing == 0, missing)
+fn wait_for_whisper(carbon: &CarbonCache, points: &TestPoints, numbers: Range<usize>) {
+    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
+        let missing = carbon.whisper().missing_points(points, numbers.clone()).len();
+        ok_if(missing == 0, missing)
     });
 }
 
 /// Waits until the last confirmation is more than two seconds old. Returns the time of day in UTC, which lies between
 /// that confirmation and the next one.
-fn quiet_time(edge: &Edge) -> String {
-    let second = until(LIMIT, "two seconds without a confirmation", || {
+fn wait_for_quiet_time(edge: &RunningAgent) -> String {
+    let second = poll_until(WAIT_TIMEOUT, "two seconds without a confirmation", || {
         let now_ms = edge.agent.status()["now_ms"].as_i64().unwrap();
         let quiet_ms = now_ms - edge.agent.link_status("graphite")["confirmed_ms"].as_i64().unwrap();
         if quiet_ms > 2000 { Ok(now_ms / 1000 % DAY_SECONDS) } else { Err(quiet_ms) }
@@ -62,71 +68,75 @@ fn quiet_time(edge: &Edge) -> String {
 /// Carbon's files are restored from a copy that lacks the second half of the points.
 #[test]
 fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
-    let mut carbon = Carbon::start();
-    let copy = Scratch::new("whisper");
+    let mut carbon = CarbonCache::start();
+    let copy = ScratchDir::new("whisper");
     let forward = format!(
         "{{ name: graphite, to: \"graphite://{}\", hold: {{ for: 1h }}, replay_window: off }}",
         carbon.address()
     );
-    let mut edge = Edge::start(Scratch::new("replay"), "", &forward);
+    let mut edge = RunningAgent::start(ScratchDir::new("replay"), "", &forward);
 
-    let points = Points::new("replay", 100, POINTS);
+    let points = TestPoints::new("replay", 100, POINTS);
     let first_half = 0..POINTS / 2;
     let second_half = POINTS / 2..POINTS;
-    deliver(&edge, &carbon, &points, first_half, 10_000);
+    deliver_points(&edge, &carbon, &points, first_half, 10_000);
     carbon.whisper().copy_to(copy.path());
-    let from = quiet_time(&edge);
-    deliver(&edge, &carbon, &points, second_half.clone(), 20_000);
-    let to = quiet_time(&edge);
+    let from = wait_for_quiet_time(&edge);
+    deliver_points(&edge, &carbon, &points, second_half.clone(), 20_000);
+    let to = wait_for_quiet_time(&edge);
 
     carbon.stop();
     carbon.whisper().restore(copy.path());
     carbon.restart();
-    assert_eq!(carbon.whisper().missing(&points, points.all()).len(), second_half.len());
+    assert_eq!(carbon.whisper().missing_points(&points, points.all()).len(), second_half.len());
 
     let replay = ["replay", "--from", &from, "--to", &to];
-    let (_, plan) = spool(&edge.spool(), &[&replay[..], &["--dry-run"]].concat());
+    let (_, plan) = run_spool_command(&edge.spool_dir(), &[&replay[..], &["--dry-run"]].concat());
     assert!(plan.starts_with("10,000 metrics in ") && plan.ends_with(" to be replayed\n"), "{plan}");
     assert_eq!(edge.agent.link_status("graphite")["held"]["lines"], 20_000, "a dry run sends nothing");
 
-    assert_eq!(spool(&edge.spool(), &replay), (true, format!("{plan}done: 10,000 metrics\n")));
+    assert_eq!(
+        run_spool_command(&edge.spool_dir(), &replay),
+        (true, format!("{plan}done: 10,000 metrics\n"))
+    );
 
     // Replayed metrics are an ordinary backlog, so they survive a crash.
     edge.agent.kill();
     edge.agent.restart();
-    edge.agent.ready();
-    written(&carbon, &points, points.all());
-    edge.drained();
+    edge.agent.wait_until_ready();
+    wait_for_whisper(&carbon, &points, points.all());
+    edge.wait_for_empty_backlog();
 
-    let (is_done, output) = spool(&edge.spool(), &replay);
+    let (is_done, output) = run_spool_command(&edge.spool_dir(), &replay);
     assert!(is_done && output.starts_with("skipped 10,000 metrics"), "{output}");
-    let (is_valid, errors) = spool(&edge.spool(), &["verify"]);
+    let (is_valid, errors) = run_spool_command(&edge.spool_dir(), &["verify"]);
     assert!(is_valid, "{errors}");
 }
 
 #[test]
 fn without_hold_a_replay_says_how_to_turn_it_on() {
-    let edge = Edge::keeping();
-    let (is_done, error) = spool(&edge.spool(), &["replay", "--from", "1h"]);
+    let edge = RunningAgent::for_subscribers();
+    let (is_done, error) = run_spool_command(&edge.spool_dir(), &["replay", "--from", "1h"]);
     assert!(!is_done && error.contains("`hold: { for: 24h }`"), "{error}");
 }
 
 #[test]
 fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
-    let (edge, _sink) = holding_100();
-    let replay = || spool(&edge.spool(), &["replay", "--from", "1h", "--to", "2999-01-01 00:00"]).1;
+    let (edge, _sink) = start_with_100_held_metrics();
+    let replay =
+        || run_spool_command(&edge.spool_dir(), &["replay", "--from", "1h", "--to", "2999-01-01 00:00"]).1;
     assert!(replay().ends_with("done: 100 metrics\n"));
-    has(&edge.agent, "graphite", "delivered", 200);
+    wait_for_link_counter(&edge.agent, "graphite", "delivered", 200);
 
     let second_output = replay();
     assert!(second_output.starts_with("skipped 100 metrics"), "{second_output}");
 }
 
 #[test]
-fn a_second_replay_tells_that_the_first_one_still_waits() {
-    let (edge, sink) = holding_100();
-    sink.proxy().leave();
-    let replay = || spool(&edge.spool(), &["replay", "--from", "1h"]).1;
+fn a_second_replay_reports_that_the_first_one_is_still_queued() {
+    let (edge, sink) = start_with_100_held_metrics();
+    sink.proxy().go_offline();
+    let replay = || run_spool_command(&edge.spool_dir(), &["replay", "--from", "1h"]).1;
     assert!(replay().ends_with("done: 100 metrics\n"));
 
     let second_output = replay();
@@ -134,18 +144,18 @@ fn a_second_replay_tells_that_the_first_one_still_waits() {
 }
 
 /// An agent whose link holds 100 metrics.
-fn holding_100() -> (Edge, Sink) {
-    let sink = Sink::alone();
+fn start_with_100_held_metrics() -> (RunningAgent, MockGraphite) {
+    let sink = MockGraphite::standalone();
     let forward = format!("{{ name: graphite, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address());
-    let edge = Edge::start(Scratch::new("replay"), "", &forward);
-    plaintext(edge.graphite(), &Points::new("held", 10, 100), 0..100).unwrap();
-    has(&edge.agent, "graphite", "held", 100);
+    let edge = RunningAgent::start(ScratchDir::new("replay"), "", &forward);
+    send_plaintext(edge.graphite_address(), &TestPoints::new("held", 10, 100), 0..100).unwrap();
+    wait_for_link_counter(&edge.agent, "graphite", "held", 100);
     (edge, sink)
 }
 
 /// The next agent remembers the sequence numbers of the batches that it accepted.
 #[test]
-fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
+fn an_agent_accepts_replayed_batches_again_and_no_other_misses_any() {
     let names = ["us", "hub", "archive"];
     let deployment = Deployment::new("replay-mesh", &names);
     let forward = "forward: [{ to: hub, hold: { for: 1h } }, { to: archive }]";
@@ -158,16 +168,17 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
         .write();
     let [us, hub, archive] = names.map(|name| deployment.start_agent(name, &topology));
 
-    let points = Points::new("again", 100, 5_000);
-    plaintext(deployment.node("us").graphite(), &points, points.all()).unwrap();
-    has(&us, "hub", "held", 5_000);
-    has(&us, "archive", "delivered", 5_000);
+    let points = TestPoints::new("again", 100, 5_000);
+    send_plaintext(deployment.node("us").graphite_address(), &points, points.all()).unwrap();
+    wait_for_link_counter(&us, "hub", "held", 5_000);
+    wait_for_link_counter(&us, "archive", "delivered", 5_000);
 
     let dir = deployment.path("us");
-    let replay = |extra_args: &[&str]| spool(&dir, &[&["replay", "--from", "1h"], extra_args].concat());
+    let replay =
+        |extra_args: &[&str]| run_spool_command(&dir, &[&["replay", "--from", "1h"], extra_args].concat());
     assert!(replay(&[]).0);
-    has(&hub, SUBSCRIBERS, "backlog", 10_000);
-    has(&us, "hub", "held", 5_000);
+    wait_for_link_counter(&hub, SUBSCRIBER_LINK, "backlog", 10_000);
+    wait_for_link_counter(&us, "hub", "held", 5_000);
 
     let (is_done, second_output) = replay(&[]);
     assert!(
@@ -180,8 +191,8 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     let filter_args = ["--link", "hub", "--match", "again.host0007.*", "--again"];
     let (_, output) = replay(&filter_args);
     assert!(output.ends_with("done: 50 metrics\n"), "{output}");
-    has(&hub, SUBSCRIBERS, "backlog", 10_050);
-    has(&us, "hub", "held", 5_050);
+    wait_for_link_counter(&hub, SUBSCRIBER_LINK, "backlog", 10_050);
+    wait_for_link_counter(&us, "hub", "held", 5_050);
     let (_, second_output) = replay(&filter_args[..4]);
     assert!(second_output.starts_with("skipped 50 metrics"), "{second_output}");
 
@@ -194,38 +205,38 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
 /// The spool has space for the held metrics, but not for their copies as well.
 #[test]
 fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
-    let scratch = Scratch::new("replay-space");
+    let scratch = ScratchDir::new("replay-space");
     let edge = NodeFixture::new("edge");
-    let sinks = [Sink::alone(), Sink::alone()];
+    let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
 
-    let link = |name, sink: &Sink| {
+    let link = |name, sink: &MockGraphite| {
         format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
     };
     let forward = format!("forward: [{}, {}]", link("a", &sinks[0]), link("b", &sinks[1]));
-    let entry = edge.entry(&scratch, &[&forward]).replace("spool: {", "spool: { max_size: 16MiB,");
+    let entry = edge.topology_entry(&scratch, &[&forward]).replace("spool: {", "spool: { max_size: 16MiB,");
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
     let agent = edge.start(&topology, &scratch);
 
-    let points = Points::bulky("replay", 1000, 2_000_000);
+    let points = TestPoints::bulky("replay", 1000, 2_000_000);
     let mut count = 0;
     while agent.status()["spool"]["used_bytes"].as_u64() < Some(8 << 20) {
-        plaintext(edge.graphite(), &points, count..count + 5000).unwrap();
+        send_plaintext(edge.graphite_address(), &points, count..count + 5000).unwrap();
         count += 5000;
     }
     for link in ["a", "b"] {
-        drained(&agent, link);
+        wait_for_empty_backlog(&agent, link);
     }
 
     for sink in &sinks {
-        sink.ledger().forget();
+        sink.ledger().clear_points();
     }
     sinks[0].proxy().throttle(4 << 20);
-    let (is_done, output) = spool(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
+    let (is_done, output) = run_spool_command(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
     assert!(is_done, "{output}");
 
     for link in ["a", "b"] {
-        drained(&agent, link);
+        wait_for_empty_backlog(&agent, link);
     }
-    assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct()), [count; 2]);
+    assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct_count()), [count; 2]);
 }

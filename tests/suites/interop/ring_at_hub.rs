@@ -3,32 +3,32 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use tests::deployment::node::{NodeFixture, drained};
-use tests::faults::proxy::{Direction, Proxy};
-use tests::packetboat::command;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::packetboat::run_packetboat;
 use tests::points::now_seconds;
-use tests::scratch::Scratch;
-use tests::servers::carbon::relay::{Shards, send};
-use tests::wait::{until, when};
+use tests::scratch::ScratchDir;
+use tests::servers::carbon::relay::{MockShards, send_and_wait_for_close};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const NAMES: usize = 100;
 const REPLICAS: usize = 2;
 const ROUNDS: usize = 30;
 
 #[test]
 fn batches_that_come_twice_reach_their_shards_once() {
-    let scratch = Scratch::new("ring-at-hub");
+    let scratch = ScratchDir::new("ring-at-hub");
     let edge = NodeFixture::new("edge");
     let hub = NodeFixture::new("hub");
-    let shards = Shards::on(&[1, 2, 3, 4]);
-    let proxy = Proxy::before(hub.stomp());
+    let shards = MockShards::start(&[1, 2, 3, 4]);
+    let proxy = FaultProxy::new(hub.stomp_address());
 
     let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");
-    let entries = edge.entry(&scratch, &["forward: hub"]) + &hub.entry(&scratch, &[&ring]);
+    let entries = edge.topology_entry(&scratch, &["forward: hub"]) + &hub.topology_entry(&scratch, &[&ring]);
     let topology = format!("mesh: m\nself_metrics: off\nagents:\n{entries}");
-    let edge_topology = topology.replace(&hub.stomp().to_string(), &proxy.address().to_string());
+    let edge_topology = topology.replace(&hub.stomp_address().to_string(), &proxy.address().to_string());
     let file = scratch.write("topology.yaml", &topology);
     let hub_agent = hub.start(&file, &scratch);
     let edge_agent = edge.start(&scratch.write("edge.yaml", &edge_topology), &scratch);
@@ -38,33 +38,36 @@ fn batches_that_come_twice_reach_their_shards_once() {
         for name in 0..NAMES {
             writeln!(lines, "servers.web{name}.load 1 {}", now_seconds()).unwrap();
         }
-        send(edge.graphite(), &lines);
+        send_and_wait_for_close(edge.graphite_address(), &lines);
     };
     send_round();
-    let mut expected = shards.take(NAMES * REPLICAS);
-    drained(&edge_agent, "hub");
+    let mut expected = shards.wait_for_placement(NAMES * REPLICAS);
+    wait_for_empty_backlog(&edge_agent, "hub");
 
     let mut rounds = 0;
     while hub_agent.metrics().sum("packetboat_duplicate_batches_total").unwrap_or_default() == 0.0 {
         // The hub accepts a batch, but its receipt is lost. A backlog of small batches follows.
-        proxy.cut_after_bytes(Direction::Down, 1);
+        proxy.disconnect_after_bytes(TrafficDirection::Down, 1);
         for _ in 0..ROUNDS {
             send_round();
         }
         rounds += ROUNDS;
 
-        until(LIMIT, "the cut", || when(proxy.is_cut(), "not yet"));
+        poll_until(WAIT_TIMEOUT, "the cut", || ok_if(proxy.is_disconnected(), "not yet"));
         proxy.restore();
-        drained(&edge_agent, "hub");
+        wait_for_empty_backlog(&edge_agent, "hub");
         assert!(rounds < 10 * ROUNDS, "no batch has come twice");
     }
 
     for shard_indices in expected.values_mut() {
         *shard_indices = shard_indices.iter().flat_map(|&shard| vec![shard; rounds]).collect();
     }
-    assert!(shards.take(rounds * NAMES * REPLICAS) == expected, "each shard gets each of its metrics once");
+    assert!(
+        shards.wait_for_placement(rounds * NAMES * REPLICAS) == expected,
+        "each shard gets each of its metrics once"
+    );
     assert_eq!(hub_agent.status()["spool"]["accepted"]["lines"], (rounds + 1) * NAMES);
 
-    let audit = command(&["audit", "-t", file.to_str().unwrap()]);
+    let audit = run_packetboat(&["audit", "-t", file.to_str().unwrap()]);
     assert!(audit.status.success(), "{audit:?}");
 }

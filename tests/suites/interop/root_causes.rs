@@ -5,51 +5,56 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::clients::load::plaintext;
-use tests::clients::stomp::Stomp;
+use tests::clients::load::send_plaintext;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::node::NodeFixture;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::{Points, now_seconds};
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
-use tests::servers::carbon::Carbon;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::{TestPoints, now_seconds};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::carbon::CarbonCache;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn status(http: SocketAddr) -> String {
-    String::from_utf8(command(&["status", "--url", &http.to_string()]).stdout).unwrap()
+fn query_status(http: SocketAddr) -> String {
+    String::from_utf8(run_packetboat(&["status", "--url", &http.to_string()]).stdout).unwrap()
 }
 
 /// Calls `meanwhile` repeatedly until both the status and the log of `node` contain all `texts`.
-fn tells(node: &Packetboat, http: SocketAddr, texts: &[&str], mut meanwhile: impl FnMut()) {
-    until(LIMIT, texts[0], || {
+fn wait_for_status_and_log(
+    node: &PacketboatProcess,
+    http: SocketAddr,
+    texts: &[&str],
+    mut meanwhile: impl FnMut(),
+) {
+    poll_until(WAIT_TIMEOUT, texts[0], || {
         meanwhile();
-        let status = status(http);
+        let status = query_status(http);
         let log = node.log();
-        when(texts.iter().all(|text| status.contains(text) && log.contains(text)), status + &log)
+        ok_if(texts.iter().all(|text| status.contains(text) && log.contains(text)), status + &log)
     });
 }
 
 #[test]
-fn a_wrong_clock_is_named_by_the_next_agent_and_behind_a_broker() {
-    let scratch = Scratch::new("clocks");
-    let broker = Broker::shared(Kind::RabbitMq);
-    let sink = Sink::alone();
-    let http = Port::free();
+fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
+    let scratch = ScratchDir::new("clocks");
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let sink = MockGraphite::standalone();
+    let http = TestPort::reserve();
     let fixtures = ["hub", "us", "dmz", "asia"].map(NodeFixture::new);
 
     let keys: [&[&str]; 4] =
         [&["collect: dmz", "forward: { to: mq }"], &["forward: { to: hub }"], &[], &["forward: { to: mq }"]];
     let agents: String =
-        fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.entry(&scratch, keys)).collect();
+        fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.topology_entry(&scratch, keys)).collect();
     let text = format!(
         "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{agents}consumers:\n  eu: {{ from: mq, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
-        fresh_queue("clocks"),
-        topology_entry("mq", broker.address(), &passcode_file(&scratch)),
+        unique_queue("clocks"),
+        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
         sink.address(),
         http.address(),
     );
@@ -61,27 +66,33 @@ fn a_wrong_clock_is_named_by_the_next_agent_and_behind_a_broker() {
         "FAKETIME_DONT_FAKE_MONOTONIC=1",
         "FAKETIME=-2h",
     ];
-    let mut hub = Packetboat::start(&["agent", "hub"], &topology, fixtures[0].http(), &scratch, &slow_clock);
-    hub.ready();
+    let mut hub = PacketboatProcess::spawn(
+        &["agent", "hub"],
+        &topology,
+        fixtures[0].http_address(),
+        &scratch,
+        &slow_clock,
+    );
+    hub.wait_until_ready();
     let _others: Vec<_> = fixtures[1..].iter().map(|fixture| fixture.start(&topology, &scratch)).collect();
-    let consumer = Packetboat::consumer("eu", &topology, http.address(), &scratch);
+    let consumer = PacketboatProcess::start_consumer("eu", &topology, http.address(), &scratch);
 
-    let points = Points::new("clocks", 1, 1);
+    let points = TestPoints::new("clocks", 1, 1);
     let send = || {
         for fixture in &fixtures {
-            plaintext(fixture.graphite(), &points, 0..1).unwrap();
+            send_plaintext(fixture.graphite_address(), &points, 0..1).unwrap();
         }
     };
-    tells(
+    wait_for_status_and_log(
         &consumer,
         http.address(),
         &["node hub: its clock is 2h behind this host's", "On its host, run"],
         send,
     );
-    until(LIMIT, "the hub blames itself", || {
+    poll_until(WAIT_TIMEOUT, "the hub blames itself", || {
         send();
-        let status = status(fixtures[0].http());
-        when(status.contains("clock: this host is 2h behind dmz, us"), status)
+        let status = query_status(fixtures[0].http_address());
+        ok_if(status.contains("clock: this host is 2h behind dmz, us"), status)
     });
 
     let ahead = consumer.metrics().get("packetboat_node_clock_ahead_seconds{node=\"hub\"}").unwrap();
@@ -89,33 +100,38 @@ fn a_wrong_clock_is_named_by_the_next_agent_and_behind_a_broker() {
 }
 
 #[test]
-fn a_refused_reload_shows_until_the_file_is_mended() {
-    let scratch = Scratch::new("refused-reload");
+fn a_rejected_reload_shows_until_the_file_is_fixed() {
+    let scratch = ScratchDir::new("refused-reload");
     let fixture = NodeFixture::new("a");
     let write = |keys: &[&str]| {
-        scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", fixture.entry(&scratch, keys)))
+        scratch.write(
+            "topology.yaml",
+            &format!("mesh: test\nagents:\n{}", fixture.topology_entry(&scratch, keys)),
+        )
     };
     let mut agent = fixture.start(&write(&[]), &scratch);
 
     write(&["forward: { to: nobody }"]);
     agent.signal(Signal::HUP);
-    tells(
+    wait_for_status_and_log(
         &agent,
-        fixture.http(),
+        fixture.http_address(),
         &["topology: reload rejected", "nobody", "systemctl reload packetboat@a"],
         || {},
     );
 
     write(&[]);
     agent.signal(Signal::HUP);
-    until(LIMIT, "a clean status", || when(status(fixture.http()).contains("no problems"), "a problem"));
+    poll_until(WAIT_TIMEOUT, "a clean status", || {
+        ok_if(query_status(fixture.http_address()).contains("no problems"), "a problem")
+    });
 }
 
 #[test]
 fn a_missing_hash_file_is_not_blamed_on_the_client() {
-    let scratch = Scratch::new("hash-file");
-    let stomp_port = Port::free();
-    let http = Port::free();
+    let scratch = ScratchDir::new("hash-file");
+    let stomp_port = TestPort::reserve();
+    let http = TestPort::reserve();
     let dir = scratch.path().display();
     let stomp = stomp_port.address();
     let http = http.address();
@@ -124,12 +140,12 @@ fn a_missing_hash_file_is_not_blamed_on_the_client() {
         "mesh: test\nagents:\n  a:\n    listen: {{ stomp: '{stomp}', http: '{http}' }}\n    spool: {{ dir: {dir}/a }}\n    \
          users: {{ web: {{ passcode_hash_file: {dir}/web.hash }} }}\n"
     );
-    let agent = Packetboat::agent("a", &scratch.write("topology.yaml", &text), http, &scratch);
-    tells(&agent, http, &["user web: cannot log in", "web.hash cannot be read"], || {});
+    let agent = PacketboatProcess::start_agent("a", &scratch.write("topology.yaml", &text), http, &scratch);
+    wait_for_status_and_log(&agent, http, &["user web: cannot log in", "web.hash cannot be read"], || {});
 
-    assert!(Stomp::connect(stomp, &[("login", "web"), ("passcode", "right")]).is_err());
-    tells(&agent, http, &["it may be logging in as web"], || {});
-    assert!(!status(http).contains("give the client the current passcode"));
+    assert!(StompConnection::connect(stomp, &[("login", "web"), ("passcode", "right")]).is_err());
+    wait_for_status_and_log(&agent, http, &["it may be logging in as web"], || {});
+    assert!(!query_status(http).contains("give the client the current passcode"));
 }
 
 /// Checks the name length limits against a real carbon.
@@ -137,7 +153,7 @@ fn a_missing_hash_file_is_not_blamed_on_the_client() {
 fn names_that_carbon_cannot_store_are_named() {
     let deployment = Deployment::new("long-names", &["a"]);
     let fixture = deployment.node("a");
-    let carbon = Carbon::start();
+    let carbon = CarbonCache::start();
     let forward = forward_to_graphite("graphite", carbon.address());
     let topology = deployment.topology().agent("a", &[&forward]).write();
     let agent = deployment.start_agent("a", &topology);
@@ -150,19 +166,28 @@ fn names_that_carbon_cannot_store_are_named() {
         .chain(&valid_names)
         .map(|name| format!("{name} 1 {}\n", now_seconds()))
         .collect();
-    Stomp::connect(fixture.stomp(), &[]).unwrap().send("/queue/graphite", lines.as_bytes()).unwrap();
-    tells(&agent, fixture.http(), &["reason name_too_long", "255 bytes between two dots"], || {});
+    StompConnection::connect(fixture.stomp_address(), &[])
+        .unwrap()
+        .send("/queue/graphite", lines.as_bytes())
+        .unwrap();
+    wait_for_status_and_log(
+        &agent,
+        fixture.http_address(),
+        &["reason name_too_long", "255 bytes between two dots"],
+        || {},
+    );
 
-    let file = |name: &String| carbon.storage().join("whisper").join(name.replace('.', "/") + ".wsp");
-    until(LIMIT, "the files of carbon", || {
-        when(valid_names.iter().all(|name| file(name).exists()), carbon.log())
+    let file = |name: &String| carbon.storage_dir().join("whisper").join(name.replace('.', "/") + ".wsp");
+    poll_until(WAIT_TIMEOUT, "the files of carbon", || {
+        ok_if(valid_names.iter().all(|name| file(name).exists()), carbon.log())
     });
-    until(LIMIT, "the errors of carbon", || {
-        when(carbon.log().matches("File name too long").count() >= 2, carbon.log())
+    poll_until(WAIT_TIMEOUT, "the errors of carbon", || {
+        ok_if(carbon.log().matches("File name too long").count() >= 2, carbon.log())
     });
 
     let dead_letters =
-        command(&["spool", "dead-letters", "--dir", &deployment.path("a").display().to_string()]).stdout;
+        run_packetboat(&["spool", "dead-letters", "--dir", &deployment.path("a").display().to_string()])
+            .stdout;
     let dead_letters = String::from_utf8(dead_letters).unwrap();
     assert!(
         too_long_names.iter().all(|name| dead_letters.contains(name))
@@ -173,19 +198,19 @@ fn names_that_carbon_cannot_store_are_named() {
 
 #[test]
 fn the_largest_producer_comes_first() {
-    let scratch = Scratch::new("producers");
+    let scratch = ScratchDir::new("producers");
     let fixture = NodeFixture::new("a");
-    let topology =
-        scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", fixture.entry(&scratch, &[])));
+    let topology = scratch
+        .write("topology.yaml", &format!("mesh: test\nagents:\n{}", fixture.topology_entry(&scratch, &[])));
     let _agent = fixture.start(&topology, &scratch);
 
-    Stomp::connect(fixture.stomp(), &[])
+    StompConnection::connect(fixture.stomp_address(), &[])
         .unwrap()
         .send("/queue/graphite", "small 1\n".repeat(100).as_bytes())
         .unwrap();
-    plaintext(fixture.graphite(), &Points::new("large", 10, 900), 0..900).unwrap();
+    send_plaintext(fixture.graphite_address(), &TestPoints::new("large", 10, 900), 0..900).unwrap();
 
-    let status = status(fixture.http());
+    let status = query_status(fixture.http_address());
     let rows = status.lines().skip_while(|line| !line.starts_with("SENDS MOST")).skip(1).take(2);
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split_whitespace().collect()).collect();
     assert_eq!(

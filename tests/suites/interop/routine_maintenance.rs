@@ -15,25 +15,25 @@ use rustix::process::Signal;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use tests::deployment::{Deployment, graphite_output};
-use tests::faults::proxy::Proxy;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
+use tests::faults::proxy::FaultProxy;
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::servers::broker::{Broker, Kind, fresh_queue};
-use tests::servers::prometheus::{Prometheus, Version};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
+use tests::servers::prometheus::{PrometheusServer, PrometheusVersion};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(240);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/rules.yaml");
 const NODES: [&str; 5] = ["edge", "dmz", "hub", "c1", "c2"];
 /// Each host sends ten series every ten seconds.
 const HOSTS: u8 = 200;
 
 #[derive(Debug, Clone, Copy)]
-enum Work {
+enum RoutineOperation {
     /// A host that sends once, and never again.
-    Visit,
+    ShortLivedHost,
     Reload,
     Pause,
     /// Restarts the node at this index in [`NODES`].
@@ -42,25 +42,25 @@ enum Work {
 
 /// Fields are dropped in order.
 struct MaintainedMesh {
-    nodes: [Packetboat; 5],
-    prometheus: Prometheus,
+    nodes: [PacketboatProcess; 5],
+    prometheus: PrometheusServer,
     hosts: BTreeMap<u8, TcpStream>,
     /// The name and the timestamp of each metric.
     sent: Vec<(String, i64)>,
-    sink: Sink,
+    sink: MockGraphite,
     topology: String,
-    _broker_proxy: Proxy,
-    _broker: Broker,
+    _broker_proxy: FaultProxy,
+    _broker: BrokerServer,
     deployment: Deployment,
 }
 
 impl MaintainedMesh {
     fn start() -> Self {
         let deployment = Deployment::new("day", &NODES);
-        let broker = Broker::shared(Kind::RabbitMq);
-        let sink = Sink::alone();
-        let broker_proxy = Proxy::before(broker.address());
-        broker_proxy.delay(Duration::from_millis(50));
+        let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+        let sink = MockGraphite::standalone();
+        let broker_proxy = FaultProxy::new(broker.address());
+        broker_proxy.set_delay(Duration::from_millis(50));
 
         // The test's disk may be too small for the default spool size.
         let small_agent = |name| deployment.agent_entry(name).spool_limits("max_size: 1GiB");
@@ -68,7 +68,7 @@ impl MaintainedMesh {
         let topology = deployment
             .topology()
             .with_self_metrics()
-            .queue(&fresh_queue("day"))
+            .queue(&unique_queue("day"))
             .broker("eu", broker_proxy.address(), &[])
             .custom_agent(&small_agent("edge"), &["forward: eu", "rules: [{ drop: debug.** }]"])
             .custom_agent(&small_agent("dmz"), &[])
@@ -79,11 +79,11 @@ impl MaintainedMesh {
 
         let [c1, c2] = ["c1", "c2"].map(|name| deployment.start_consumer(name, &topology));
         let [edge, dmz, hub] = ["edge", "dmz", "hub"].map(|name| deployment.start_agent(name, &topology));
-        let scrape_targets = NODES.map(|name| deployment.node(name).http());
+        let scrape_targets = NODES.map(|name| deployment.node(name).http_address());
 
         Self {
             nodes: [edge, dmz, hub, c1, c2],
-            prometheus: Prometheus::start(Version::Two, &scrape_targets, RULES.as_ref()),
+            prometheus: PrometheusServer::start(PrometheusVersion::Two, &scrape_targets, RULES.as_ref()),
             hosts: BTreeMap::new(),
             sent: Vec::new(),
             sink,
@@ -95,12 +95,12 @@ impl MaintainedMesh {
     }
 
     /// Each host has its own address, and keeps its connection.
-    fn report(&mut self, host: u8, now: i64) {
+    fn send_host_metrics(&mut self, host: u8, now: i64) {
         let stream = self.hosts.entry(host).or_insert_with(|| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
             socket.bind(&SocketAddr::from(([127, 0, 1, host], 0)).into()).unwrap();
             let agent = self.deployment.node(NODES[usize::from(host % 2)]);
-            socket.connect(&agent.graphite().into()).unwrap();
+            socket.connect(&agent.graphite_address().into()).unwrap();
             socket.into()
         });
 
@@ -111,57 +111,58 @@ impl MaintainedMesh {
     }
 
     /// Waits for the next second, and sends the metrics of the hosts that are due.
-    fn pass_a_second(&mut self) {
+    fn run_for_one_second(&mut self) {
         let before = now_seconds();
-        until(LIMIT, "the next second", || when(now_seconds() > before, before));
+        poll_until(WAIT_TIMEOUT, "the next second", || ok_if(now_seconds() > before, before));
 
         let now = now_seconds();
         for host in 0..HOSTS {
             let is_due = i64::from(host / 20) == now % 10;
             if is_due {
-                self.report(host, now);
+                self.send_host_metrics(host, now);
             }
         }
     }
 
-    fn work(&mut self, work: Work) {
+    fn perform_operation(&mut self, work: RoutineOperation) {
         match work {
-            Work::Visit => {
-                self.report(HOSTS, now_seconds());
+            RoutineOperation::ShortLivedHost => {
+                self.send_host_metrics(HOSTS, now_seconds());
                 self.hosts.remove(&HOSTS);
             }
-            Work::Reload => {
+            RoutineOperation::Reload => {
                 let text = std::fs::read_to_string(&self.topology).unwrap();
                 self.deployment.scratch().write("topology.yaml", &text.replace("debug.**", "trace.**"));
                 for node in &mut self.nodes {
                     node.signal(Signal::HUP);
                 }
             }
-            Work::Pause => {
+            RoutineOperation::Pause => {
                 let dir = self.deployment.path("edge").display().to_string();
                 for subcommand in ["pause", "resume"] {
-                    assert!(command(&[subcommand, "eu", "--dir", &dir]).status.success());
-                    self.pass_a_second();
+                    assert!(run_packetboat(&[subcommand, "eu", "--dir", &dir]).status.success());
+                    self.run_for_one_second();
                 }
             }
-            Work::Restart(node) => {
-                assert!(self.nodes[node].terminate(LIMIT).success(), "{}", NODES[node]);
+            RoutineOperation::Restart(node) => {
+                assert!(self.nodes[node].terminate(WAIT_TIMEOUT).success(), "{}", NODES[node]);
                 self.hosts.retain(|host, _| usize::from(host % 2) != node);
                 self.nodes[node].restart();
-                self.nodes[node].answers();
+                self.nodes[node].wait_until_healthy();
             }
         }
     }
 
-    fn is_well(&self) -> Result<(), String> {
-        let check = command(&["status", "-t", &self.topology, "--check"]);
-        when(check.status.success(), String::from_utf8(check.stdout).unwrap())
+    fn check_health(&self) -> Result<(), String> {
+        let check = run_packetboat(&["status", "-t", &self.topology, "--check"]);
+        ok_if(check.status.success(), String::from_utf8(check.stdout).unwrap())
     }
 
     /// The earliest watermark of all agents, in seconds. `None` if any is unknown.
-    fn complete_until(&self) -> Option<i64> {
+    fn earliest_watermark(&self) -> Option<i64> {
         let mesh: Value =
-            serde_json::from_slice(&command(&["status", "-t", &self.topology, "--json"]).stdout).unwrap();
+            serde_json::from_slice(&run_packetboat(&["status", "-t", &self.topology, "--json"]).stdout)
+                .unwrap();
 
         let nodes = mesh["overview"]["nodes"].as_array().unwrap().iter();
         let agents = nodes.filter(|node| NODES[..3].contains(&node["name"].as_str().unwrap()));
@@ -174,29 +175,33 @@ impl MaintainedMesh {
 #[test]
 fn routine_work_raises_nothing() {
     let mut mesh = MaintainedMesh::start();
-    for work in
-        [Work::Visit, Work::Reload, Work::Pause].into_iter().chain((0..NODES.len()).map(Work::Restart))
+    for work in [RoutineOperation::ShortLivedHost, RoutineOperation::Reload, RoutineOperation::Pause]
+        .into_iter()
+        .chain((0..NODES.len()).map(RoutineOperation::Restart))
     {
-        mesh.work(work);
+        mesh.perform_operation(work);
         let started_at = now_seconds();
-        until(LIMIT, "the end of the work", || {
-            mesh.pass_a_second();
-            mesh.is_well()
+        poll_until(WAIT_TIMEOUT, "the end of the work", || {
+            mesh.run_for_one_second();
+            mesh.check_health()
         });
 
         let recovery_seconds = now_seconds() - started_at;
         let mut max_lag = None;
         for _ in 0..short_or_full(8, 450) {
-            mesh.pass_a_second();
-            assert_eq!(mesh.is_well(), Ok(()), "after {work:?}");
-            max_lag = max_lag.max(mesh.complete_until().map(|until| now_seconds() - until));
+            mesh.run_for_one_second();
+            assert_eq!(mesh.check_health(), Ok(()), "after {work:?}");
+            max_lag = max_lag.max(mesh.earliest_watermark().map(|until| now_seconds() - until));
         }
         println!("{work:?}: well after {recovery_seconds} s, and at most {max_lag:?} s behind");
     }
 
     let end = now_seconds();
-    until(LIMIT, "a complete database", || when(mesh.complete_until() > Some(end), end));
-    assert_eq!(mesh.sent.iter().find(|(name, time)| mesh.sink.ledger().times(name, *time) == 0), None);
+    poll_until(WAIT_TIMEOUT, "a complete database", || ok_if(mesh.earliest_watermark() > Some(end), end));
+    assert_eq!(
+        mesh.sent.iter().find(|(name, time)| mesh.sink.ledger().arrival_count(name, *time) == 0),
+        None
+    );
     assert_eq!(mesh.prometheus.query("max_over_time(ALERTS{alertstate='firing'}[2h])"), [Value::Null; 0]);
     println!("{} metrics arrived", mesh.sent.len());
 }

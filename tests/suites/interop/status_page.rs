@@ -3,21 +3,24 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
-use tests::deployment::running_agent::Edge;
-use tests::node_js::browse;
-use tests::ports::Port;
+use tests::deployment::running_agent::RunningAgent;
+use tests::node_js::run_browser_script;
+use tests::ports::TestPort;
 
 #[test]
-fn the_page_shows_a_dead_link_and_tells_when_its_agent_is_slow_or_dead() {
-    let closed_port = Port::free();
-    let edge = Edge::before_graphite(closed_port.address());
+fn the_page_shows_a_dead_link_and_reports_when_its_agent_is_slow_or_dead() {
+    let closed_port = TestPort::reserve();
+    let edge = RunningAgent::forwarding_to_graphite(closed_port.address());
 
-    let mut client = TcpStream::connect(edge.graphite()).unwrap();
+    let mut client = TcpStream::connect(edge.graphite_address()).unwrap();
     client
         .write_all(b"a.b 1 1797490920\na.c 2 1797490920\na.d 3 1797490920\n<script>alert(1)</script>\n")
         .unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     assert_eq!(client.read(&mut [0]).unwrap(), 0, "the agent has committed everything");
 
-    browse("page.js", &[&format!("http://{}/", edge.http()), &edge.agent.id().to_string()]);
+    run_browser_script(
+        "page.js",
+        &[&format!("http://{}/", edge.http_address()), &edge.agent.pid().to_string()],
+    );
 }

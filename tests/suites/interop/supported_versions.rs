@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use tests::programs::package_version;
-use tests::servers::broker::{self, Broker};
+use tests::servers::broker::{self, BrokerServer};
 use tests::servers::remote_write;
 
 const PAGES: [&str; 2] =
     [include_str!("../../../docs/brokers.md"), include_str!("../../../docs/databases.md")];
 
 /// Major and minor, such as 3.10.
-type Version = (u32, u32);
+type MajorMinorVersion = (u32, u32);
 
 #[test]
 #[cfg_attr(any(without = "artemis", without = "debian13", without = "testing"), ignore)]
 fn the_manual_names_what_the_tests_run() {
-    let [mut table, mut actual] = [in_the_tables(), installed()];
+    let [mut table, mut actual] = [documented_versions(), installed_versions()];
     for versions in table.values_mut().chain(actual.values_mut()) {
         versions.sort_unstable();
     }
@@ -24,8 +24,9 @@ fn the_manual_names_what_the_tests_run() {
     for (program, versions) in &actual {
         let documented = &table[program];
         // Debian testing moves to newer versions, so the table may list an older minor version.
-        let is_right =
-            |(documented, actual): (&Version, &Version)| documented.0 == actual.0 && documented.1 <= actual.1;
+        let is_right = |(documented, actual): (&MajorMinorVersion, &MajorMinorVersion)| {
+            documented.0 == actual.0 && documented.1 <= actual.1
+        };
         assert!(
             documented.len() == versions.len() && documented.iter().zip(versions).all(is_right),
             "the table names {program} {documented:?}, but the tests run {versions:?}"
@@ -33,7 +34,7 @@ fn the_manual_names_what_the_tests_run() {
     }
 }
 
-fn in_the_tables() -> BTreeMap<String, Vec<Version>> {
+fn documented_versions() -> BTreeMap<String, Vec<MajorMinorVersion>> {
     let mut versions = BTreeMap::new();
     for page in PAGES {
         let section = page.split("\n## ").find(|section| section.starts_with("Tested with\n")).unwrap();
@@ -41,33 +42,38 @@ fn in_the_tables() -> BTreeMap<String, Vec<Version>> {
         // The first row is the header.
         for row in section.lines().filter(|line| line.starts_with("| ")).skip(1) {
             let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-            versions.insert(cells[1].to_owned(), cells[2].split(", ").map(version).collect());
+            versions.insert(cells[1].to_owned(), cells[2].split(", ").map(parse_version).collect());
         }
     }
     versions
 }
 
-fn installed() -> BTreeMap<String, Vec<Version>> {
-    let mut versions =
-        BTreeMap::from([("carbon-cache".to_owned(), vec![version(&package_version("graphite-carbon"))])]);
+fn installed_versions() -> BTreeMap<String, Vec<MajorMinorVersion>> {
+    let mut versions = BTreeMap::from([(
+        "carbon-cache".to_owned(),
+        vec![parse_version(&package_version("graphite-carbon"))],
+    )]);
     let mut add = |program: &str, text: &str| {
-        versions.entry(program.to_owned()).or_default().push(version(text));
+        versions.entry(program.to_owned()).or_default().push(parse_version(text));
     };
 
-    for kind in broker::Kind::all() {
+    for kind in broker::BrokerKind::all() {
         let program = match kind {
-            broker::Kind::RabbitMq | broker::Kind::RabbitMq4 => "RabbitMQ",
-            broker::Kind::ActiveMq => "ActiveMQ Classic",
-            broker::Kind::Artemis => "Artemis",
+            broker::BrokerKind::RabbitMq | broker::BrokerKind::RabbitMq4 => "RabbitMQ",
+            broker::BrokerKind::ActiveMq => "ActiveMQ Classic",
+            broker::BrokerKind::Artemis => "Artemis",
         };
-        let session = Broker::shared(kind).connect();
-        add(program, session.server().split_once('/').unwrap().1);
+        let session = BrokerServer::shared(kind).connect();
+        add(program, session.server_header().split_once('/').unwrap().1);
     }
 
-    for kind in remote_write::Kind::all() {
+    for kind in remote_write::DatabaseProduct::all() {
         let program = match kind {
-            remote_write::Kind::Prometheus | remote_write::Kind::Prometheus3 => "Prometheus",
-            remote_write::Kind::VictoriaMetrics | remote_write::Kind::NewVictoriaMetrics => "VictoriaMetrics",
+            remote_write::DatabaseProduct::Prometheus | remote_write::DatabaseProduct::Prometheus3 => {
+                "Prometheus"
+            }
+            remote_write::DatabaseProduct::VictoriaMetrics
+            | remote_write::DatabaseProduct::NewVictoriaMetrics => "VictoriaMetrics",
         };
         add(program, &kind.version());
     }
@@ -75,7 +81,7 @@ fn installed() -> BTreeMap<String, Vec<Version>> {
     versions
 }
 
-fn version(text: &str) -> Version {
+fn parse_version(text: &str) -> MajorMinorVersion {
     let mut numbers = text.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap());
     (numbers.next().unwrap(), numbers.next().unwrap())
 }

@@ -6,30 +6,30 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use tests::certificates::Authority;
-use tests::clients::load::plaintext;
+use tests::certificates::CertificateAuthority;
+use tests::clients::load::send_plaintext;
 use tests::deployment::node::NodeFixture;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::ports::Port;
-use tests::python::python;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::python::python_path;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `packetboat topology` with these arguments. Returns its exit code and standard output.
-fn topology(arguments: &[&str]) -> (Option<i32>, String) {
-    let output = command(&[&["topology"], arguments].concat());
+fn run_topology_command(arguments: &[&str]) -> (Option<i32>, String) {
+    let output = run_packetboat(&[&["topology"], arguments].concat());
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[test]
 fn a_check_of_a_host_finds_what_would_stop_its_nodes() {
-    let scratch = Scratch::new("check-node");
-    let authority = Authority::new(scratch.path(), "ca");
-    let certificate = authority.sign("hub", &["IP:127.0.0.1"], 30);
-    let [stomp, http, graphite] = std::array::from_fn(|_| Port::free());
+    let scratch = ScratchDir::new("check-node");
+    let authority = CertificateAuthority::new(scratch.path(), "ca");
+    let certificate = authority.issue("hub", &["IP:127.0.0.1"], 30);
+    let [stomp, http, graphite] = std::array::from_fn(|_| TestPort::reserve());
 
     let dir = scratch.path().display();
     let text = format!(
@@ -49,11 +49,11 @@ agents:
         certificate.cert.display(),
         certificate.key.display(),
         graphite.address(),
-        authority.pem().display(),
+        authority.cert_path().display(),
     );
     let file = scratch.write("topology.yaml", &text);
-    let check = |node| topology(&["check", file.to_str().unwrap(), "--node", node]);
-    let _hub = Packetboat::agent("hub", &file, http.address(), &scratch);
+    let check = |node| run_topology_command(&["check", file.to_str().unwrap(), "--node", node]);
+    let _hub = PacketboatProcess::start_agent("hub", &file, http.address(), &scratch);
 
     let (code, stdout) = check("hub");
     assert!(code == Some(0) && stdout.contains("is in use by this node, process "), "{stdout}");
@@ -65,10 +65,10 @@ agents:
     assert!(code == Some(1) && stdout.contains("another program is using this port"), "{stdout}");
     drop(other_listener);
 
-    authority.sign("hub", &["DNS:elsewhere.test"], 30);
-    until(LIMIT, "a fault of the upstream's identity", || {
+    authority.issue("hub", &["DNS:elsewhere.test"], 30);
+    poll_until(WAIT_TIMEOUT, "a fault of the upstream's identity", || {
         let (code, stdout) = check("edge");
-        when(
+        ok_if(
             code == Some(1) && stdout.contains("FAULT  upstream") && stdout.contains("elsewhere.test"),
             stdout,
         )
@@ -76,8 +76,8 @@ agents:
 }
 
 #[test]
-fn each_question_takes_its_file_with_and_without_the_flag() {
-    let scratch = Scratch::new("one-way");
+fn each_subcommand_accepts_its_file_with_and_without_the_flag() {
+    let scratch = ScratchDir::new("one-way");
     let text = "mesh: m\nagents: { a: { host: a.example.net, forward: eu } }\nbrokers: { eu: { urls: [stomp://mq.example.net] } }";
     let file = scratch.write("topology.yaml", text).display().to_string();
 
@@ -88,10 +88,10 @@ fn each_question_takes_its_file_with_and_without_the_flag() {
         &["route", "web.load"],
         &["targets", "--on", "a.example.net"],
     ] {
-        let result = topology(&[words, &["-t", &file]].concat());
+        let result = run_topology_command(&[words, &["-t", &file]].concat());
         assert!(result.0 == Some(0) && !result.1.is_empty(), "{words:?}: {result:?}");
-        assert_eq!(topology(&[words, &[&file]].concat()), result, "{words:?}");
-        assert_eq!(topology(&[words, &[&file, "-t", &file]].concat()).0, Some(2), "{words:?}");
+        assert_eq!(run_topology_command(&[words, &[&file]].concat()), result, "{words:?}");
+        assert_eq!(run_topology_command(&[words, &[&file, "-t", &file]].concat()).0, Some(2), "{words:?}");
     }
 }
 
@@ -100,12 +100,12 @@ fn each_question_takes_its_file_with_and_without_the_flag() {
 fn every_shipped_topology_fits_the_json_schema() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let shipped = fs::read_to_string(root.join("deploy/topology.yaml")).unwrap();
-    let scratch = Scratch::new("schema");
+    let scratch = ScratchDir::new("schema");
     let wrong = scratch.write("wrong.yaml", "mesh: m\nagents: { edge: { forwrad: { to: eu } } }\n");
     let schema = root.join("deploy/topology.schema.json");
 
     let validate = |files: &[PathBuf]| {
-        let mut check = Command::new(python());
+        let mut check = Command::new(python_path());
         check.args(["-m", "check_jsonschema", "--schemafile"]).arg(&schema).args(files);
         let output = check.output().expect("tests/run installs check-jsonschema");
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
@@ -132,23 +132,25 @@ fn every_shipped_topology_fits_the_json_schema() {
 }
 
 /// The number after `words` in the output of a plan.
-fn number_behind(words: &str, plan: &str) -> f64 {
+fn parse_number_after(words: &str, plan: &str) -> f64 {
     let word = plan.split_once(words).and_then(|(_, rest)| rest.split(' ').next());
     let number = word.and_then(|word| word.replace(',', "").parse().ok());
     number.unwrap_or_else(|| panic!("no number behind `{words}` in {plan}"))
 }
 
 #[test]
-fn a_plan_tells_how_much_a_smaller_limit_drops() {
+fn a_plan_reports_how_much_a_smaller_limit_drops() {
     const LINES: usize = 40_000;
-    let scratch = Scratch::new("plan");
+    let scratch = ScratchDir::new("plan");
     let edge = NodeFixture::new("edge");
-    let closed_port = Port::free();
+    let closed_port = TestPort::reserve();
 
     let text = |spool: &str, link: &str| {
         let to = format!("to: 'graphite://{}'", closed_port.address());
-        let entry =
-            edge.entry(&scratch, &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")]);
+        let entry = edge.topology_entry(
+            &scratch,
+            &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")],
+        );
         format!(
             "mesh: test\nself_metrics: off\nagents:\n{}",
             entry.replace("spool: {", &format!("spool: {{ {spool}"))
@@ -157,7 +159,7 @@ fn a_plan_tells_how_much_a_smaller_limit_drops() {
     let file = scratch.write("topology.yaml", &text("", ""));
     let plan = |new: &str| {
         let new = scratch.write("new.yaml", new);
-        topology(&["plan", file.to_str().unwrap(), new.to_str().unwrap()]).1
+        run_topology_command(&["plan", file.to_str().unwrap(), new.to_str().unwrap()]).1
     };
 
     let with_link_limit = text("", "max_size: 16MiB");
@@ -165,27 +167,27 @@ fn a_plan_tells_how_much_a_smaller_limit_drops() {
     assert!(plan(&with_link_limit).contains("run this on the node's host to see metric counts"));
 
     let mut agent = edge.start(&file, &scratch);
-    let points = Points::incompressible("plan", LINES);
-    plaintext(edge.graphite(), &points, points.all()).unwrap();
+    let points = TestPoints::incompressible("plan", LINES);
+    send_plaintext(edge.graphite_address(), &points, points.all()).unwrap();
 
     let stdout = plan(&text("", "max_age: 1h"));
     assert!(stdout.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{stdout}");
     let stdout = plan(&text("max_size: 16MiB,", ""));
     assert!(stdout.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{stdout}");
     let planned_backlog = [&with_link_limit, &with_spool_limit]
-        .map(|new| LINES as f64 - number_behind("currently about ", &plan(new)));
+        .map(|new| LINES as f64 - parse_number_after("currently about ", &plan(new)));
 
     // Both limits take effect when more metrics arrive. The new metrics are the same size as the old ones, so the
     // remaining count matches the plan.
     for (new, link, planned_backlog) in
         [(&with_link_limit, "b", planned_backlog[0]), (&with_spool_limit, "a", planned_backlog[1])]
     {
-        agent.terminate(LIMIT);
+        agent.terminate(WAIT_TIMEOUT);
         agent = edge.start(&scratch.write("topology.yaml", new), &scratch);
-        plaintext(edge.graphite(), &points, 0..LINES * 3 / 5).unwrap();
-        until(LIMIT, "the backlog that the plan has left", || {
+        send_plaintext(edge.graphite_address(), &points, 0..LINES * 3 / 5).unwrap();
+        poll_until(WAIT_TIMEOUT, "the backlog that the plan has left", || {
             let backlog = agent.backlog(link) as f64;
-            when(
+            ok_if(
                 (backlog / planned_backlog - 1.0).abs() < 0.1,
                 format!("{backlog} metrics instead of {planned_backlog}"),
             )

@@ -7,57 +7,57 @@ use std::time::Duration;
 use forwarder::Clock;
 use rustix::process::Signal;
 use serde_json::Value;
-use tests::clients::load::plaintext;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::faults::proxy::Proxy;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::clients::load::send_plaintext;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::faults::proxy::FaultProxy;
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(240);
-const POINTS_A_STEP: usize = 20;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
+const POINTS_PER_STEP: usize = 20;
 
 fn now_ms() -> i64 {
     Clock::system().now_ms()
 }
 
 /// The points of the agent `site`, and when each got its receipt.
-struct Site<'a> {
+struct WatermarkChecker<'a> {
     address: SocketAddr,
     topology: &'a Path,
     /// The database's shards.
-    sinks: &'a [Sink],
-    points: Points,
+    sinks: &'a [MockGraphite],
+    points: TestPoints,
     /// After each step, the time and the number of points.
     accepted: Vec<(i64, usize)>,
 }
 
-impl<'a> Site<'a> {
-    fn new(address: SocketAddr, topology: &'a Path, sinks: &'a [Sink]) -> Self {
+impl<'a> WatermarkChecker<'a> {
+    fn new(address: SocketAddr, topology: &'a Path, sinks: &'a [MockGraphite]) -> Self {
         Self {
             address,
             topology,
             sinks,
-            points: Points::new("complete", 100, 1_000_000),
+            points: TestPoints::new("complete", 100, 1_000_000),
             accepted: vec![(0, 0)],
         }
     }
 
-    fn send(&mut self) {
+    fn send_step(&mut self) {
         let (_, first) = self.accepted[self.accepted.len() - 1];
-        plaintext(self.address, &self.points, first..first + POINTS_A_STEP).unwrap();
-        self.accepted.push((now_ms(), first + POINTS_A_STEP));
+        send_plaintext(self.address, &self.points, first..first + POINTS_PER_STEP).unwrap();
+        self.accepted.push((now_ms(), first + POINTS_PER_STEP));
     }
 
     /// Returns the site's watermark from `status -t`. Checks that neither it nor any consumer's own watermark has
     /// passed an undelivered point.
-    fn complete_until(&self) -> Option<i64> {
-        let mesh = command(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
+    fn check_watermark(&self) -> Option<i64> {
+        let mesh = run_packetboat(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
         let mesh: Value = serde_json::from_slice(&mesh.stdout).unwrap();
 
         let site =
@@ -71,39 +71,41 @@ impl<'a> Site<'a> {
         let (_, due) = self.accepted.iter().rfind(|(time, _)| is_due(*time)).unwrap();
         let is_missing = |number: &usize| {
             let point = self.points.point(*number);
-            self.sinks.iter().all(|sink| sink.ledger().times(&point.name, point.timestamp) == 0)
+            self.sinks.iter().all(|sink| sink.ledger().arrival_count(&point.name, point.timestamp) == 0)
         };
         assert_eq!((0..*due).find(is_missing), None, "complete until {latest:?}");
         until
     }
 
     /// Waits until the watermark passes the current time.
-    fn catches_up(&self) {
+    fn wait_for_catch_up(&self) {
         let now = now_ms();
-        until(LIMIT, "a complete database", || when(self.complete_until() > Some(now), now_ms() - now));
+        poll_until(WAIT_TIMEOUT, "a complete database", || {
+            ok_if(self.check_watermark() > Some(now), now_ms() - now)
+        });
     }
 
     /// Keeps sending points and checking the watermark for `seconds`.
-    fn runs_for(&mut self, seconds: i64) {
+    fn run_for(&mut self, seconds: i64) {
         let end = now_ms() + 1000 * seconds;
-        until(LIMIT, "the end of the fault", || {
-            self.send();
-            self.complete_until();
-            when(now_ms() >= end, "not yet")
+        poll_until(WAIT_TIMEOUT, "the end of the fault", || {
+            self.send_step();
+            self.check_watermark();
+            ok_if(now_ms() >= end, "not yet")
         });
     }
 }
 
 #[test]
-fn the_time_holds_through_rabbitmq_and_two_consumers() {
-    let scratch = Scratch::new("complete");
-    let broker = Broker::shared(Kind::RabbitMq);
-    let sinks = [Sink::alone()];
-    let link = Proxy::before(broker.address());
+fn the_watermark_holds_through_rabbitmq_and_two_consumers() {
+    let scratch = ScratchDir::new("complete");
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let sinks = [MockGraphite::standalone()];
+    let link = FaultProxy::new(broker.address());
     let fixture = NodeFixture::new("site");
-    let ports = [Port::free(), Port::free()];
+    let ports = [TestPort::reserve(), TestPort::reserve()];
 
-    let consumer = |(name, port): (&str, &Port)| {
+    let consumer = |(name, port): (&str, &TestPort)| {
         format!(
             "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
             sinks[0].address(),
@@ -112,33 +114,34 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
     };
     let text = format!(
         "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n{}",
-        fresh_queue("complete"),
-        topology_entry("eu", link.address(), &passcode_file(&scratch)),
-        fixture.entry(&scratch, &["forward: { to: eu }"]),
+        unique_queue("complete"),
+        topology_entry("eu", link.address(), &write_passcode_file(&scratch)),
+        fixture.topology_entry(&scratch, &["forward: { to: eu }"]),
         ["c1", "c2"].into_iter().zip(&ports).map(consumer).collect::<String>(),
     );
     let topology = scratch.write("topology.yaml", &text);
 
-    let start = |name, port: &Port| Packetboat::consumer(name, &topology, port.address(), &scratch);
+    let start =
+        |name, port: &TestPort| PacketboatProcess::start_consumer(name, &topology, port.address(), &scratch);
     let mut nodes = [start("c1", &ports[0]), start("c2", &ports[1]), fixture.start(&topology, &scratch)];
-    let mut site = Site::new(fixture.graphite(), &topology, &sinks);
-    site.catches_up();
+    let mut site = WatermarkChecker::new(fixture.graphite_address(), &topology, &sinks);
+    site.wait_for_catch_up();
 
     let mut rng = fastrand::Rng::with_seed(38);
     let mut faults: Vec<_> = (0..short_or_full(7, 70)).map(|number| number % 7).collect();
     rng.shuffle(&mut faults);
     for fault in faults {
-        site.runs_for(rng.i64(1..4));
+        site.run_for(rng.i64(1..4));
         match fault {
             0..3 => nodes[fault].kill(),
-            3 => link.cut_after(rng.u64(..3000)),
-            4 => link.hold_after(rng.u64(..3000)),
+            3 => link.disconnect_after(rng.u64(..3000)),
+            4 => link.stall_after(rng.u64(..3000)),
             // Both consumers have messages without an ACK, and one of them dies with its share.
-            _ => sinks[0].proxy().hold(),
+            _ => sinks[0].proxy().stall(),
         }
 
         if fault != 2 {
-            site.runs_for(rng.i64(3..15));
+            site.run_for(rng.i64(3..15));
         }
         if fault == 6 {
             nodes[rng.usize(..2)].kill();
@@ -149,32 +152,35 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
         for node in &mut nodes {
             if !node.is_running() {
                 node.restart();
-                node.answers();
+                node.wait_until_healthy();
             }
         }
     }
-    site.catches_up();
+    site.wait_for_catch_up();
 
     let gauge = nodes[0].metrics().sum("packetboat_complete_writers");
     assert_eq!((gauge, nodes[0].status()["losses"].as_array().map(Vec::len)), (Some(2.0), Some(0)));
 
     let metric_name =
         format!("carbon.packetboat.c1.complete_until.127_0_0_1_{}.site", sinks[0].address().port());
-    until(LIMIT, "the figure in Graphite", || when(sinks[0].ledger().has_metric(&metric_name), &metric_name));
+    poll_until(WAIT_TIMEOUT, "the figure in Graphite", || {
+        ok_if(sinks[0].ledger().has_metric(&metric_name), &metric_name)
+    });
 
-    until(LIMIT, "an audit that proves the way through the broker", || {
-        let audit = String::from_utf8(command(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
+    poll_until(WAIT_TIMEOUT, "an audit that proves the way through the broker", || {
+        let audit =
+            String::from_utf8(run_packetboat(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
         let line = audit.lines().find_map(|line| line.strip_prefix("site -> eu: ")).unwrap_or_default();
         let counts = line.strip_suffix(" accepted").and_then(|line| line.split_once(" batches confirmed: "));
-        when(counts.is_some_and(|(confirmed, accepted)| confirmed == accepted), audit.clone())
+        ok_if(counts.is_some_and(|(confirmed, accepted)| confirmed == accepted), audit.clone())
     });
 }
 
 /// `site` is in a DMZ. `edge` collects from it and has two hubs, which write to one ring.
 #[test]
-fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
-    let scratch = Scratch::new("complete-ring");
-    let sinks = [Sink::alone(), Sink::alone()];
+fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
+    let scratch = ScratchDir::new("complete-ring");
+    let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
     let fixtures = ["site", "edge", "first", "second"].map(NodeFixture::new);
 
     let ring = format!(
@@ -184,46 +190,46 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     );
     let edge = ["collect: site", "forward: { name: hubs, to: [first, second] }"];
     let keys: [&[&str]; 4] = [&[], &edge, &[&ring], &[&ring]];
-    let entries = fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.entry(&scratch, keys));
+    let entries = fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.topology_entry(&scratch, keys));
     let topology = scratch.write(
         "topology.yaml",
         &format!("mesh: test\nself_metrics: off\nagents:\n{}", entries.collect::<String>()),
     );
 
     let mut nodes: Vec<_> = fixtures.iter().rev().map(|fixture| fixture.start(&topology, &scratch)).collect();
-    let mut site = Site::new(fixtures[0].graphite(), &topology, &sinks);
-    site.catches_up();
+    let mut site = WatermarkChecker::new(fixtures[0].graphite_address(), &topology, &sinks);
+    site.wait_for_catch_up();
 
     // The first hub dies with a backlog for one shard. The second hub takes over with no backlog.
-    sinks[1].proxy().refuse();
-    site.runs_for(2);
+    sinks[1].proxy().reject_new_connections();
+    site.run_for(2);
     let hub_killed_ms = now_ms();
     nodes[1].kill();
     sinks[1].proxy().restore();
 
-    until(LIMIT, "the second hub to be complete", || {
-        site.send();
-        assert!(site.complete_until() < Some(hub_killed_ms));
+    poll_until(WAIT_TIMEOUT, "the second hub to be complete", || {
+        site.send_step();
+        assert!(site.check_watermark() < Some(hub_killed_ms));
         let times = nodes[0].status()["complete"].clone();
         let is_later = |watermark: &Value| {
             watermark["origin"] == "site" && watermark["until_ms"].as_i64() > Some(hub_killed_ms)
         };
-        when(times.as_array().unwrap().iter().any(is_later), times)
+        ok_if(times.as_array().unwrap().iter().any(is_later), times)
     });
 
     nodes[1].restart();
-    nodes[1].ready();
-    site.catches_up();
+    nodes[1].wait_until_ready();
+    site.wait_for_catch_up();
 
     // The site goes down. Its watermark stops, even across a hub restart, while the watermark of `edge` advances.
     nodes[3].kill();
     let site_killed_ms = now_ms();
-    assert!(nodes[0].terminate(LIMIT).success());
+    assert!(nodes[0].terminate(WAIT_TIMEOUT).success());
     nodes[0].restart();
-    nodes[0].ready();
+    nodes[0].wait_until_ready();
 
-    let gap = until(LIMIT, "a hole", || {
-        assert!(site.complete_until() < Some(site_killed_ms));
+    let gap = poll_until(WAIT_TIMEOUT, "a hole", || {
+        assert!(site.check_watermark() < Some(site_killed_ms));
         let gaps = nodes[0].status()["holes"].clone();
         gaps.get(0).cloned().ok_or(gaps)
     });
@@ -231,10 +237,10 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     assert_eq!(nodes[0].status()["holes"].as_array().map(Vec::len), Some(1));
 
     nodes[3].restart();
-    until(LIMIT, "the filled hole", || {
-        let outages = command(&["outages", "--url", &fixtures[3].http().to_string()]);
+    poll_until(WAIT_TIMEOUT, "the filled hole", || {
+        let outages = run_packetboat(&["outages", "--url", &fixtures[3].http_address().to_string()]);
         let outages = String::from_utf8(outages.stdout).unwrap();
-        when(
+        ok_if(
             outages.lines().any(|line| line.starts_with("site ") && !line.contains("not yet")),
             outages.clone(),
         )
@@ -242,21 +248,22 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
 }
 
 #[test]
-fn the_marks_of_a_site_count_once_its_hub_has_reloaded() {
-    let scratch = Scratch::new("complete-late-hub");
-    let sinks = [Sink::alone()];
+fn the_watermarks_of_a_site_count_once_its_hub_has_reloaded() {
+    let scratch = ScratchDir::new("complete-late-hub");
+    let sinks = [MockGraphite::standalone()];
     let [site, hub] = ["site", "hub"].map(NodeFixture::new);
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
     let initial_text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
+        format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.topology_entry(&scratch, &[&forward]));
     let mut hub = hub.start(&scratch.write("topology.yaml", &initial_text), &scratch);
 
-    let topology = scratch.write("topology.yaml", &(initial_text + &site.entry(&scratch, &["forward: hub"])));
+    let topology =
+        scratch.write("topology.yaml", &(initial_text + &site.topology_entry(&scratch, &["forward: hub"])));
     let agent = site.start(&topology, &scratch);
-    let mut site = Site::new(site.graphite(), &topology, &sinks);
-    site.send();
-    drained(&agent, "hub");
+    let mut site = WatermarkChecker::new(site.graphite_address(), &topology, &sinks);
+    site.send_step();
+    wait_for_empty_backlog(&agent, "hub");
 
     hub.signal(Signal::HUP);
-    site.catches_up();
+    site.wait_for_catch_up();
 }

@@ -9,39 +9,39 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tests::certificates::Authority;
-use tests::clients::load::plaintext;
+use tests::certificates::CertificateAuthority;
+use tests::clients::load::send_plaintext;
 use tests::deployment::{Deployment, graphite_output};
-use tests::faults::proxy::Proxy;
-use tests::faults::small_disk::Disk;
-use tests::packetboat::{self, Packetboat};
-use tests::points::Points;
-use tests::servers::broker::{self, Broker, Kind};
-use tests::servers::carbon::Carbon;
-use tests::servers::prometheus::{Prometheus, Version};
-use tests::wait::{until, when};
+use tests::faults::proxy::FaultProxy;
+use tests::faults::small_disk::SmallDisk;
+use tests::packetboat::{self, PacketboatProcess};
+use tests::points::TestPoints;
+use tests::servers::broker::{self, BrokerKind, BrokerServer};
+use tests::servers::carbon::CarbonCache;
+use tests::servers::prometheus::{PrometheusServer, PrometheusVersion};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/rules.yaml");
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(120);
+const ALERT_RULES_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/rules.yaml");
 
 /// The agents `edge` and `hub` send to a RabbitMQ, which a consumer drains into carbon. `hub` collects from `dmz`. Fields
 /// are dropped in order.
 struct IncidentMesh {
-    edge: Packetboat,
-    dmz: Packetboat,
-    _hub: Packetboat,
-    consumer: Packetboat,
-    prometheus: Prometheus,
+    edge: PacketboatProcess,
+    dmz: PacketboatProcess,
+    _hub: PacketboatProcess,
+    consumer: PacketboatProcess,
+    prometheus: PrometheusServer,
     http: [SocketAddr; 4],
     /// In front of the broker, for `edge`.
-    broker_line: Proxy,
+    broker_proxy: FaultProxy,
     /// In front of carbon.
-    carbon_line: Proxy,
-    broker: Broker,
-    carbon: Carbon,
+    carbon_proxy: FaultProxy,
+    broker: BrokerServer,
+    carbon: CarbonCache,
     topology: String,
     deployment: Deployment,
-    _disk: Disk,
+    _disk: SmallDisk,
 }
 
 const NODES: [&str; 4] = ["edge", "dmz", "hub", "graphite"];
@@ -56,15 +56,15 @@ impl IncidentMesh {
     /// From the start, the disk of `dmz` is too small for its spool, and the certificate of `hub` is about to expire.
     fn start() -> Self {
         let deployment = Deployment::new("night", &NODES);
-        let carbon = Carbon::start();
-        let broker = Broker::start(Kind::RabbitMq);
-        let disk = Disk::of_mib(64);
-        let broker_line = Proxy::before(broker.address());
-        let carbon_line = Proxy::before(carbon.address());
+        let carbon = CarbonCache::start();
+        let broker = BrokerServer::start(BrokerKind::RabbitMq);
+        let disk = SmallDisk::with_size_mib(64);
+        let broker_line = FaultProxy::new(broker.address());
+        let carbon_line = FaultProxy::new(carbon.address());
 
         let scratch = deployment.scratch();
         let edge_passcode = scratch.write("edge.passcode", broker::PASSCODE);
-        Authority::new(scratch.path(), "ca").sign("hub", &["IP:127.0.0.1"], 5);
+        CertificateAuthority::new(scratch.path(), "ca").issue("hub", &["IP:127.0.0.1"], 5);
         let dir = scratch.path().display();
         let tls = format!("tls: {{ cert: {dir}/hub.pem, key: {dir}/hub.key }}");
 
@@ -86,8 +86,8 @@ impl IncidentMesh {
         let dmz = deployment.start_agent("dmz", &file);
         let hub = deployment.start_agent("hub", &file);
         let consumer = deployment.start_consumer("graphite", &file);
-        let http = NODES.map(|name| deployment.node(name).http());
-        let prometheus = Prometheus::start(Version::Two, &http, RULES.as_ref());
+        let http = NODES.map(|name| deployment.node(name).http_address());
+        let prometheus = PrometheusServer::start(PrometheusVersion::Two, &http, ALERT_RULES_PATH.as_ref());
 
         Self {
             edge,
@@ -96,8 +96,8 @@ impl IncidentMesh {
             consumer,
             prometheus,
             http,
-            broker_line,
-            carbon_line,
+            broker_proxy: broker_line,
+            carbon_proxy: carbon_line,
             broker,
             carbon,
             topology,
@@ -107,25 +107,25 @@ impl IncidentMesh {
     }
 
     /// Sends metrics to an agent.
-    fn send(&self, agent: usize, points: &Points) {
-        plaintext(self.deployment.node(NODES[agent]).graphite(), points, points.all()).unwrap();
+    fn send(&self, agent: usize, points: &TestPoints) {
+        send_plaintext(self.deployment.node(NODES[agent]).graphite_address(), points, points.all()).unwrap();
     }
 
     /// The output of `packetboat status` for a node.
     fn status(&self, node: usize) -> String {
-        let output = packetboat::command(&["status", "--url", &self.http[node].to_string()]);
+        let output = packetboat::run_packetboat(&["status", "--url", &self.http[node].to_string()]);
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Keeps sending metrics until the status of `node` shows `problem` with `remedy`, and `alert` is pending or firing
     /// for that node.
-    fn tells(&self, situation: &str, node: usize, [problem, remedy, alert]: [&str; 3]) {
+    fn wait_for_diagnosis(&self, situation: &str, node: usize, [problem, remedy, alert]: [&str; 3]) {
         let started_at = Instant::now();
-        let points = Points::new("night", 10, 100);
+        let points = TestPoints::new("night", 10, 100);
         let expected_alert = (alert.to_owned(), self.http[node].to_string());
         let mut next_send_at = started_at;
 
-        let diagnosis = until(LIMIT, situation, || {
+        let diagnosis = poll_until(DIAGNOSIS_TIMEOUT, situation, || {
             if Instant::now() >= next_send_at {
                 next_send_at += Duration::from_secs(1);
                 self.send(HUB, &points);
@@ -158,69 +158,97 @@ impl IncidentMesh {
 }
 
 #[test]
-fn every_trouble_is_named_with_its_remedy_and_its_alert() {
+fn every_incident_is_reported_with_its_remedy_and_its_alert() {
     let mut mesh = IncidentMesh::start();
-    let few_points = Points::new("few", 10, 100);
+    let few_points = TestPoints::new("few", 10, 100);
 
-    mesh.broker_line.leave();
+    mesh.broker_proxy.go_offline();
     mesh.carbon.freeze();
     mesh.send(EDGE, &few_points);
-    mesh.tells("link cut", EDGE, ["link far: down", "Is the broker running on", "PacketboatLinkDown"]);
+    mesh.wait_for_diagnosis(
+        "link cut",
+        EDGE,
+        ["link far: down", "Is the broker running on", "PacketboatLinkDown"],
+    );
 
-    let mut garbage = TcpStream::connect(mesh.deployment.node("edge").graphite()).unwrap();
+    let mut garbage = TcpStream::connect(mesh.deployment.node("edge").graphite_address()).unwrap();
     garbage.write_all(&b"no metric\n".repeat(100)).unwrap();
-    mesh.tells(
+    mesh.wait_for_diagnosis(
         "producer of garbage",
         EDGE,
         ["sending invalid lines", "dead-letters", "PacketboatLinesRefused"],
     );
 
-    mesh.tells("disk nearly full", DMZ, ["spool: the disk has only", "df -h", "PacketboatDiskNearlyFull"]);
-    mesh.tells("certificate", HUB, ["expires in", "replace the certificate", "PacketboatCertificateExpires"]);
-    mesh.tells("Graphite frozen", CONSUMER, ["stalled for", "Carbon may be hung", "PacketboatLinkStalled"]);
+    mesh.wait_for_diagnosis(
+        "disk nearly full",
+        DMZ,
+        ["spool: the disk has only", "df -h", "PacketboatDiskNearlyFull"],
+    );
+    mesh.wait_for_diagnosis(
+        "certificate",
+        HUB,
+        ["expires in", "replace the certificate", "PacketboatCertificateExpires"],
+    );
+    mesh.wait_for_diagnosis(
+        "Graphite frozen",
+        CONSUMER,
+        ["stalled for", "Carbon may be hung", "PacketboatLinkStalled"],
+    );
     mesh.carbon.thaw();
 
-    mesh.broker_line.restore();
-    until(LIMIT, "the link", || when(mesh.edge.backlog("far") == 0, "still waits"));
+    mesh.broker_proxy.restore();
+    poll_until(DIAGNOSIS_TIMEOUT, "the link", || ok_if(mesh.edge.backlog("far") == 0, "still waits"));
     // If the batches from the freeze were still in flight, a slow Graphite would confirm nothing in time and be
     // reported as stalled.
-    until(LIMIT, "the consumer to catch up", || {
+    poll_until(DIAGNOSIS_TIMEOUT, "the consumer to catch up", || {
         let link = mesh.consumer.status()["links"][0].clone();
-        when(link["state"] == "up" && link["in_flight_batches"] == 0, link)
+        ok_if(link["state"] == "up" && link["in_flight_batches"] == 0, link)
     });
 
-    mesh.broker_line.hold();
+    mesh.broker_proxy.stall();
     mesh.dmz.signal(Signal::KILL);
-    mesh.carbon_line.throttle(2000);
+    mesh.carbon_proxy.throttle(2000);
     mesh.send(EDGE, &few_points);
-    mesh.tells(
+    mesh.wait_for_diagnosis(
         "DMZ agent dead",
         HUB,
         ["link dmz: down", "systemctl status packetboat@dmz", "PacketboatLinkDown"],
     );
-    mesh.tells("Graphite slow", CONSUMER, ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"]);
-    mesh.tells("link black-holed", EDGE, ["link far: down", "no response to CONNECT", "PacketboatLinkDown"]);
-    mesh.carbon_line.throttle(u64::MAX);
+    mesh.wait_for_diagnosis(
+        "Graphite slow",
+        CONSUMER,
+        ["slow: a batch has waited", "iostat", "PacketboatNextHopSlow"],
+    );
+    mesh.wait_for_diagnosis(
+        "link black-holed",
+        EDGE,
+        ["link far: down", "no response to CONNECT", "PacketboatLinkDown"],
+    );
+    mesh.carbon_proxy.throttle(u64::MAX);
 
-    mesh.broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
+    mesh.broker.rabbitmqctl(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
     mesh.deployment.scratch().write("edge.passcode", "the old one");
-    mesh.broker_line.restore();
-    mesh.broker_line.reset_all();
-    mesh.tells(
+    mesh.broker_proxy.restore();
+    mesh.broker_proxy.reset_all();
+    mesh.wait_for_diagnosis(
         "broker full",
         HUB,
         ["link mq: stalled for", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
     );
-    mesh.tells(
+    mesh.wait_for_diagnosis(
         "broker full, after a new connection",
         HUB,
         ["link mq: stalled and falling behind", "memory or disk alarm", "PacketboatLinkStalled"],
     );
-    mesh.tells("wrong passcode", EDGE, ["link far: down", "edge.passcode", "PacketboatLinkDown"]);
-    mesh.broker.control(&["set_vm_memory_high_watermark", "0.4"]);
+    mesh.wait_for_diagnosis(
+        "wrong passcode",
+        EDGE,
+        ["link far: down", "edge.passcode", "PacketboatLinkDown"],
+    );
+    mesh.broker.rabbitmqctl(&["set_vm_memory_high_watermark", "0.4"]);
 
-    mesh.send(EDGE, &Points::incompressible("night", 40_000));
-    mesh.tells("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
+    mesh.send(EDGE, &TestPoints::incompressible("night", 40_000));
+    mesh.wait_for_diagnosis("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
 
     // With two new links, neither takes over the backlog automatically.
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
@@ -228,7 +256,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
         mesh.topology.replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
     mesh.deployment.scratch().write("topology.yaml", &topology);
     mesh.edge.signal(Signal::HUP);
-    mesh.tells(
+    mesh.wait_for_diagnosis(
         "link renamed",
         EDGE,
         ["the link is no longer in the topology", "spool move", "PacketboatOrphanedBacklog"],

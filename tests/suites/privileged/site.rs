@@ -6,17 +6,17 @@
 use std::process::Command;
 use std::time::Duration;
 
-use tests::faults::network::{Host, Network};
-use tests::manual::{Page, ROOT};
-use tests::packetboat::binary;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::faults::network::{VirtualHost, VirtualNetwork};
+use tests::manual::{ManualPage, REPOSITORY_ROOT};
+use tests::packetboat::binary_path;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(180);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The preamble of each script. All sites share one working directory, which replaces copying files between hosts.
-const SHELL: &str = r#"
+const SCRIPT_PREAMBLE: &str = r#"
     set -euo pipefail
     cd "$0"
     PATH=/var/lib/bin:$PATH
@@ -26,7 +26,7 @@ const SHELL: &str = r#"
 "#;
 /// Emulates the package installation in private mounts. The arguments are the site, the binary and the lines of
 /// `/etc/hosts`.
-const INSTALL: &str = r#"
+const INSTALL_SCRIPT: &str = r#"
     mkdir "$1" "$1/etc" "$1/lib" "$1/lib/bin"
     mount -t tmpfs tmpfs "$1/etc"
     mkdir "$1/etc/upper" "$1/etc/work"
@@ -45,85 +45,96 @@ const INSTALL: &str = r#"
     exec sleep infinity
 "#;
 
-pub(crate) struct Site<'a> {
+pub(crate) struct ScriptedSite<'a> {
     pub(crate) name: &'static str,
     /// The process that keeps the site's mount namespace alive.
-    keeper: Process,
-    scratch: &'a Scratch,
+    namespace_process: ChildProcess,
+    scratch: &'a ScratchDir,
 }
 
-impl<'a> Site<'a> {
+impl<'a> ScriptedSite<'a> {
     pub(crate) fn install_all<const N: usize>(
         names: [&'static str; N],
-        hosts: &[Host; N],
-        scratch: &'a Scratch,
+        hosts: &[VirtualHost; N],
+        scratch: &'a ScratchDir,
     ) -> [Self; N] {
         let lines = names.iter().zip(hosts).map(|(name, host)| format!("{} {name}.example.net\n", host.ip()));
         let hosts_file: String = lines.collect();
         std::array::from_fn(|index| Self::install(names[index], &hosts[index], &hosts_file, scratch))
     }
 
-    fn install(name: &'static str, host: &Host, hosts_file: &str, scratch: &'a Scratch) -> Self {
-        let [program, arguments @ ..] = host.wrapper();
-        let mut command = Process::command(program);
-        command.args(arguments).args(["unshare", "--mount", "bash", "-c", &format!("{SHELL}{INSTALL}")]);
-        command.arg(scratch.path()).arg(name).arg(binary()).arg(hosts_file);
+    fn install(name: &'static str, host: &VirtualHost, hosts_file: &str, scratch: &'a ScratchDir) -> Self {
+        let [program, arguments @ ..] = host.command_prefix();
+        let mut command = ChildProcess::command(program);
+        command.args(arguments).args([
+            "unshare",
+            "--mount",
+            "bash",
+            "-c",
+            &format!("{SCRIPT_PREAMBLE}{INSTALL_SCRIPT}"),
+        ]);
+        command.arg(scratch.path()).arg(name).arg(binary_path()).arg(hosts_file);
 
-        let keeper = Process::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
-        until(LIMIT, name, || when(keeper.log().contains("installed"), keeper.log()));
-        Self { name, keeper, scratch }
+        let keeper = ChildProcess::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
+        poll_until(WAIT_TIMEOUT, name, || ok_if(keeper.log().contains("installed"), keeper.log()));
+        Self { name, namespace_process: keeper, scratch }
     }
 
-    pub(crate) fn shell(&self, script: &str) -> Command {
-        let mut command = Process::command("nsenter");
+    pub(crate) fn shell_command(&self, script: &str) -> Command {
+        let mut command = ChildProcess::command("nsenter");
         command.envs(tests::servers::broker::ERLANG_ENVIRONMENT);
-        command.args(["--mount", "--net", "--target", &self.keeper.id().to_string()]);
-        command.args(["bash", "-c", &format!("{SHELL}{script}")]).arg(self.scratch.path());
+        command.args(["--mount", "--net", "--target", &self.namespace_process.pid().to_string()]);
+        command.args(["bash", "-c", &format!("{SCRIPT_PREAMBLE}{script}")]).arg(self.scratch.path());
         command
     }
 
     /// Repeats a script until it succeeds and prints `expected_text`.
-    pub(crate) fn shows(&self, script: &str, expected_text: &str) {
-        until(LIMIT, &format!("`{expected_text}` from `{script}` on {}", self.name), || {
-            let output = self.shell(script).output().unwrap();
+    pub(crate) fn wait_for_output(&self, script: &str, expected_text: &str) {
+        poll_until(WAIT_TIMEOUT, &format!("`{expected_text}` from `{script}` on {}", self.name), || {
+            let output = self.shell_command(script).output().unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            when(output.status.success() && text.contains(expected_text), text)
+            ok_if(output.status.success() && text.contains(expected_text), text)
         });
     }
 
     /// Runs a script once, and returns what it prints.
     pub(crate) fn run(&self, script: &str) -> String {
-        let output = self.shell(script).output().unwrap();
+        let output = self.shell_command(script).output().unwrap();
         assert!(output.status.success(), "{script} on {}: {output:?}", self.name);
         String::from_utf8(output.stdout).unwrap()
     }
 
-    pub(crate) fn start(&self, name: &str, program: &str) -> Process {
+    pub(crate) fn start(&self, name: &str, program: &str) -> ChildProcess {
         let log = self.scratch.path().join(format!("{}-{name}.log", self.name));
-        Process::spawn(name, &mut self.shell(&format!("exec {program}")), &log)
+        ChildProcess::spawn(name, &mut self.shell_command(&format!("exec {program}")), &log)
     }
 
-    pub(crate) fn start_as(&self, user: &str, program: &str) -> Process {
+    pub(crate) fn start_as(&self, user: &str, program: &str) -> ChildProcess {
         self.start(
             user,
             &format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig KILL {program}"),
         )
     }
 
-    pub(crate) fn start_agent(&self) -> Process {
+    pub(crate) fn start_agent(&self) -> ChildProcess {
         self.start_node("packetboat agent")
     }
 
     /// Starts this site's node with `command`, and waits until it responds.
-    pub(crate) fn start_node(&self, command: &str) -> Process {
+    pub(crate) fn start_node(&self, command: &str) -> ChildProcess {
         let node = self.start_as("packetboat", &format!("{command} {}", self.name));
-        self.shows("packetboat status", "of mesh acme");
+        self.wait_for_output("packetboat status", "of mesh acme");
         node
     }
 }
 
 /// Allows only the connections listed in the section's table.
-pub(crate) fn open_the_firewalls(section: &Page, network: &Network, names: &[&str], hosts: &[Host]) {
+pub(crate) fn open_the_firewalls(
+    section: &ManualPage,
+    network: &VirtualNetwork,
+    names: &[&str],
+    hosts: &[VirtualHost],
+) {
     let host = |name| &hosts[names.iter().position(|host_name| *host_name == name).unwrap()];
 
     for row in section.text.lines().filter(|line| line.starts_with("| ")).skip(1) {
@@ -140,8 +151,8 @@ pub(crate) fn open_the_firewalls(section: &Page, network: &Network, names: &[&st
     }
 }
 
-pub(crate) fn start_prometheus(site: &Site<'_>, config: &str, interval: &str) -> Process {
-    let config = config.replace("/usr/share/packetboat", &format!("{ROOT}/deploy"));
+pub(crate) fn start_prometheus(site: &ScriptedSite<'_>, config: &str, interval: &str) -> ChildProcess {
+    let config = config.replace("/usr/share/packetboat", &format!("{REPOSITORY_ROOT}/deploy"));
     let global = format!("global: {{ scrape_interval: {interval}, evaluation_interval: {interval} }}");
     site.scratch.write("prometheus.yml", &format!("{global}\n{config}"));
     site.start("prometheus", "prometheus --config.file=prometheus.yml --storage.tsdb.path=data")

@@ -3,91 +3,91 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
-use tests::clients::stomp::Stomp;
+use tests::clients::load::send_plaintext;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `listen` of an agent with these ports.
-fn listen(stomp: &Port, graphite: &Port, http: &Port) -> String {
-    let [stomp, graphite, http] = [stomp, graphite, http].map(Port::address);
+fn listen_setting(stomp: &TestPort, graphite: &TestPort, http: &TestPort) -> String {
+    let [stomp, graphite, http] = [stomp, graphite, http].map(TestPort::address);
     format!("{{ stomp: \"{stomp}\", graphite: \"{graphite}\", http: \"{http}\" }}")
 }
 
-fn waits(agent: &Packetboat, link: &str, expected: i64) {
-    until(LIMIT, &format!("{expected} lines for {link}"), || {
+fn wait_for_backlog(agent: &PacketboatProcess, link: &str, expected: i64) {
+    poll_until(TEST_TIMEOUT, &format!("{expected} lines for {link}"), || {
         let backlog = agent.backlog(link);
-        when(backlog == expected, backlog)
+        ok_if(backlog == expected, backlog)
     });
 }
 
 /// An agent without `forward` keeps its metrics. A consumer drains it like a broker.
 #[test]
 fn a_consumer_drains_an_agent() {
-    let scratch = Scratch::new("drained");
-    let sink = Sink::alone();
-    let [stomp, graphite, http, consumer_http] = std::array::from_fn(|_| Port::free());
+    let scratch = ScratchDir::new("drained");
+    let sink = MockGraphite::standalone();
+    let [stomp, graphite, http, consumer_http] = std::array::from_fn(|_| TestPort::reserve());
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n  eu:\n    listen: {}\n    spool: {{ dir: {}/eu }}\nconsumers:\n  c:\n    from: eu\n    \
          graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-        listen(&stomp, &graphite, &http),
+        listen_setting(&stomp, &graphite, &http),
         scratch.path().display(),
         sink.address(),
         consumer_http.address(),
     );
     let topology = scratch.write("topology.yaml", &text);
 
-    let mut eu = Packetboat::agent("eu", &topology, http.address(), &scratch);
-    let points = Points::new("drained", 1_000, 50_000);
-    plaintext(graphite.address(), &points, 0..40_000).unwrap();
-    waits(&eu, "subscribers:/queue/graphite", 40_000);
+    let mut eu = PacketboatProcess::start_agent("eu", &topology, http.address(), &scratch);
+    let points = TestPoints::new("drained", 1_000, 50_000);
+    send_plaintext(graphite.address(), &points, 0..40_000).unwrap();
+    wait_for_backlog(&eu, "subscribers:/queue/graphite", 40_000);
 
-    let mut consumer = Packetboat::consumer("c", &topology, consumer_http.address(), &scratch);
-    waits(&eu, "subscribers:/queue/graphite", 0);
-    plaintext(graphite.address(), &points, 40_000..50_000).unwrap();
-    until(LIMIT, "all lines at the sink", || {
+    let mut consumer = PacketboatProcess::start_consumer("c", &topology, consumer_http.address(), &scratch);
+    wait_for_backlog(&eu, "subscribers:/queue/graphite", 0);
+    send_plaintext(graphite.address(), &points, 40_000..50_000).unwrap();
+    poll_until(TEST_TIMEOUT, "all lines at the sink", || {
         let comparison = sink.ledger().compare(&points, points.all());
-        when(comparison.missing.is_empty(), comparison.missing.len())
+        ok_if(comparison.missing.is_empty(), comparison.missing.len())
     });
 
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 0);
     assert_eq!(eu.metrics().get("packetboat_link_up{to=\"subscribers:/queue/graphite\"}"), Some(1.0));
 
-    assert!(consumer.terminate(LIMIT).success());
-    assert!(eu.terminate(LIMIT).success());
+    assert!(consumer.terminate(TEST_TIMEOUT).success());
+    assert!(eu.terminate(TEST_TIMEOUT).success());
 }
 
 /// Each queue has its own backlog, subscribers and limit. A link carries only the metrics selected by its `match`.
 #[test]
 fn queues_are_separate() {
-    let scratch = Scratch::new("queues");
-    let sink = Sink::alone();
-    let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
+    let scratch = ScratchDir::new("queues");
+    let sink = MockGraphite::standalone();
+    let [stomp, graphite, http] = std::array::from_fn(|_| TestPort::reserve());
     let text = format!(
         "mesh: test\nself_metrics: off\nqueues: {{ /queue/billing: {{ max_size: 16MiB }} }}\nagents:\n  a:\n    listen: {}\n    \
          spool: {{ dir: {}/a }}\n    serve: true\n    forward:\n      - {{ name: dmz, to: \"graphite://{}\", match: [dmz.**] }}\n      \
          - {{ name: rest, to: \"graphite://127.0.0.1:1\" }}\n",
-        listen(&stomp, &graphite, &http),
+        listen_setting(&stomp, &graphite, &http),
         scratch.path().display(),
         sink.address(),
     );
 
     let topology = scratch.write("topology.yaml", &text);
-    let agent = Packetboat::agent("a", &topology, http.address(), &scratch);
+    let agent = PacketboatProcess::start_agent("a", &topology, http.address(), &scratch);
 
-    let mut client = Stomp::connect(stomp.address(), &[]).unwrap();
+    let mut client = StompConnection::connect(stomp.address(), &[]).unwrap();
     for (queue, body) in [
         ("/queue/graphite", "dmz.a 1 1700000000\nus.a 2 1700000000\ndmz.b 3 1700000000"),
         ("/queue/billing", "bill.a 1 1700000000"),
     ] {
-        client.write("SEND", &[("destination", queue), ("receipt", queue)], body.as_bytes()).unwrap();
+        client.write_frame("SEND", &[("destination", queue), ("receipt", queue)], body.as_bytes()).unwrap();
         assert_eq!(client.read_receipt().unwrap(), queue);
     }
 
@@ -99,19 +99,19 @@ fn queues_are_separate() {
         ("subscribers:/queue/graphite", 3),
         ("subscribers:/queue/billing", 1),
     ] {
-        waits(&agent, link, lines);
+        wait_for_backlog(&agent, link, lines);
     }
-    until(LIMIT, "the matching lines at the sink", || {
-        let lines = sink.ledger().lines();
-        when(lines == 2, lines)
+    poll_until(TEST_TIMEOUT, "the matching lines at the sink", || {
+        let lines = sink.ledger().line_count();
+        ok_if(lines == 2, lines)
     });
 
     client.subscribe("/queue/billing", 1).unwrap();
-    let message = client.message().unwrap();
-    assert_eq!(message.text(), "bill.a 1 1700000000");
+    let message = client.read_message().unwrap();
+    assert_eq!(message.body_text(), "bill.a 1 1700000000");
     client.ack(&message).unwrap();
-    waits(&agent, "subscribers:/queue/billing", 0);
-    waits(&agent, "subscribers:/queue/graphite", 3);
+    wait_for_backlog(&agent, "subscribers:/queue/billing", 0);
+    wait_for_backlog(&agent, "subscribers:/queue/graphite", 3);
 }
 
 /// An agent whose spool directory was restored from a copy starts a new epoch. The receiver deduplicates the resent
@@ -119,37 +119,37 @@ fn queues_are_separate() {
 #[test]
 fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
     let deployment = Deployment::new("restored", &["us", "eu"]);
-    let sink = Sink::alone();
+    let sink = MockGraphite::standalone();
     let topology = deployment
         .topology()
         .agent("us", &["forward: { to: eu }"])
         .agent("eu", &[&forward_to_graphite("sink", sink.address())])
         .write();
 
-    let points = Points::new("restored", 100, 3_000);
-    let produce = |range| plaintext(deployment.node("us").graphite(), &points, range).unwrap();
+    let points = TestPoints::new("restored", 100, 3_000);
+    let produce = |range| send_plaintext(deployment.node("us").graphite_address(), &points, range).unwrap();
 
     // The copy holds a waiting backlog. Afterwards the agent sends this backlog, and more.
     let mut sender = deployment.start_agent("us", &topology);
     produce(0..1_000);
-    assert!(sender.terminate(LIMIT).success());
-    copy(&deployment.path("us"), &deployment.path("copy"));
+    assert!(sender.terminate(TEST_TIMEOUT).success());
+    copy_directory_files(&deployment.path("us"), &deployment.path("copy"));
 
     let mut eu = deployment.start_agent("eu", &topology);
     let mut sender = deployment.start_agent("us", &topology);
     produce(1_000..2_000);
-    waits(&sender, "eu", 0);
-    assert!(sender.terminate(LIMIT).success());
+    wait_for_backlog(&sender, "eu", 0);
+    assert!(sender.terminate(TEST_TIMEOUT).success());
 
     std::fs::remove_dir_all(deployment.path("us")).unwrap();
     std::fs::rename(deployment.path("copy"), deployment.path("us")).unwrap();
 
     let mut sender = deployment.start_agent("us", &topology);
     produce(2_000..3_000);
-    waits(&sender, "eu", 0);
-    until(LIMIT, "all lines at the sink", || {
+    wait_for_backlog(&sender, "eu", 0);
+    poll_until(TEST_TIMEOUT, "all lines at the sink", || {
         let comparison = sink.ledger().compare(&points, points.all());
-        when(comparison.missing.is_empty(), comparison.missing.len())
+        ok_if(comparison.missing.is_empty(), comparison.missing.len())
     });
     assert_eq!(
         sink.ledger().compare(&points, points.all()).duplicates,
@@ -161,11 +161,11 @@ fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
     assert!(duplicates > 0.0);
     assert_eq!(eu.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
 
-    assert!(sender.terminate(LIMIT).success());
-    assert!(eu.terminate(LIMIT).success());
+    assert!(sender.terminate(TEST_TIMEOUT).success());
+    assert!(eu.terminate(TEST_TIMEOUT).success());
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory_files(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -177,37 +177,37 @@ fn copy(from: &Path, to: &Path) {
 
 /// A routing loop in which `b` sends metrics back to `a`. The topology of `b` uses a different name for `a`, so neither
 /// file shows the loop.
-struct LoopCase<'a> {
+struct RoutingLoopCase<'a> {
     name: &'a str,
     /// The settings of `a` in the file of `a`.
-    a: &'a str,
+    a_settings: &'a str,
     /// The settings of `a` and of `b` in the file of `b`. There, `c` is the real `a`.
-    at_b: [&'a str; 2],
+    settings_in_b_topology: [&'a str; 2],
     /// The link out of `a`, and the link out of `b`.
     links: [&'a str; 2],
     /// How often `a` accepts each line. It accepts a line once more if it reads the headers of `b`, because
     /// the path of a batch may have been reversed while the batch waited.
-    laps: usize,
+    accepts_per_line: usize,
 }
 
-impl LoopCase<'_> {
+impl RoutingLoopCase<'_> {
     /// Checks that `b` sets aside the batches that would return to `a`, and logs the reason. `b` keeps these
     /// batches and does not send them again.
-    fn is_set_aside_at_b(&self) {
-        let scratch = Scratch::new(self.name);
-        let ports: [Port; 9] = std::array::from_fn(|_| Port::free());
+    fn assert_set_aside_at_b(&self) {
+        let scratch = ScratchDir::new(self.name);
+        let ports: [TestPort; 9] = std::array::from_fn(|_| TestPort::reserve());
         let dir = scratch.path().display();
         let agent_entry = |name: &str, first_port: usize, settings: &str| {
-            let listen = listen(&ports[first_port], &ports[first_port + 1], &ports[first_port + 2]);
+            let listen = listen_setting(&ports[first_port], &ports[first_port + 1], &ports[first_port + 2]);
             format!("  {name}:\n    listen: {listen}\n    spool: {{ dir: {dir}/{name} }}\n{settings}")
         };
 
         let a_yaml = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}",
-            agent_entry("a", 0, self.a),
+            agent_entry("a", 0, self.a_settings),
             agent_entry("b", 3, "")
         );
-        let [a_settings, b_settings] = self.at_b;
+        let [a_settings, b_settings] = self.settings_in_b_topology;
         let b_yaml = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
             agent_entry("a", 6, a_settings),
@@ -217,27 +217,28 @@ impl LoopCase<'_> {
         let a_topology = scratch.write("a.yaml", &a_yaml);
         let b_topology = scratch.write("b.yaml", &b_yaml);
 
-        let b = Packetboat::agent("b", &b_topology, ports[5].address(), &scratch);
-        let a = Packetboat::agent("a", &a_topology, ports[2].address(), &scratch);
+        let b = PacketboatProcess::start_agent("b", &b_topology, ports[5].address(), &scratch);
+        let a = PacketboatProcess::start_agent("a", &a_topology, ports[2].address(), &scratch);
 
-        let points = Points::new(self.name, 10, 1_000);
-        plaintext(ports[1].address(), &points, points.all()).unwrap();
+        let points = TestPoints::new(self.name, 10, 1_000);
+        send_plaintext(ports[1].address(), &points, points.all()).unwrap();
 
         let [a_link, b_link] = self.links;
-        until(LIMIT, "all batches set aside at `b`", || {
+        poll_until(TEST_TIMEOUT, "all batches set aside at `b`", || {
             let counters = b.link_status(b_link);
-            when(
+            ok_if(
                 counters["aside"]["lines"] == 1_000 && counters["backlog"]["lines"] == 0,
                 counters.to_string(),
             )
         });
-        waits(&a, a_link, 0);
-        assert_eq!(a.status()["spool"]["accepted"]["lines"], 1_000 * self.laps);
+        wait_for_backlog(&a, a_link, 0);
+        assert_eq!(a.status()["spool"]["accepted"]["lines"], 1_000 * self.accepts_per_line);
         assert!(b.log().contains("loop: it has passed `a` "), "{}", b.log());
 
         let run_spool_command_at_b = |arguments: &[&str]| {
             let dir = format!("{dir}/b");
-            String::from_utf8(command(&[&["spool"], arguments, &["--dir", &dir]].concat()).stdout).unwrap()
+            String::from_utf8(run_packetboat(&[&["spool"], arguments, &["--dir", &dir]].concat()).stdout)
+                .unwrap()
         };
         let status = run_spool_command_at_b(&["status"]);
         let link_row = status.lines().find(|line| line.starts_with(b_link)).unwrap();
@@ -248,7 +249,7 @@ impl LoopCase<'_> {
             "`b` keeps the set-aside batches"
         );
 
-        let dead_letters = command(&["spool", "dead-letters", "--dir", &format!("{dir}/a")]).stdout;
+        let dead_letters = run_packetboat(&["spool", "dead-letters", "--dir", &format!("{dir}/a")]).stdout;
         assert_eq!(
             String::from_utf8(dead_letters).unwrap(),
             "",
@@ -259,24 +260,24 @@ impl LoopCase<'_> {
 
 #[test]
 fn forwarded_batches_in_a_loop_are_set_aside() {
-    let case = LoopCase {
+    let case = RoutingLoopCase {
         name: "round",
-        a: "    forward: { to: b }\n",
-        at_b: ["    forward: { to: b }\n", "    forward: { to: c }\n"],
+        a_settings: "    forward: { to: b }\n",
+        settings_in_b_topology: ["    forward: { to: b }\n", "    forward: { to: c }\n"],
         links: ["b", "c"],
-        laps: 1,
+        accepts_per_line: 1,
     };
-    case.is_set_aside_at_b();
+    case.assert_set_aside_at_b();
 }
 
 #[test]
 fn collected_batches_in_a_loop_are_set_aside_at_their_source() {
-    let case = LoopCase {
+    let case = RoutingLoopCase {
         name: "collected_round",
-        a: "    collect: b\n",
-        at_b: ["    forward: { to: c }\n", "    collect: c\n"],
+        a_settings: "    collect: b\n",
+        settings_in_b_topology: ["    forward: { to: c }\n", "    collect: c\n"],
         links: ["subscribers:/queue/graphite"; 2],
-        laps: 2,
+        accepts_per_line: 2,
     };
-    case.is_set_aside_at_b();
+    case.assert_set_aside_at_b();
 }

@@ -11,40 +11,40 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use rusqlite::Connection;
-use tests::clients::load::plaintext;
-use tests::faults::proxy::{Direction, Proxy};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
-use tests::{seeded, short_or_full};
+use tests::clients::load::send_plaintext;
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
+use tests::{seeded_rng, short_or_full};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Each failure is injected within this many bytes of link traffic.
-const MOMENT_BYTES_MAX: u64 = 5_000;
+const MAX_BYTES_BEFORE_FAILURE: u64 = 5_000;
 
 /// `edge` sends to `hub`. `core` collects from `hub` and writes to Graphite.
-struct Agents {
+struct AuditedMesh {
     /// `edge`, `hub` and `core`.
-    agents: [Packetboat; 3],
+    agents: [PacketboatProcess; 3],
     /// From `edge` to `hub`, and from `core` to `hub`.
-    links: [Proxy; 2],
+    links: [FaultProxy; 2],
     /// The plaintext ports of `edge` and `hub`.
-    inputs: [Port; 2],
+    inputs: [TestPort; 2],
     topology: PathBuf,
-    scratch: Scratch,
-    _sink: Sink,
-    _ports: Vec<Port>,
+    scratch: ScratchDir,
+    _sink: MockGraphite,
+    _ports: Vec<TestPort>,
 }
 
-impl Agents {
+impl AuditedMesh {
     fn start() -> Self {
-        let scratch = Scratch::new("audit");
-        let sink = Sink::alone();
-        let [edge, hub, stomp, edge_http, hub_http, core_http] = std::array::from_fn(|_| Port::free());
-        let links = [Proxy::before(stomp.address()), Proxy::before(stomp.address())];
+        let scratch = ScratchDir::new("audit");
+        let sink = MockGraphite::standalone();
+        let [edge, hub, stomp, edge_http, hub_http, core_http] = std::array::from_fn(|_| TestPort::reserve());
+        let links = [FaultProxy::new(stomp.address()), FaultProxy::new(stomp.address())];
 
         // Each agent reaches `hub` at a different address, so each has its own topology file.
         let topology = |name: &str, stomp: String| {
@@ -70,8 +70,9 @@ impl Agents {
             topology("core.yaml", links[1].address().to_string()),
         ];
 
-        let start =
-            |name: &str, file: &Path, http: &Port| Packetboat::agent(name, file, http.address(), &scratch);
+        let start = |name: &str, file: &Path, http: &TestPort| {
+            PacketboatProcess::start_agent(name, file, http.address(), &scratch)
+        };
         let agents = [
             start("edge", &files[0], &edge_http),
             start("hub", &files[1], &hub_http),
@@ -84,27 +85,31 @@ impl Agents {
     }
 
     /// Kills an agent or cuts a link after a random number of bytes, then restores it.
-    fn fail(agents: &mut [Packetboat; 3], links: &[Proxy; 2], random: &mut Rng) {
+    fn inject_random_failure(agents: &mut [PacketboatProcess; 3], links: &[FaultProxy; 2], random: &mut Rng) {
         let link = &links[random.usize(..2)];
-        let direction = [Direction::Up, Direction::Down][random.usize(..2)];
+        let direction = [TrafficDirection::Up, TrafficDirection::Down][random.usize(..2)];
         // An index beyond the three agents selects the link.
         let victim_index = random.usize(..5);
-        let byte_offset = random.u64(..MOMENT_BYTES_MAX);
+        let byte_offset = random.u64(..MAX_BYTES_BEFORE_FAILURE);
         let name = ["edge", "hub", "core"].get(victim_index).unwrap_or(&"a link");
         println!("{name} fails after {byte_offset} bytes {direction:?}");
 
         match agents.get_mut(victim_index) {
             Some(victim) => {
-                link.hold_after_bytes(direction, byte_offset);
-                until(LIMIT, "the moment", || when(link.is_held(), link.bytes(direction)));
+                link.stall_after_bytes(direction, byte_offset);
+                poll_until(TEST_TIMEOUT, "the moment", || {
+                    ok_if(link.is_stalled(), link.forwarded_bytes(direction))
+                });
                 victim.kill();
                 link.reset_all();
                 victim.restart();
-                victim.ready();
+                victim.wait_until_ready();
             }
             None => {
-                link.cut_after_bytes(direction, byte_offset);
-                until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
+                link.disconnect_after_bytes(direction, byte_offset);
+                poll_until(TEST_TIMEOUT, "the cut", || {
+                    ok_if(link.is_disconnected(), link.forwarded_bytes(direction))
+                });
             }
         }
 
@@ -112,22 +117,22 @@ impl Agents {
     }
 
     /// Returns whether the audit succeeded, and its output.
-    fn audit(topology: &Path) -> (bool, String) {
-        let audit = command(&["audit", "-t", topology.to_str().unwrap()]);
+    fn run_audit(topology: &Path) -> (bool, String) {
+        let audit = run_packetboat(&["audit", "-t", topology.to_str().unwrap()]);
         let text = [audit.stdout, audit.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
         (audit.status.success(), text)
     }
 }
 
 /// Sends points to both inputs until `stop` is set, whether or not they are accepted.
-fn flow(inputs: &[Port; 2], stop: &AtomicBool, round: &AtomicUsize) {
+fn send_until_stopped(inputs: &[TestPort; 2], stop: &AtomicBool, round: &AtomicUsize) {
     while !stop.load(Ordering::SeqCst) {
         for input in inputs {
-            let points = Points::new(&format!("flow.{}", round.fetch_add(1, Ordering::SeqCst)), 50, 50);
+            let points = TestPoints::new(&format!("flow.{}", round.fetch_add(1, Ordering::SeqCst)), 50, 50);
             // If the agent is down, it has not acknowledged these points. Wait for it to return before sending more.
-            if plaintext(input.address(), &points, points.all()).is_err() {
+            if send_plaintext(input.address(), &points, points.all()).is_err() {
                 let is_back = || stop.load(Ordering::SeqCst) || TcpStream::connect(input.address()).is_ok();
-                until(LIMIT, "a live agent", || when(is_back(), "it is dead"));
+                poll_until(TEST_TIMEOUT, "a live agent", || ok_if(is_back(), "it is dead"));
             }
         }
     }
@@ -136,54 +141,54 @@ fn flow(inputs: &[Port; 2], stop: &AtomicBool, round: &AtomicUsize) {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn nothing_is_unexplained_until_a_batch_is_deleted_by_hand() {
-    let mut mesh = Agents::start();
-    let mut random = seeded();
+    let mut mesh = AuditedMesh::start();
+    let mut random = seeded_rng();
     let stop = AtomicBool::new(false);
     let round = AtomicUsize::new(0);
 
-    let Agents { agents, links, inputs, topology, .. } = &mut mesh;
+    let AuditedMesh { agents, links, inputs, topology, .. } = &mut mesh;
     thread::scope(|scope| {
-        scope.spawn(|| flow(inputs, &stop, &round));
+        scope.spawn(|| send_until_stopped(inputs, &stop, &round));
         // Stops the load even if this thread panics.
-        let _stop = StopAtEnd(&stop);
+        let _stop = StopOnDrop(&stop);
         for _ in 0..short_or_full(10, 100) {
-            Agents::fail(agents, links, &mut random);
-            let (is_explained, text) = Agents::audit(topology);
+            AuditedMesh::inject_random_failure(agents, links, &mut random);
+            let (is_explained, text) = AuditedMesh::run_audit(topology);
             assert!(is_explained, "{text}");
         }
     });
 
-    let (is_explained, text) = Agents::audit(&mesh.topology);
+    let (is_explained, text) = AuditedMesh::run_audit(&mesh.topology);
     assert!(is_explained && !text.contains("no longer provable"), "{text}");
     assert!(text.contains("\nhub -> core: "), "{text}");
 
-    let (epoch, seq) = mesh.delete_a_waiting_batch();
-    let (is_explained, text) = Agents::audit(&mesh.topology);
+    let (epoch, seq) = mesh.delete_backlog_batch();
+    let (is_explained, text) = AuditedMesh::run_audit(&mesh.topology);
     let expected = format!("UNEXPLAINED: origin edge, epoch {epoch}, numbers {seq}\n");
     assert!(!is_explained && text.contains(&expected), "{expected} is not in {text}");
     assert!(text.ends_with("packetboat: 1 batch is unexplained\n"), "{text}");
 }
 
-struct StopAtEnd<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
-impl Agents {
+impl AuditedMesh {
     /// Queues batches at `edge`, and deletes one while the agent is stopped. Returns its epoch and sequence number.
-    fn delete_a_waiting_batch(&mut self) -> (String, u64) {
-        self.links[0].cut();
+    fn delete_backlog_batch(&mut self) -> (String, u64) {
+        self.links[0].disconnect();
         for round in 0..5 {
-            let points = Points::new(&format!("waits.{round}"), 10, 10);
-            plaintext(self.inputs[0].address(), &points, points.all()).unwrap();
+            let points = TestPoints::new(&format!("waits.{round}"), 10, 10);
+            send_plaintext(self.inputs[0].address(), &points, points.all()).unwrap();
         }
-        assert!(self.agents[0].terminate(LIMIT).success());
+        assert!(self.agents[0].terminate(TEST_TIMEOUT).success());
 
         let dir = self.scratch.path().join("edge");
-        let export = command(&["spool", "export", "--numbers", "--dir", dir.to_str().unwrap()]);
+        let export = run_packetboat(&["spool", "export", "--numbers", "--dir", dir.to_str().unwrap()]);
         let export = String::from_utf8(export.stdout).unwrap();
         let last_line = export.lines().next_back().unwrap();
         let fields: Vec<&str> = last_line.split(['\t', ':']).collect();
@@ -201,7 +206,7 @@ impl Agents {
         drop(spool);
 
         self.agents[0].restart();
-        self.agents[0].ready();
+        self.agents[0].wait_until_ready();
         (epoch.to_owned(), seq.parse().unwrap())
     }
 }

@@ -5,52 +5,58 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tests::clients::stomp::Stomp;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::single_agent::AgentFixture;
-use tests::packetboat::Packetboat;
-use tests::wait::{until, when};
+use tests::packetboat::PacketboatProcess;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts an agent with these file descriptor limits, given as `SOFT:HARD`.
-fn start(fixture: &AgentFixture, limits: &str) -> Packetboat {
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.start(&topology, &["prlimit", &format!("--nofile={limits}")]);
-    agent.ready();
+fn start_with_descriptor_limits(fixture: &AgentFixture, limits: &str) -> PacketboatProcess {
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.spawn_agent(&topology, &["prlimit", &format!("--nofile={limits}")]);
+    agent.wait_until_ready();
     agent
 }
 
 #[test]
-fn an_agent_takes_all_the_files_that_it_may() {
+fn an_agent_raises_its_descriptor_limit_to_the_hard_limit() {
     let fixture = AgentFixture::new("soft-limit");
-    assert_eq!(start(&fixture, "256:2048").metrics().get("process_max_fds"), Some(2048.0));
+    assert_eq!(
+        start_with_descriptor_limits(&fixture, "256:2048").metrics().get("process_max_fds"),
+        Some(2048.0)
+    );
 }
 
 #[test]
-fn silent_clients_leave_files_for_links_pages_and_producers() {
+fn idle_clients_leave_descriptors_for_links_http_and_producers() {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }).unwrap();
 
     let fixture = AgentFixture::new("crowd");
-    fixture.sink.proxy().leave();
-    let agent = start(&fixture, "1024:1024");
+    fixture.sink.proxy().go_offline();
+    let agent = start_with_descriptor_limits(&fixture, "1024:1024");
     assert!(agent.log().contains("the file descriptor limit is too low for all inputs"), "{}", agent.log());
 
-    let ports = [fixture.graphite(), fixture.stomp(), fixture.http()];
+    let ports = [fixture.graphite_address(), fixture.stomp_address(), fixture.http_address()];
     let _idle_connections: Vec<_> =
         ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();
 
     fixture.sink.proxy().restore();
     for number in 0..35 {
-        let mut producer = TcpStream::connect(fixture.graphite()).unwrap();
+        let mut producer = TcpStream::connect(fixture.graphite_address()).unwrap();
         producer.write_all(format!("m{number} 1\n").as_bytes()).unwrap();
         producer.shutdown(Shutdown::Write).unwrap();
         assert_eq!(producer.read(&mut [0]).unwrap(), 0, "a receipt");
     }
-    Stomp::connect(fixture.stomp(), &[]).unwrap().send("/queue/graphite", b"stomp 1").unwrap();
+    StompConnection::connect(fixture.stomp_address(), &[])
+        .unwrap()
+        .send("/queue/graphite", b"stomp 1")
+        .unwrap();
 
     let ledger = fixture.sink.ledger();
-    until(LIMIT, "all metrics", || when(ledger.distinct() == 36, ledger.distinct()));
-    assert_eq!(agent.get("/healthz").unwrap().0, 200);
+    poll_until(TEST_TIMEOUT, "all metrics", || ok_if(ledger.distinct_count() == 36, ledger.distinct_count()));
+    assert_eq!(agent.http_get("/healthz").unwrap().0, 200);
     assert!(!agent.log().contains("Too many open files"), "{}", agent.log());
 }

@@ -7,28 +7,28 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::clients::stomp::Stomp;
-use tests::deployment::node::drained;
+use tests::clients::stomp::StompConnection;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{Deployment, forward_to_graphite};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, binary, command};
-use tests::process::Process;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
+use tests::process::ChildProcess;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An agent that writes to Graphite.
-struct Site {
-    agent: Packetboat,
-    sink: Sink,
+struct DiagnosedAgent {
+    agent: PacketboatProcess,
+    sink: MockGraphite,
     topology: PathBuf,
     deployment: Deployment,
 }
 
-impl Site {
+impl DiagnosedAgent {
     fn start(settings: &str) -> Self {
         let deployment = Deployment::new("questions", &["edge"]);
-        let sink = Sink::alone();
+        let sink = MockGraphite::standalone();
 
         let forward = forward_to_graphite("sink", sink.address());
         let topology = deployment.topology().with_self_metrics().agent("edge", &[&forward, settings]).write();
@@ -37,47 +37,52 @@ impl Site {
     }
 
     /// Sends one line for each name, and waits for the receipt.
-    fn send(&self, names: impl IntoIterator<Item = impl AsRef<str>>) {
+    fn send_metrics(&self, names: impl IntoIterator<Item = impl AsRef<str>>) {
         let lines: String =
             names.into_iter().map(|name| format!("{} 4711.25 1797490920\n", name.as_ref())).collect();
 
-        let mut stream = TcpStream::connect(self.deployment.node("edge").graphite()).unwrap();
+        let mut stream = TcpStream::connect(self.deployment.node("edge").graphite_address()).unwrap();
         stream.write_all(lines.as_bytes()).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         stream.read_to_end(&mut Vec::new()).unwrap();
     }
 
     /// The output of `packetboat status` with these arguments, and its exit status.
-    fn status(&self, arguments: &[&str]) -> (String, Option<i32>) {
-        let url = self.deployment.node("edge").http().to_string();
-        let output = command(&[&["status", "--url", &url], arguments].concat());
+    fn run_status(&self, arguments: &[&str]) -> (String, Option<i32>) {
+        let url = self.deployment.node("edge").http_address().to_string();
+        let output = run_packetboat(&[&["status", "--url", &url], arguments].concat());
         (String::from_utf8(output.stdout).unwrap(), output.status.code())
     }
 
-    fn tap(&self, name: &str, arguments: &[&str]) -> Process {
-        let mut tap = Process::command(binary());
+    fn start_tap(&self, name: &str, arguments: &[&str]) -> ChildProcess {
+        let mut tap = ChildProcess::command(binary_path());
         tap.arg("tap").arg("-t").arg(&self.topology).args(arguments);
-        let tap = Process::spawn(name, &mut tap, &self.deployment.path(name));
-        until(LIMIT, "an open tap", || when(tap.log().contains("waiting for metrics"), tap.log()));
+        let tap = ChildProcess::spawn(name, &mut tap, &self.deployment.path(name));
+        poll_until(TEST_TIMEOUT, "an open tap", || {
+            ok_if(tap.log().contains("waiting for metrics"), tap.log())
+        });
         tap
     }
 }
 
 #[test]
 fn a_tap_shows_the_lines_after_the_rules_and_takes_nothing_away() {
-    let mut site = Site::start("rules: [{ drop: web.secret }, { rename: old.*, to: web.$1 }]");
-    let mut web_tap = site.tap("web", &["web.*"]);
-    let mut unmatched_tap = site.tap("nobody", &["--from", "192.0.2.7", "**"]);
+    let mut site = DiagnosedAgent::start("rules: [{ drop: web.secret }, { rename: old.*, to: web.$1 }]");
+    let mut web_tap = site.start_tap("web", &["web.*"]);
+    let mut unmatched_tap = site.start_tap("nobody", &["--from", "192.0.2.7", "**"]);
 
-    site.send(["db.load", "web.secret", "old.load"]);
-    until(LIMIT, "the line", || when(web_tap.log().lines().count() > 1, web_tap.log()));
-    drained(&site.agent, "sink");
+    site.send_metrics(["db.load", "web.secret", "old.load"]);
+    poll_until(TEST_TIMEOUT, "the line", || ok_if(web_tap.log().lines().count() > 1, web_tap.log()));
+    wait_for_empty_backlog(&site.agent, "sink");
     assert!(["db.load", "web.load"].iter().all(|name| site.sink.ledger().has_metric(name)));
 
-    assert!(site.agent.terminate(LIMIT).success());
-    assert_eq!([&mut web_tap, &mut unmatched_tap].map(|tap| tap.wait(LIMIT).code()), [Some(1); 2]);
+    assert!(site.agent.terminate(TEST_TIMEOUT).success());
+    assert_eq!(
+        [&mut web_tap, &mut unmatched_tap].map(|tap| tap.wait_for_exit(TEST_TIMEOUT).code()),
+        [Some(1); 2]
+    );
 
-    let metric_lines = |tap: &Process| -> Vec<String> {
+    let metric_lines = |tap: &ChildProcess| -> Vec<String> {
         tap.log().lines().filter(|line| line.contains('\t')).map(str::to_owned).collect()
     };
     assert_eq!(metric_lines(&web_tap), ["127.0.0.1\tgraphite\tweb.load 4711.25 1797490920"]);
@@ -86,34 +91,34 @@ fn a_tap_shows_the_lines_after_the_rules_and_takes_nothing_away() {
 
 #[test]
 fn a_tap_that_hangs_holds_no_producer_back() {
-    let site = Site::start("");
-    let mut tap = site.tap("tap", &["nothing"]);
+    let site = DiagnosedAgent::start("");
+    let mut tap = site.start_tap("tap", &["nothing"]);
 
     tap.signal(Signal::STOP);
-    site.send((0..300_000).map(|number| format!("web{}.load", number % 100)));
+    site.send_metrics((0..300_000).map(|number| format!("web{}.load", number % 100)));
     tap.signal(Signal::CONT);
 
-    until(LIMIT, "a word about the skipped metrics", || {
-        when(tap.log().contains("too slow: skipped"), tap.log())
+    poll_until(TEST_TIMEOUT, "a word about the skipped metrics", || {
+        ok_if(tap.log().contains("too slow: skipped"), tap.log())
     });
 }
 
 #[test]
-fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
-    let mut site = Site::start("expected_senders: { new_series: [] }");
-    site.send((0..200).map(|number| format!("web{number}.load")));
-    let (healthy_output, code) = site.status(&["--check"]);
+fn a_cardinality_spike_is_reported_with_its_sender_and_prefix() {
+    let mut site = DiagnosedAgent::start("expected_senders: { new_series: [] }");
+    site.send_metrics((0..200).map(|number| format!("web{number}.load")));
+    let (healthy_output, code) = site.run_status(&["--check"]);
     assert!(
         healthy_output.starts_with("PACKETBOAT OK - agent edge: no problems | problems=0") && code == Some(0),
         "{healthy_output}"
     );
 
-    site.send((0..30_000).map(|user| format!("app.requests.user.{user}.count")));
+    site.send_metrics((0..30_000).map(|user| format!("app.requests.user.{user}.count")));
     let problem = "client 127.0.0.1: cardinality spike: 30,200 new series in the last few minutes, most under app.requests.user.";
     for (arguments, expected) in [(&[][..], 0), (&["--check"], 1)] {
-        until(LIMIT, "the flood", || {
-            let (output, code) = site.status(arguments);
-            when(output.contains(problem) && code == Some(expected), output)
+        poll_until(TEST_TIMEOUT, "the flood", || {
+            let (output, code) = site.run_status(arguments);
+            ok_if(output.contains(problem) && code == Some(expected), output)
         });
     }
 
@@ -121,41 +126,44 @@ fn a_flood_of_names_is_named_with_its_sender_and_its_prefix() {
     assert_eq!(site.agent.metrics().get(gauge), Some(30_000.0));
     // The problem is logged once, possibly before all series have arrived.
     let is_logged = |line: &str| line.contains("127.0.0.1: cardinality spike") && line.contains("under app.");
-    until(LIMIT, "the log", || when(site.agent.log().lines().any(is_logged), site.agent.log()));
+    poll_until(TEST_TIMEOUT, "the log", || ok_if(site.agent.log().lines().any(is_logged), site.agent.log()));
 
     let topology = std::fs::read_to_string(&site.topology).unwrap();
     std::fs::write(&site.topology, topology.replace("new_series: []", "new_series: 127.0.0.0/8")).unwrap();
     site.agent.signal(Signal::HUP);
-    until(LIMIT, "no warning for an expected sender", || {
-        let (output, code) = site.status(&["--check"]);
-        when(code == Some(0) && site.agent.metrics().sum("packetboat_client_new_series").is_none(), output)
+    poll_until(TEST_TIMEOUT, "no warning for an expected sender", || {
+        let (output, code) = site.run_status(&["--check"]);
+        ok_if(code == Some(0) && site.agent.metrics().sum("packetboat_client_new_series").is_none(), output)
     });
 }
 
 #[test]
-fn a_limit_refuses_only_new_series_also_after_a_kill() {
-    let mut site = Site::start("limits: { series_per_client: 100 }");
+fn a_limit_rejects_only_new_series_also_after_a_kill() {
+    let mut site = DiagnosedAgent::start("limits: { series_per_client: 100 }");
     let rejected_counter = "packetboat_rejected_metrics_total{input=\"graphite\",reason=\"too_many_series\"}";
-    site.send((0..150).map(|number| format!("a.{number}")));
+    site.send_metrics((0..150).map(|number| format!("a.{number}")));
     assert_eq!(site.agent.metrics().get(rejected_counter), Some(50.0));
 
     let dir = site.deployment.path("edge");
-    until(LIMIT, "the file", || {
-        when(dir.join("series.bin").metadata().is_ok_and(|metadata| metadata.len() > 900), "short")
+    poll_until(TEST_TIMEOUT, "the file", || {
+        ok_if(dir.join("series.bin").metadata().is_ok_and(|metadata| metadata.len() > 900), "short")
     });
     site.agent.kill();
     site.agent.restart();
-    site.agent.ready();
+    site.agent.wait_until_ready();
 
-    site.send((0..100).map(|number| format!("a.{number}")).chain(["b.new".to_owned()]));
+    site.send_metrics((0..100).map(|number| format!("a.{number}")).chain(["b.new".to_owned()]));
     assert_eq!(site.agent.metrics().get(rejected_counter), Some(1.0));
-    drained(&site.agent, "sink");
-    assert!(site.sink.ledger().times("a.99", 1_797_490_920) >= 2 && !site.sink.ledger().has_metric("a.100"));
+    wait_for_empty_backlog(&site.agent, "sink");
+    assert!(
+        site.sink.ledger().arrival_count("a.99", 1_797_490_920) >= 2
+            && !site.sink.ledger().has_metric("a.100")
+    );
 
-    let dead_letters = command(&["spool", "dead-letters", "--dir", dir.to_str().unwrap()]).stdout;
+    let dead_letters = run_packetboat(&["spool", "dead-letters", "--dir", dir.to_str().unwrap()]).stdout;
     assert!(String::from_utf8(dead_letters).unwrap().contains("b.new 4711.25"));
 
-    let (output, _) = site.status(&[]);
+    let (output, _) = site.run_status(&[]);
     assert!(
         output.contains("cardinality limit reached at 100 series") && !output.contains("invalid lines"),
         "{output}"
@@ -164,8 +172,8 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
 
 #[test]
 fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
-    let site = Site::start("limits: { series_per_client: 2 }");
-    let mut session = Stomp::connect(site.deployment.node("edge").stomp(), &[]).unwrap();
+    let site = DiagnosedAgent::start("limits: { series_per_client: 2 }");
+    let mut session = StompConnection::connect(site.deployment.node("edge").stomp_address(), &[]).unwrap();
 
     let send_frame =
         |header: &str, body: &str| format!("SEND\ndestination:/queue/graphite\n{header}\n\n{body}\0");
@@ -181,46 +189,53 @@ fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
     session.socket().write_all(frames.concat().as_bytes()).unwrap();
 
     for (id, rejected_lines) in [("1", None), ("2", None), ("3", Some("3")), ("4", Some("1"))] {
-        let receipt = session.read().unwrap();
+        let receipt = session.read_frame().unwrap();
         assert_eq!(receipt.header("receipt-id"), Some(id));
         assert_eq!(receipt.header("packetboat-refused-lines"), rejected_lines);
     }
 
     let emit = |name| {
-        command(&["emit", "--to", &site.deployment.node("edge").stomp().to_string(), "--no-host", name, "1"])
+        run_packetboat(&[
+            "emit",
+            "--to",
+            &site.deployment.node("edge").stomp_address().to_string(),
+            "--no-host",
+            name,
+            "1",
+        ])
     };
     assert_eq!(["a", "new"].map(|name| emit(name).status.code()), [Some(0), Some(1)]);
 }
 
 #[test]
 fn a_check_tells_a_dead_node_from_its_own_failure() {
-    let mut site = Site::start("");
+    let mut site = DiagnosedAgent::start("");
     site.agent.kill();
 
-    assert_eq!(site.status(&["--check"]).1, Some(2));
-    assert_eq!(site.status(&["--check", "--wrong"]).1, Some(3));
-    assert_eq!(site.status(&[]).1, Some(1));
+    assert_eq!(site.run_status(&["--check"]).1, Some(2));
+    assert_eq!(site.run_status(&["--check", "--wrong"]).1, Some(3));
+    assert_eq!(site.run_status(&[]).1, Some(1));
 
     for invalid_arguments in [["--check", "--url", "a b"], ["--check", "--ca", "/no/such/file"]] {
-        assert_eq!(site.status(&invalid_arguments).1, Some(3), "{invalid_arguments:?}");
+        assert_eq!(site.run_status(&invalid_arguments).1, Some(3), "{invalid_arguments:?}");
     }
 
-    let check_mesh = |topology: &str| command(&["status", "--check", "-t", topology]).status.code();
+    let check_mesh = |topology: &str| run_packetboat(&["status", "--check", "-t", topology]).status.code();
     assert_eq!(check_mesh(site.topology.to_str().unwrap()), Some(2));
     assert_eq!(check_mesh("/no/such/file"), Some(3));
 }
 
 #[test]
-fn a_file_for_a_bug_report_has_no_secret_and_no_value() {
+fn a_support_bundle_has_no_secret_and_no_value() {
     let hash =
         "$argon2id$v=19$m=19456,t=2,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY";
-    let mut site = Site::start(&format!(
+    let mut site = DiagnosedAgent::start(&format!(
         "users: {{ web: {{ passcode_hash: '{hash}', send: /queue/graphite }} }} # hunter2"
     ));
-    site.send(["web.load", "no metric"]);
+    site.send_metrics(["web.load", "no metric"]);
 
     let file = site.deployment.path("support.txt");
-    let url = site.deployment.node("edge").http().to_string();
+    let url = site.deployment.node("edge").http_address().to_string();
     let arguments =
         ["support", "--url", &url, "-t", site.topology.to_str().unwrap(), "-o", file.to_str().unwrap()];
 
@@ -229,7 +244,7 @@ fn a_file_for_a_bug_report_has_no_secret_and_no_value() {
         &["agent edge of mesh test", "packetboat_backlog_metrics", "Packetboat dropped no metrics"][..],
         &["cannot be read"],
     ] {
-        assert!(command(&arguments).status.success());
+        assert!(run_packetboat(&arguments).status.success());
 
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(

@@ -6,89 +6,97 @@ use std::net::SocketAddr;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use tests::deployment::running_agent::Edge;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::binary;
-use tests::points::{Points, now_seconds};
-use tests::ports::Port;
-use tests::wait::{until, when};
+use tests::deployment::running_agent::RunningAgent;
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::binary_path;
+use tests::points::{TestPoints, now_seconds};
+use tests::ports::TestPort;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn emit(to: SocketAddr, arguments: &[&str], input: Stdio) -> Output {
+fn run_emit(to: SocketAddr, arguments: &[&str], input: Stdio) -> Output {
     let to = to.to_string();
-    Command::new(binary()).args(["emit", "--to", &to]).args(arguments).stdin(input).output().unwrap()
+    Command::new(binary_path()).args(["emit", "--to", &to]).args(arguments).stdin(input).output().unwrap()
 }
 
-fn text(bytes: &[u8]) -> &str {
+fn trimmed_text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap().trim_end()
 }
 
 /// Checks that the agent accepted all metrics and that the command printed `expected_stdout`.
-fn check_taken(output: &Output, expected_stdout: &str) {
-    let actual = (output.status.code(), text(&output.stdout), text(&output.stderr));
+fn assert_all_accepted(output: &Output, expected_stdout: &str) {
+    let actual = (output.status.code(), trimmed_text(&output.stdout), trimmed_text(&output.stderr));
     assert_eq!(actual, (Some(0), expected_stdout, ""));
 }
 
 #[test]
 fn emit_sends_a_metric_under_the_host_name() {
-    let sink = Sink::alone();
-    let edge = Edge::before_graphite(sink.address());
+    let sink = MockGraphite::standalone();
+    let edge = RunningAgent::forwarding_to_graphite(sink.address());
 
     let before = now_seconds();
-    check_taken(&emit(edge.stomp(), &["load.one", "-1.5"], Stdio::null()), "");
-    check_taken(&emit(edge.stomp(), &["--no-host", "plain", "2"], Stdio::null()), "");
-    check_taken(&emit(edge.stomp(), &["--prefix", "web.a", "load", "1e3"], Stdio::null()), "");
+    assert_all_accepted(&run_emit(edge.stomp_address(), &["load.one", "-1.5"], Stdio::null()), "");
+    assert_all_accepted(&run_emit(edge.stomp_address(), &["--no-host", "plain", "2"], Stdio::null()), "");
+    assert_all_accepted(
+        &run_emit(edge.stomp_address(), &["--prefix", "web.a", "load", "1e3"], Stdio::null()),
+        "",
+    );
     let after = now_seconds();
 
-    until(LIMIT, "three lines", || when(sink.ledger().lines() == 3, sink.ledger().lines()));
+    poll_until(TEST_TIMEOUT, "three lines", || {
+        ok_if(sink.ledger().line_count() == 3, sink.ledger().line_count())
+    });
 
     let node = rustix::system::uname();
     let host = node.nodename().to_str().unwrap().replace('.', "_");
     for name in [format!("{host}.load.one"), "plain".to_owned(), "web.a.load".to_owned()] {
-        let times: u64 = (before..=after).map(|timestamp| sink.ledger().times(&name, timestamp)).sum();
+        let times: u64 =
+            (before..=after).map(|timestamp| sink.ledger().arrival_count(&name, timestamp)).sum();
         assert_eq!(times, 1, "{name}");
     }
 }
 
 #[test]
 fn emit_sends_lines_from_standard_input_and_reports_a_bad_one() {
-    let sink = Sink::alone();
-    let edge = Edge::before_graphite(sink.address());
-    let points = Points::new("emit", 100, 50_000);
+    let sink = MockGraphite::standalone();
+    let edge = RunningAgent::forwarding_to_graphite(sink.address());
+    let points = TestPoints::new("emit", 100, 50_000);
     let lines = |name, text: &str| Stdio::from(File::open(edge.scratch().write(name, text)).unwrap());
 
-    let valid_output = emit(edge.stomp(), &["-"], lines("good", &points.lines(0..40_000)));
-    check_taken(&valid_output, "accepted 40000 of 40000");
+    let valid_output = run_emit(edge.stomp_address(), &["-"], lines("good", &points.lines(0..40_000)));
+    assert_all_accepted(&valid_output, "accepted 40000 of 40000");
 
     let mixed_lines = format!("{}no.value\n{}", points.lines(40_000..45_000), points.lines(45_000..50_000));
-    let mixed_output = emit(edge.stomp(), &["-"], lines("mixed", &mixed_lines));
+    let mixed_output = run_emit(edge.stomp_address(), &["-"], lines("mixed", &mixed_lines));
     assert_eq!(mixed_output.status.code(), Some(1));
     let expected_error = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\"";
-    assert_eq!(text(&mixed_output.stderr), expected_error);
+    assert_eq!(trimmed_text(&mixed_output.stderr), expected_error);
 
-    check_taken(&emit(edge.stomp(), &["-"], Stdio::null()), "accepted 0 of 0");
+    assert_all_accepted(&run_emit(edge.stomp_address(), &["-"], Stdio::null()), "accepted 0 of 0");
 
     let ledger = sink.ledger();
-    until(LIMIT, "all lines", || when(ledger.distinct() == points.count(), ledger.distinct()));
+    poll_until(TEST_TIMEOUT, "all lines", || {
+        ok_if(ledger.distinct_count() == points.count(), ledger.distinct_count())
+    });
     let comparison = ledger.compare(&points, points.all());
     assert_eq!(comparison, Default::default());
 }
 
 #[test]
-fn emit_reports_a_refused_metric_in_one_line() {
-    let sink = Sink::alone();
-    let edge = Edge::before_graphite(sink.address());
+fn emit_reports_a_rejected_metric_in_one_line() {
+    let sink = MockGraphite::standalone();
+    let edge = RunningAgent::forwarding_to_graphite(sink.address());
     let check = |to, arguments: &[&str], code, expected: &[&str]| {
-        let output = emit(to, arguments, Stdio::null());
-        assert_eq!((output.status.code(), text(&output.stdout)), (Some(code), ""), "{output:?}");
-        let error = text(&output.stderr);
+        let output = run_emit(to, arguments, Stdio::null());
+        assert_eq!((output.status.code(), trimmed_text(&output.stdout)), (Some(code), ""), "{output:?}");
+        let error = trimmed_text(&output.stderr);
         assert!(error.starts_with("packetboat: ") && error.lines().count() == 1, "{error}");
         assert!(expected.iter().all(|part| error.contains(part)), "{error}");
     };
 
-    let stomp = edge.stomp();
-    let closed_port = Port::free();
+    let stomp = edge.stomp_address();
+    let closed_port = TestPort::reserve();
     check(stomp, &["load", "one"], 1, &["the value `one` is not a decimal number"]);
     check(stomp, &["a load", "1"], 1, &["the name `", "a load`"]);
     check(stomp, &["load"], 2, &["a value is missing", "packetboat emit --help"]);
@@ -105,6 +113,6 @@ fn emit_reports_a_refused_metric_in_one_line() {
     let address = closed_port.address().to_string();
     check(closed_port.address(), &["load", "1"], 1, &[&address, "Connection refused", "--to HOST:PORT"]);
 
-    edge.drained();
-    assert_eq!(sink.ledger().lines(), 0);
+    edge.wait_for_empty_backlog();
+    assert_eq!(sink.ledger().line_count(), 0);
 }

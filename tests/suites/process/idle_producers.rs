@@ -6,35 +6,35 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forwarder::tls::TlsFiles;
+use forwarder::tls::TlsClientCredentials;
 use futures_util::future::join_all;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tests::packetboat::Packetboat;
-use tests::ports::Port;
-use tests::scratch::Scratch;
+use tests::packetboat::PacketboatProcess;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use topology::model::TlsClient;
+use topology::model::TlsClientSettings;
 
 #[path = "../../../forwarder/src/tls/testing.rs"]
 mod testing;
 
-use testing::{Authority, Leaf};
+use testing::{CertificateSpec, TestCertificateAuthority};
 
 const PRODUCERS: usize = 10_000;
 /// A TLS session costs the test as much as the agent, so the test opens fewer sessions and extrapolates.
 const TLS_PRODUCERS: usize = 2_000;
 const MIB: usize = 1024 * 1024;
 /// The resident pages of a debug build. A release build has half as many.
-const PROGRAM_BYTES: usize = 22 * MIB;
+const EXECUTABLE_RSS_BYTES: usize = 22 * MIB;
 /// Number of sessions that the test opens at the same time.
-const AT_A_TIME: usize = 50;
+const CONCURRENT_CONNECTS: usize = 50;
 /// Number of file descriptors that the test and the agent need in addition to sessions.
-const OTHER_FILES: u64 = 200;
-const LIMIT: Duration = Duration::from_secs(240);
+const RESERVED_DESCRIPTORS: u64 = 200;
+const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Logs in, sends a metric, and keeps the session open.
-async fn standing<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
+async fn start_idle_session<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
     let frames = "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0\
                 SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
     stream.write_all(frames.as_bytes()).await.unwrap();
@@ -52,7 +52,7 @@ async fn standing<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
     stream
 }
 
-async fn dial(address: SocketAddr) -> TcpStream {
+async fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).await.unwrap();
     stream.set_nodelay(true).unwrap();
     // Otherwise a third of the loopback ports, which other tests need too, would be in TIME_WAIT for a minute.
@@ -63,20 +63,21 @@ async fn dial(address: SocketAddr) -> TcpStream {
 fn rss_bytes(process: u32) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-    PROGRAM_BYTES + line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
+    EXECUTABLE_RSS_BYTES + line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
 /// Raises the soft file descriptor limit, and returns how many sessions it allows, up to `target`. Agents started later
 /// inherit the limit.
-fn room_for(target: usize) -> usize {
+fn raise_session_limit(target: usize) -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
 
-    let capacity =
-        limit.maximum.map_or(usize::MAX, |files| usize::try_from(files.saturating_sub(OTHER_FILES)).unwrap());
+    let capacity = limit
+        .maximum
+        .map_or(usize::MAX, |files| usize::try_from(files.saturating_sub(RESERVED_DESCRIPTORS)).unwrap());
     assert!(
-        capacity > 2 * AT_A_TIME,
+        capacity > 2 * CONCURRENT_CONNECTS,
         "raise the hard limit on open files: {capacity} sessions say nothing of {target}"
     );
     if capacity < target {
@@ -89,28 +90,28 @@ fn room_for(target: usize) -> usize {
 }
 
 /// Opens `target` idle producers at `agent`, and checks that [`PRODUCERS`] of them cost less than `max_bytes`.
-async fn stand<S: AsyncRead + AsyncWrite + Unpin>(
-    agent: &Packetboat,
+async fn assert_idle_memory_below<S: AsyncRead + AsyncWrite + Unpin>(
+    agent: &PacketboatProcess,
     target: usize,
     max_bytes: usize,
     open: impl AsyncFn() -> S,
 ) {
-    let start_session = async || standing(open().await).await;
+    let start_session = async || start_idle_session(open().await).await;
 
     // One-time allocations triggered by the first sessions do not count towards the per-session cost.
-    let mut sessions = join_all((0..AT_A_TIME).map(|_| start_session())).await;
-    let baseline_bytes = rss_bytes(agent.id());
+    let mut sessions = join_all((0..CONCURRENT_CONNECTS).map(|_| start_session())).await;
+    let baseline_bytes = rss_bytes(agent.pid());
 
     let open_remaining = async {
         while sessions.len() < target {
-            sessions.extend(join_all((0..AT_A_TIME).map(|_| start_session())).await);
+            sessions.extend(join_all((0..CONCURRENT_CONNECTS).map(|_| start_session())).await);
         }
     };
-    tokio::time::timeout(LIMIT, open_remaining).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, open_remaining).await.unwrap();
 
-    let used_bytes = rss_bytes(agent.id());
+    let used_bytes = rss_bytes(agent.pid());
     let count = sessions.len();
-    let bytes_per_session = used_bytes.saturating_sub(baseline_bytes) / (count - AT_A_TIME);
+    let bytes_per_session = used_bytes.saturating_sub(baseline_bytes) / (count - CONCURRENT_CONNECTS);
     let projected_bytes = used_bytes + bytes_per_session * PRODUCERS.saturating_sub(count);
     eprintln!(
         "{used_bytes} bytes with {count} sessions, {bytes_per_session} for each: {projected_bytes} with {PRODUCERS}"
@@ -129,7 +130,7 @@ async fn stand<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Starts an agent with these settings for `listen` and `tls_setting`.
-fn agent(scratch: &Scratch, listen: &str, http: &Port, tls_setting: &str) -> Packetboat {
+fn start_agent(scratch: &ScratchDir, listen: &str, http: &TestPort, tls_setting: &str) -> PacketboatProcess {
     let topology = scratch.write(
         "topology.yaml",
         &format!(
@@ -138,47 +139,49 @@ fn agent(scratch: &Scratch, listen: &str, http: &Port, tls_setting: &str) -> Pac
             scratch.path().join("spool").display(),
         ),
     );
-    Packetboat::agent("edge", &topology, http.address(), scratch)
+    PacketboatProcess::start_agent("edge", &topology, http.address(), scratch)
 }
 
-fn run(script: impl Future<Output = ()>) {
+fn block_on(script: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(script);
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_use_little_memory() {
-    let scratch = Scratch::new("standing");
-    let stomp = Port::free();
-    let http = Port::free();
-    let sessions = room_for(PRODUCERS);
+    let scratch = ScratchDir::new("standing");
+    let stomp = TestPort::reserve();
+    let http = TestPort::reserve();
+    let sessions = raise_session_limit(PRODUCERS);
 
-    let agent = agent(&scratch, &format!("stomp: \"{}\"", stomp.address()), &http, "");
-    run(stand(&agent, sessions, 100 * MIB, async || dial(stomp.address()).await));
+    let agent = start_agent(&scratch, &format!("stomp: \"{}\"", stomp.address()), &http, "");
+    block_on(assert_idle_memory_below(&agent, sessions, 100 * MIB, async || connect(stomp.address()).await));
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_over_tls_use_little_memory() {
-    let scratch = Scratch::new("tls_standing");
-    let stomp = Port::free();
-    let http = Port::free();
-    let ca = Authority::new("our ca");
-    let server = ca.issue(Leaf::named(&["127.0.0.1"])).files(scratch.path(), "server");
-    let client = ca.issue(Leaf::named(&["web-1.test"])).files(scratch.path(), "client");
-    let ca = ca.file(scratch.path(), "ca");
+    let scratch = ScratchDir::new("tls_standing");
+    let stomp = TestPort::reserve();
+    let http = TestPort::reserve();
+    let ca = TestCertificateAuthority::new("our ca");
+    let server = ca.issue(CertificateSpec::for_hosts(&["127.0.0.1"])).write_files(scratch.path(), "server");
+    let client = ca.issue(CertificateSpec::for_hosts(&["web-1.test"])).write_files(scratch.path(), "client");
+    let ca = ca.write_file(scratch.path(), "ca");
     let tls = format!(
         "    tls: {{ cert: {}, key: {}, client_ca: {} }}\n",
         server.cert.display(),
         server.key.display(),
         ca.display()
     );
-    let sessions = room_for(TLS_PRODUCERS);
+    let sessions = raise_session_limit(TLS_PRODUCERS);
 
-    let agent = agent(&scratch, &format!("stomp+tls: \"{}\"", stomp.address()), &http, &tls);
-    run(async {
-        let files = TlsFiles::read(&TlsClient { ca: Some(ca), identity: Some(client) }).await.unwrap();
-        let open = async || files.begin(dial(stomp.address()).await, "127.0.0.1").await.unwrap();
-        stand(&agent, sessions, 500 * MIB, open).await;
+    let agent = start_agent(&scratch, &format!("stomp+tls: \"{}\"", stomp.address()), &http, &tls);
+    block_on(async {
+        let files = TlsClientCredentials::load(&TlsClientSettings { ca: Some(ca), identity: Some(client) })
+            .await
+            .unwrap();
+        let open = async || files.connect(connect(stomp.address()).await, "127.0.0.1").await.unwrap();
+        assert_idle_memory_below(&agent, sessions, 500 * MIB, open).await;
     });
 }

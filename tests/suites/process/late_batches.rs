@@ -5,39 +5,40 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::clients::stomp::Stomp;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::{AgentEntry, Deployment};
-use tests::faults::proxy::{Direction, Proxy};
-use tests::packetboat::{Packetboat, command};
-use tests::wait::{until, when};
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of batches for each queue.
-const BATCHES: usize = 6_000;
+const BATCHES_PER_QUEUE: usize = 6_000;
 /// The link breaks after this many bytes of receipts, partway through the transfer.
 const BROKEN_AFTER_BYTES: u64 = 60_000;
 
 struct SenderAndHub {
-    link: Proxy,
+    link: FaultProxy,
     deployment: Deployment,
 }
 
 impl SenderAndHub {
     fn new() -> Self {
         let deployment = Deployment::new("late", &["sender", "hub"]);
-        let link = Proxy::before(deployment.node("hub").stomp());
+        let link = FaultProxy::new(deployment.node("hub").stomp_address());
         Self { link, deployment }
     }
 
     /// Writes a topology for three kinds of metrics. Metrics `a.**` of `/queue/graphite` go to `to`, those of
     /// `/queue/b` go to the hub, and all others wait.
-    fn topology(&self, file: &str, hub_stomp: &str, to: &str) -> PathBuf {
+    fn write_topology(&self, file: &str, hub_stomp: &str, to: &str) -> PathBuf {
         let deployment = &self.deployment;
         let entry = |name| AgentEntry::new(name).spool_dir(&deployment.path(name));
         let sender = entry("sender")
-            .listen("stomp", deployment.node("sender").stomp())
-            .listen("http", deployment.node("sender").http());
-        let hub = entry("hub").listen("stomp", hub_stomp).listen("http", deployment.node("hub").http());
+            .listen("stomp", deployment.node("sender").stomp_address())
+            .listen("http", deployment.node("sender").http_address());
+        let hub =
+            entry("hub").listen("stomp", hub_stomp).listen("http", deployment.node("hub").http_address());
         let nowhere = entry("nowhere").listen("stomp", "127.0.0.1:2");
 
         let forward = [
@@ -56,58 +57,61 @@ impl SenderAndHub {
     }
 
     /// Sends transactions. Each creates one batch for `queue` and one for the link `rest`.
-    fn fill(&self, queue: &str) {
-        let mut session = Stomp::connect(self.deployment.node("sender").stomp(), &[]).unwrap();
-        for number in 0..BATCHES {
+    fn fill_queue(&self, queue: &str) {
+        let mut session =
+            StompConnection::connect(self.deployment.node("sender").stomp_address(), &[]).unwrap();
+        for number in 0..BATCHES_PER_QUEUE {
             let transaction = ("transaction", "t");
-            session.write("BEGIN", &[transaction], b"").unwrap();
+            session.write_frame("BEGIN", &[transaction], b"").unwrap();
             for (queue, name) in [(queue, "a"), ("/queue/graphite", "rest")] {
                 let line = format!("{name}.{queue}.{number} 1 1700000000");
-                session.write("SEND", &[("destination", queue), transaction], line.as_bytes()).unwrap();
+                session.write_frame("SEND", &[("destination", queue), transaction], line.as_bytes()).unwrap();
             }
-            session.write("COMMIT", &[transaction], b"").unwrap();
+            session.write_frame("COMMIT", &[transaction], b"").unwrap();
         }
         session.disconnect().unwrap();
     }
 }
 
-fn waits(agent: &Packetboat, link: &str, expected: usize) {
-    until(LIMIT, &format!("{expected} lines for {link}"), || {
+fn wait_for_backlog(agent: &PacketboatProcess, link: &str, expected: usize) {
+    poll_until(TEST_TIMEOUT, &format!("{expected} lines for {link}"), || {
         let backlog = agent.backlog(link);
-        when(usize::try_from(backlog) == Ok(expected), backlog)
+        ok_if(usize::try_from(backlog) == Ok(expected), backlog)
     });
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn thousands_of_late_batches_are_taken_once() {
+fn thousands_of_late_batches_are_accepted_once() {
     let mesh = SenderAndHub::new();
     let proxy_address = mesh.link.address().to_string();
-    let hub_address = mesh.deployment.node("hub").stomp().to_string();
-    let hub_topology = mesh.topology("hub.yaml", &hub_address, "hub");
+    let hub_address = mesh.deployment.node("hub").stomp_address().to_string();
+    let hub_topology = mesh.write_topology("hub.yaml", &hub_address, "hub");
     let hub = mesh.deployment.start_agent("hub", &hub_topology);
     let start_sender = |topology: &PathBuf| mesh.deployment.start_agent("sender", topology);
 
-    let mut sender = start_sender(&mesh.topology("before.yaml", &proxy_address, "nowhere"));
-    mesh.fill("/queue/graphite");
-    mesh.fill("/queue/b");
-    waits(&sender, "early:/queue/b", 0);
-    waits(&sender, "late", BATCHES);
-    assert!(sender.terminate(LIMIT).success());
+    let mut sender = start_sender(&mesh.write_topology("before.yaml", &proxy_address, "nowhere"));
+    mesh.fill_queue("/queue/graphite");
+    mesh.fill_queue("/queue/b");
+    wait_for_backlog(&sender, "early:/queue/b", 0);
+    wait_for_backlog(&sender, "late", BATCHES_PER_QUEUE);
+    assert!(sender.terminate(TEST_TIMEOUT).success());
 
-    mesh.link.hold_after_bytes(Direction::Down, BROKEN_AFTER_BYTES);
-    let sender = start_sender(&mesh.topology("after.yaml", &proxy_address, "hub"));
-    until(LIMIT, "receipts that do not arrive", || when(mesh.link.is_held(), mesh.link.bytes_down()));
+    mesh.link.stall_after_bytes(TrafficDirection::Down, BROKEN_AFTER_BYTES);
+    let sender = start_sender(&mesh.write_topology("after.yaml", &proxy_address, "hub"));
+    poll_until(TEST_TIMEOUT, "receipts that do not arrive", || {
+        ok_if(mesh.link.is_stalled(), mesh.link.bytes_down())
+    });
     mesh.link.reset_all();
     mesh.link.restore();
-    waits(&sender, "late", 0);
+    wait_for_backlog(&sender, "late", 0);
 
     let duplicates = hub.metrics().sum("packetboat_duplicate_batches_total");
     assert!(duplicates.is_some_and(|count| count > 0.0), "some batches arrived twice");
-    assert_eq!(hub.status()["spool"]["accepted"]["lines"], 2 * BATCHES);
+    assert_eq!(hub.status()["spool"]["accepted"]["lines"], 2 * BATCHES_PER_QUEUE);
 
     let dir = mesh.deployment.path("hub");
-    let export = command(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout;
+    let export = run_packetboat(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout;
     let lines: HashSet<&[u8]> = export.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).collect();
-    assert_eq!(lines.len(), 2 * BATCHES);
+    assert_eq!(lines.len(), 2 * BATCHES_PER_QUEUE);
 }

@@ -7,12 +7,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends `bytes` over TCP and returns the response. A client that expects a response does not half-close.
-fn exchange(address: SocketAddr, bytes: &[u8], half_close: bool) -> String {
+fn send_and_read_response(address: SocketAddr, bytes: &[u8], half_close: bool) -> String {
     let mut client = TcpStream::connect(address).unwrap();
-    client.set_read_timeout(Some(LIMIT)).unwrap();
+    client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     client.write_all(bytes).unwrap();
     if half_close {
         client.shutdown(Shutdown::Write).unwrap();
@@ -24,10 +24,10 @@ fn exchange(address: SocketAddr, bytes: &[u8], half_close: bool) -> String {
 }
 
 /// Sends a POST with additional `headers` and returns the response.
-fn post(address: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
+fn send_post(address: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
     let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: edge\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n"
     );
-    exchange(address, &[head.as_bytes(), body].concat(), false)
+    send_and_read_response(address, &[head.as_bytes(), body].concat(), false)
 }

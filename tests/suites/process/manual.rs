@@ -9,16 +9,16 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use tests::manual::{Block, Page, ROOT, commands, packetboat};
-use tests::scratch::Scratch;
+use tests::manual::{CodeBlock, ManualPage, REPOSITORY_ROOT, parse_shell_script, run_command_line};
+use tests::scratch::ScratchDir;
 
 /// Programs that run another one as the user `packetboat`.
-const WRAPPERS: [&str; 3] = ["sudo", "runuser", "setpriv"];
+const RUN_AS_USER_PROGRAMS: [&str; 3] = ["sudo", "runuser", "setpriv"];
 /// The top-level topology keys. A fragment with only other keys belongs to an agent.
-const TOP: [&str; 6] = ["mesh:", "queue:", "queues:", "brokers:", "agents:", "consumers:"];
+const TOP_LEVEL_KEYS: [&str; 6] = ["mesh:", "queue:", "queues:", "brokers:", "agents:", "consumers:"];
 
 /// Expands a fragment into a complete topology.
-fn whole(fragment: &str) -> String {
+fn expand_topology_fragment(fragment: &str) -> String {
     let has_key = |key: &str| fragment.lines().any(|line| line.starts_with(key));
     if has_key("mesh:") {
         return fragment.to_owned();
@@ -29,7 +29,7 @@ fn whole(fragment: &str) -> String {
         text += "brokers: { eu: { urls: [stomp://mq.eu.example.net] } }\n";
     }
 
-    if !TOP.iter().any(|key| has_key(key)) {
+    if !TOP_LEVEL_KEYS.iter().any(|key| has_key(key)) {
         text += "agents:\n  edge:\n";
         for line in fragment.lines() {
             text += &format!("    {line}\n");
@@ -44,13 +44,13 @@ fn whole(fragment: &str) -> String {
 }
 
 /// Extracts the Packetboat command line. Returns `None` if the command runs another program.
-fn call(words: &[String]) -> Option<&[String]> {
+fn extract_packetboat_command(words: &[String]) -> Option<&[String]> {
     let position = words.iter().rposition(|word| word == "packetboat")?;
     if position == 0 {
         return Some(words);
     }
 
-    let is_wrapped = WRAPPERS.contains(&words[0].as_str());
+    let is_wrapped = RUN_AS_USER_PROGRAMS.contains(&words[0].as_str());
     // If an option follows, `packetboat` is the user name passed to the wrapper.
     let is_user = words.get(position + 1).is_none_or(|next| next.starts_with('-'));
     if !is_wrapped || is_user {
@@ -61,8 +61,8 @@ fn call(words: &[String]) -> Option<&[String]> {
 }
 
 /// The commands in the page's shell blocks, without their output.
-fn scripts(page: &Page) -> Vec<String> {
-    let script = |block: Block| match &*block.kind {
+fn shell_scripts(page: &ManualPage) -> Vec<String> {
+    let script = |block: CodeBlock| match &*block.kind {
         "sh" => Some(block.text),
         "console" => {
             let command_lines = block.text.lines().filter_map(|line| line.strip_prefix("$ "));
@@ -70,21 +70,21 @@ fn scripts(page: &Page) -> Vec<String> {
         }
         _ => None,
     };
-    page.blocks().into_iter().filter_map(script).collect()
+    page.code_blocks().into_iter().filter_map(script).collect()
 }
 
 #[test]
 fn every_topology_is_valid() {
-    let scratch = Scratch::new("manual");
+    let scratch = ScratchDir::new("manual");
     let mut errors = String::new();
     let mut count = 0;
-    for page in Page::all() {
-        for block in page.blocks().iter().filter(|block| block.kind == "yaml") {
+    for page in ManualPage::all() {
+        for block in page.code_blocks().iter().filter(|block| block.kind == "yaml") {
             count += 1;
-            let text = whole(&block.text);
+            let text = expand_topology_fragment(&block.text);
             let file = scratch.write("topology.yaml", &text).display().to_string();
             let check = ["packetboat", "topology", "check", &file].map(str::to_owned);
-            if let (false, output) = packetboat(&check, scratch.path()) {
+            if let (false, output) = run_command_line(&check, scratch.path()) {
                 errors += &format!("{}:\n{text}{output}\n", page.path.display());
             }
         }
@@ -95,18 +95,19 @@ fn every_topology_is_valid() {
 }
 
 #[test]
-fn the_program_takes_every_command() {
+fn every_documented_command_parses() {
     let mut errors = String::new();
     let mut count = 0;
-    for page in Page::all() {
-        let block_commands: Vec<_> = scripts(&page).iter().flat_map(|script| commands(script)).collect();
+    for page in ManualPage::all() {
+        let block_commands: Vec<_> =
+            shell_scripts(&page).iter().flat_map(|script| parse_shell_script(script)).collect();
         // Prose mentions commands without their required arguments, so append `--help`.
-        let with_help = |text: String| commands(&(text + " --help")).swap_remove(0);
+        let with_help = |text: String| parse_shell_script(&(text + " --help")).swap_remove(0);
         let inline_commands =
-            page.inline().into_iter().filter(|text| text.starts_with("packetboat ")).map(with_help);
+            page.inline_code().into_iter().filter(|text| text.starts_with("packetboat ")).map(with_help);
 
         for words in block_commands.into_iter().chain(inline_commands) {
-            let Some(call) = call(&words) else { continue };
+            let Some(call) = extract_packetboat_command(&words) else { continue };
             count += 1;
             if let Err(error) = agent::cli::check_arguments(call) {
                 errors += &format!("{}: {}\n{error}\n", page.path.display(), call.join(" "));
@@ -120,15 +121,15 @@ fn the_program_takes_every_command() {
 
 /// Topology queries need no running node, so they run verbatim.
 #[test]
-fn questions_about_a_topology_have_the_answers_of_the_page() {
-    let page = Page::of_manual("topology.md");
-    let console_blocks = page.blocks().into_iter().filter(|block| block.kind == "console");
+fn topology_queries_print_the_documented_output() {
+    let page = ManualPage::from_docs("topology.md");
+    let console_blocks = page.code_blocks().into_iter().filter(|block| block.kind == "console");
 
     let mut count = 0;
     for block in console_blocks {
         let (command_line, expected_output) = block.text.split_once('\n').unwrap();
-        let words = commands(command_line.strip_prefix("$ ").unwrap()).swap_remove(0);
-        assert_eq!(packetboat(&words, Path::new(ROOT)), (true, expected_output.to_owned()));
+        let words = parse_shell_script(command_line.strip_prefix("$ ").unwrap()).swap_remove(0);
+        assert_eq!(run_command_line(&words, Path::new(REPOSITORY_ROOT)), (true, expected_output.to_owned()));
         count += 1;
     }
     assert_ne!(count, 0);
@@ -136,9 +137,9 @@ fn questions_about_a_topology_have_the_answers_of_the_page() {
 
 #[test]
 fn every_link_leads_to_a_page_and_a_heading() {
-    let mut pages = Page::all();
-    pages.extend(Page::of_folder("deploy"));
-    pages.extend(Page::of_folder(".").filter(|page| !page.path.ends_with("README.md")));
+    let mut pages = ManualPage::all();
+    pages.extend(ManualPage::read_dir("deploy"));
+    pages.extend(ManualPage::read_dir(".").filter(|page| !page.path.ends_with("README.md")));
 
     let mut broken_links = Vec::new();
     for page in &pages {
@@ -147,7 +148,7 @@ fn every_link_leads_to_a_page_and_a_heading() {
             let folder = page.path.parent().unwrap();
             let target = if file.is_empty() { page.path.clone() } else { folder.join(file) };
             let is_valid =
-                target.exists() && (anchor.is_empty() || Page::read(target).anchors().contains(anchor));
+                target.exists() && (anchor.is_empty() || ManualPage::read(target).anchors().contains(anchor));
             if !is_valid {
                 broken_links.push(format!("{}: {link}", page.path.display()));
             }
@@ -159,30 +160,31 @@ fn every_link_leads_to_a_page_and_a_heading() {
 
 #[test]
 fn the_readme_lists_every_page() {
-    let readme_links = Page::read(Path::new(ROOT).join("README.md")).section("Manual").links();
-    let name = |page: Page| format!("docs/{}", page.path.file_name().unwrap().display());
+    let readme_links =
+        ManualPage::read(Path::new(REPOSITORY_ROOT).join("README.md")).section("Manual").links();
+    let name = |page: ManualPage| format!("docs/{}", page.path.file_name().unwrap().display());
     let missing: Vec<String> =
-        Page::of_folder("docs").map(name).filter(|page| !readme_links.contains(page)).collect();
+        ManualPage::read_dir("docs").map(name).filter(|page| !readme_links.contains(page)).collect();
     assert_eq!(missing, [""; 0]);
 }
 
 /// One table maps releases to commits. All other text uses release names.
 #[test]
 fn only_the_table_of_versions_names_commits() {
-    let table = Page::of_manual("formats.md").section("Versions").text;
+    let table = ManualPage::from_docs("formats.md").section("Versions").text;
     for commit in include_str!("../../fixtures/released/commits.txt").lines() {
         assert!(table.contains(commit), "the table of versions lacks {commit}");
     }
 
-    let changelog = Page::read(Path::new(ROOT).join("CHANGELOG.md"));
+    let changelog = ManualPage::read(Path::new(REPOSITORY_ROOT).join("CHANGELOG.md"));
     for text in [&table, &changelog.text] {
         assert!(text.contains(env!("CARGO_PKG_VERSION")), "this version is missing in {text}");
     }
 
     let is_commit = |word: &String| word.len() == 7 && word.chars().all(|char| char.is_ascii_hexdigit());
-    for mut page in Page::all().into_iter().chain([changelog]) {
+    for mut page in ManualPage::all().into_iter().chain([changelog]) {
         page.text = page.text.replace(&table, "");
-        assert_eq!(page.inline().into_iter().find(is_commit), None, "{}", page.path.display());
+        assert_eq!(page.inline_code().into_iter().find(is_commit), None, "{}", page.path.display());
     }
 }
 
@@ -192,12 +194,12 @@ fn the_package_has_every_page_that_a_text_names() {
     const INSTALLED: &str = "/usr/share/doc/packetboat/";
     let mut search = Command::new("grep");
     search.args(["-rhoE", &format!("{INSTALLED}[A-Za-z0-9_./-]+[a-z0-9]"), "deploy", "docs", "agent"]);
-    let output = search.current_dir(ROOT).output().unwrap();
+    let output = search.current_dir(REPOSITORY_ROOT).output().unwrap();
     let paths = String::from_utf8(output.stdout).unwrap();
 
     let pages: BTreeSet<&str> = paths.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
     let missing: Vec<&str> =
-        pages.iter().copied().filter(|page| !Path::new(ROOT).join(page).exists()).collect();
+        pages.iter().copied().filter(|page| !Path::new(REPOSITORY_ROOT).join(page).exists()).collect();
     // `cargo deb` generates this file from CHANGELOG.md.
     assert_eq!(missing, ["changelog.gz"]);
 }
@@ -225,14 +227,14 @@ fn every_key_of_a_topology_is_explained() {
         }
     }
 
-    let schema = fs::read_to_string(Path::new(ROOT).join("deploy/topology.schema.json")).unwrap();
+    let schema = fs::read_to_string(Path::new(REPOSITORY_ROOT).join("deploy/topology.schema.json")).unwrap();
     let mut missing = BTreeSet::new();
     collect_keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
 
     for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
-        let page = Page::of_manual(page);
-        let words = page.inline().join(" ");
+        let page = ManualPage::from_docs(page);
+        let words = page.inline_code().join(" ");
         let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();
         missing.retain(|key| !words.contains(key.as_str()));
     }
@@ -260,7 +262,7 @@ fn the_sum_of_the_limits_fits_into_the_unit() {
 #[test]
 fn cargo_the_packages_and_the_changelog_agree_on_the_version() {
     let version = env!("CARGO_PKG_VERSION");
-    let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+    let read = |file: &str| fs::read_to_string(Path::new(REPOSITORY_ROOT).join(file)).unwrap();
 
     assert_eq!(read("CHANGELOG.md").lines().find_map(|line| line.strip_prefix("## ")), Some(version));
     assert!(read("deploy/debian/changelog").starts_with(&format!("packetboat ({version}-1) ")));

@@ -6,21 +6,21 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tests::clients::load::plaintext;
-use tests::clients::stomp::Stomp;
+use tests::clients::load::send_plaintext;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::AgentFixture;
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::wait::{until, when};
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of the log. The agent aggregates repeated warnings, so it needs only a few lines per listener.
-const LOG_LINES_MAX: usize = 40;
+const MAX_LOG_LINES: usize = 40;
 
-fn fixture(name: &str) -> (AgentFixture, std::path::PathBuf) {
+fn fixture_with_topology(name: &str) -> (AgentFixture, std::path::PathBuf) {
     let fixture = AgentFixture::new(name);
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
     (fixture, topology)
 }
 
@@ -33,8 +33,8 @@ fn random_bytes(seed: u64, count: usize) -> Vec<u8> {
 
 #[test]
 fn random_bytes_on_every_port_do_not_disturb_an_agent() {
-    let (fixture, topology) = fixture("garbage");
-    let mut agent = fixture.agent(&topology);
+    let (fixture, topology) = fixture_with_topology("garbage");
+    let mut agent = fixture.start_agent(&topology);
 
     let prefixes: [&[u8]; 6] = [
         b"",
@@ -47,8 +47,8 @@ fn random_bytes_on_every_port_do_not_disturb_an_agent() {
     for seed in 0..60_u64 {
         let index = usize::try_from(seed).unwrap_or_default();
         let prefix = prefixes[index % prefixes.len()];
-        for port in [fixture.stomp(), fixture.graphite(), fixture.http()] {
-            throw(port, prefix, &random_bytes(seed, 1 << (seed % 18)));
+        for port in [fixture.stomp_address(), fixture.graphite_address(), fixture.http_address()] {
+            send_garbage(port, prefix, &random_bytes(seed, 1 << (seed % 18)));
         }
     }
 
@@ -56,16 +56,16 @@ fn random_bytes_on_every_port_do_not_disturb_an_agent() {
     for seed in 0..500_u64 {
         let datagram = random_bytes(seed, (seed * 131 % 60_000) as usize);
         // A datagram that the kernel rejects counts as lost in transit.
-        udp.send_to(&datagram, fixture.graphite()).ok();
+        udp.send_to(&datagram, fixture.graphite_address()).ok();
     }
 
-    serves(&fixture, &mut agent);
+    assert_serves_valid_clients(&fixture, &mut agent);
     assert!(agent.metrics().sum("packetboat_rejected_metrics_total").unwrap() > 100.0, "it is counted");
     assert_log_is_short(&agent);
 }
 
 /// Sends `bytes` after `prefix` over a new connection. The agent may close the connection or wait for more.
-fn throw(port: SocketAddr, prefix: &[u8], bytes: &[u8]) {
+fn send_garbage(port: SocketAddr, prefix: &[u8], bytes: &[u8]) {
     let mut stream = TcpStream::connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
 
@@ -83,33 +83,33 @@ fn throw(port: SocketAddr, prefix: &[u8], bytes: &[u8]) {
 
 #[test]
 fn silent_and_half_finished_connections_do_not_block_others() {
-    let (fixture, topology) = fixture("half-open");
-    let mut agent = fixture.agent(&topology);
+    let (fixture, topology) = fixture_with_topology("half-open");
+    let mut agent = fixture.start_agent(&topology);
     let partial_requests: [(SocketAddr, &[u8]); 6] = [
-        (fixture.stomp(), b""),
-        (fixture.stomp(), b"CONNECT\naccept-ver"),
+        (fixture.stomp_address(), b""),
+        (fixture.stomp_address(), b"CONNECT\naccept-ver"),
         (
-            fixture.stomp(),
+            fixture.stomp_address(),
             b"CONNECT\naccept-version:1.2\nhost:/\n\n\0SEND\ndestination:/queue/graphite\n\na 1",
         ),
-        (fixture.graphite(), b""),
-        (fixture.graphite(), b"half.a.line 1"),
-        (fixture.http(), b"GET /metr"),
+        (fixture.graphite_address(), b""),
+        (fixture.graphite_address(), b"half.a.line 1"),
+        (fixture.http_address(), b"GET /metr"),
     ];
 
     let connections: Vec<TcpStream> = partial_requests
         .iter()
         .cycle()
         .take(600)
-        .map(|(port, partial_request)| open(*port, partial_request))
+        .map(|(port, partial_request)| connect_and_write(*port, partial_request))
         .collect();
-    serves(&fixture, &mut agent);
+    assert_serves_valid_clients(&fixture, &mut agent);
 
     drop(connections);
-    serves(&fixture, &mut agent);
+    assert_serves_valid_clients(&fixture, &mut agent);
     assert_log_is_short(&agent);
     assert!(!fixture.sink.ledger().has_metric("a"), "half a line does not count as a line");
-    assert!(agent.terminate(LIMIT).success());
+    assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
 /// An orchestrator would kill a healthy agent that does not respond to its liveness probe.
@@ -119,15 +119,15 @@ fn silent_connections_do_not_block_health_probes() {
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
 
-    let (fixture, topology) = fixture("silent");
-    let agent = fixture.agent(&topology);
-    let _silent: Vec<TcpStream> = (0..1100).map(|_| open(fixture.http(), b"")).collect();
+    let (fixture, topology) = fixture_with_topology("silent");
+    let agent = fixture.start_agent(&topology);
+    let _silent: Vec<TcpStream> = (0..1100).map(|_| connect_and_write(fixture.http_address(), b"")).collect();
 
-    assert_eq!(agent.get("/healthz").unwrap(), (200, "alive\n".to_owned()));
+    assert_eq!(agent.http_get("/healthz").unwrap(), (200, "alive\n".to_owned()));
     assert!(agent.metrics().sum("packetboat_backlog_metrics").is_some());
 }
 
-fn open(port: SocketAddr, partial_request: &[u8]) -> TcpStream {
+fn connect_and_write(port: SocketAddr, partial_request: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(port).unwrap();
     stream.write_all(partial_request).unwrap();
     stream
@@ -135,17 +135,21 @@ fn open(port: SocketAddr, partial_request: &[u8]) -> TcpStream {
 
 #[test]
 fn without_free_file_descriptors_an_agent_waits_and_recovers() {
-    let (fixture, topology) = fixture("descriptors");
-    let mut agent = fixture.start(&topology, &["prlimit", "--nofile=64:64"]);
-    agent.ready();
+    let (fixture, topology) = fixture_with_topology("descriptors");
+    let mut agent = fixture.spawn_agent(&topology, &["prlimit", "--nofile=64:64"]);
+    agent.wait_until_ready();
 
-    let connections: Vec<TcpStream> =
-        [fixture.stomp(), fixture.graphite()].iter().cycle().take(200).map(|&port| open(port, b"")).collect();
-    until(LIMIT, "the agent to run out of file descriptors", || {
-        let count = std::fs::read_dir(format!("/proc/{}/fd", agent.id())).unwrap().count();
-        when(count >= 64, count)
+    let connections: Vec<TcpStream> = [fixture.stomp_address(), fixture.graphite_address()]
+        .iter()
+        .cycle()
+        .take(200)
+        .map(|&port| connect_and_write(port, b""))
+        .collect();
+    poll_until(TEST_TIMEOUT, "the agent to run out of file descriptors", || {
+        let count = std::fs::read_dir(format!("/proc/{}/fd", agent.pid())).unwrap().count();
+        ok_if(count >= 64, count)
     });
-    shortage(Duration::from_secs(3));
+    sleep_in_real_time(Duration::from_secs(3));
 
     assert!(agent.is_running());
     let log = agent.log();
@@ -156,52 +160,52 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
     );
 
     drop(connections);
-    agent.ready();
-    wait_until_the_crowd_is_gone(&fixture, &agent);
-    serves(&fixture, &mut agent);
+    agent.wait_until_ready();
+    wait_for_no_connections(&fixture, &agent);
+    assert_serves_valid_clients(&fixture, &mut agent);
 
     assert!(agent.log().contains("accepting connections again"), "{}", agent.log());
     assert_log_is_short(&agent);
-    assert!(agent.terminate(LIMIT).success());
+    assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
 /// Closed connections remain in the listen queue. Once a new connection gets a response, all earlier ones have been
 /// accepted.
-fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
-    drop(plaintext(fixture.graphite(), &Points::new("none", 1, 1), 0..0));
-    drop(Stomp::connect(fixture.stomp(), &[]));
+fn wait_for_no_connections(fixture: &AgentFixture, agent: &PacketboatProcess) {
+    drop(send_plaintext(fixture.graphite_address(), &TestPoints::new("none", 1, 1), 0..0));
+    drop(StompConnection::connect(fixture.stomp_address(), &[]));
 
-    until(LIMIT, "the end of all connections", || {
+    poll_until(TEST_TIMEOUT, "the end of all connections", || {
         let metrics = agent.metrics();
         let open = ["graphite", "stomp"]
             .map(|input| metrics.get(&format!("packetboat_connections{{input=\"{input}\"}}")));
-        when(open == [Some(0.0); 2], format!("{open:?}"))
+        ok_if(open == [Some(0.0); 2], format!("{open:?}"))
     });
 }
 
 /// Sleeps, because the file descriptor shortage must last a fixed time and there is no event to wait for.
-fn shortage(duration: Duration) {
+fn sleep_in_real_time(duration: Duration) {
     #[expect(clippy::disallowed_methods, reason = "descriptors are to be short for so long in real time")]
     std::thread::sleep(duration);
 }
 
 /// Checks that well-behaved clients get their receipts, and that their metrics arrive.
-fn serves(fixture: &AgentFixture, agent: &mut Packetboat) {
-    let delivered_lines = fixture.sink.ledger().lines();
-    let points = Points::new(&format!("good.{delivered_lines}"), 10, 100);
-    plaintext(fixture.graphite(), &points, 0..50).unwrap();
-    let mut session = Stomp::connect(fixture.stomp(), &[]).unwrap();
+fn assert_serves_valid_clients(fixture: &AgentFixture, agent: &mut PacketboatProcess) {
+    let delivered_lines = fixture.sink.ledger().line_count();
+    let points = TestPoints::new(&format!("good.{delivered_lines}"), 10, 100);
+    send_plaintext(fixture.graphite_address(), &points, 0..50).unwrap();
+    let mut session = StompConnection::connect(fixture.stomp_address(), &[]).unwrap();
     session.send(QUEUE, points.lines(50..100).as_bytes()).unwrap();
     session.disconnect().unwrap();
 
-    fixture.drained(agent);
+    fixture.wait_for_empty_backlog(agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
-    assert_eq!(fixture.sink.ledger().bad(), [""; 0], "no bad line reaches the sink");
-    assert_eq!(agent.get("/readyz").unwrap().0, 200);
+    assert_eq!(fixture.sink.ledger().malformed_lines(), [""; 0], "no bad line reaches the sink");
+    assert_eq!(agent.http_get("/readyz").unwrap().0, 200);
 }
 
-fn assert_log_is_short(agent: &Packetboat) {
+fn assert_log_is_short(agent: &PacketboatProcess) {
     let log = agent.log();
-    assert!(log.lines().count() <= LOG_LINES_MAX, "{log}");
+    assert!(log.lines().count() <= MAX_LOG_LINES, "{log}");
     assert!(!log.contains("panicked"), "{log}");
 }

@@ -5,18 +5,18 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::clients::load::plaintext;
+use tests::clients::load::send_plaintext;
 use tests::deployment::single_agent::{AgentFixture, LINK};
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::wait::until;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::wait::poll_until;
 
 /// Longer than both the stall detection time and the maximum reconnect backoff.
-const LIMIT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits for a problem whose subject and text start with these prefixes.
-fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
-    until(LIMIT, &format!("{subject}: {text}"), || {
+fn wait_for_problem(agent: &PacketboatProcess, subject: &str, text: &str) -> Value {
+    poll_until(TEST_TIMEOUT, &format!("{subject}: {text}"), || {
         let status = agent.status();
         let starts_with =
             |value: &Value, prefix: &str| value.as_str().is_some_and(|value| value.starts_with(prefix));
@@ -32,8 +32,8 @@ fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
 }
 
 /// Waits until the latest outage is in `state` and its timestamp field `field` is set.
-fn outage(agent: &Packetboat, state: &str, field: &str) -> Value {
-    until(LIMIT, &format!("an outage, {state}, with {field}"), || {
+fn wait_for_outage(agent: &PacketboatProcess, state: &str, field: &str) -> Value {
+    poll_until(TEST_TIMEOUT, &format!("an outage, {state}, with {field}"), || {
         let latest = agent.status()["outages"][0].clone();
         if latest["state"] == state && latest[field].is_i64() { Ok(latest) } else { Err(latest) }
     })
@@ -42,41 +42,41 @@ fn outage(agent: &Packetboat, state: &str, field: &str) -> Value {
 #[test]
 fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let fixture = AgentFixture::new("cut");
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.agent(&topology);
-    let points = Points::new("cut", 10, 1000);
-    plaintext(fixture.graphite(), &points, 0..100).unwrap();
-    fixture.drained(&agent);
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.start_agent(&topology);
+    let points = TestPoints::new("cut", 10, 1000);
+    send_plaintext(fixture.graphite_address(), &points, 0..100).unwrap();
+    fixture.wait_for_empty_backlog(&agent);
 
-    fixture.sink.proxy().leave();
-    plaintext(fixture.graphite(), &points, 100..1000).unwrap();
+    fixture.sink.proxy().go_offline();
+    send_plaintext(fixture.graphite_address(), &points, 100..1000).unwrap();
 
     let subject = format!("link {LINK}");
-    let link_problem = problem(&agent, &subject, "down for ");
+    let link_problem = wait_for_problem(&agent, &subject, "down for ");
     assert!(link_problem["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{link_problem}");
     let remedy = link_problem["remedy"].as_str().unwrap();
     assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{link_problem}");
 
-    let open_outage = outage(&agent, "down", "began_ms");
+    let open_outage = wait_for_outage(&agent, "down", "began_ms");
     assert_eq!(open_outage["link"], LINK);
     assert_eq!(open_outage["waited_lines"], 900);
 
     agent.kill();
     agent.restart();
-    agent.ready();
-    let problem_after_restart = problem(&agent, &subject, "down for ");
+    agent.wait_until_ready();
+    let problem_after_restart = wait_for_problem(&agent, &subject, "down for ");
     assert_eq!(
         problem_after_restart["since_ms"], open_outage["began_ms"],
         "the restart does not begin a new outage"
     );
 
     fixture.sink.proxy().restore();
-    fixture.drained(&agent);
-    let closed_outage = outage(&agent, "down", "drained_ms");
+    fixture.wait_for_empty_backlog(&agent);
+    let closed_outage = wait_for_outage(&agent, "down", "drained_ms");
     assert_eq!(closed_outage["began_ms"], open_outage["began_ms"]);
 
-    assert!(agent.terminate(LIMIT).success());
-    let output = command(&["outages", "--dir", &fixture.spool().display().to_string()]);
+    assert!(agent.terminate(TEST_TIMEOUT).success());
+    let output = run_packetboat(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
     let output = String::from_utf8(output.stdout).unwrap();
     let row = output.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{output}"));
     assert!(row.contains(" 900 ") && row.contains("down"), "{output}");
@@ -87,39 +87,39 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn a_link_that_swallows_everything_is_named_with_a_remedy() {
     let fixture = AgentFixture::new("swallowed");
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.agent(&topology);
-    let points = Points::new("swallowed", 10, 1000);
-    plaintext(fixture.graphite(), &points, 0..100).unwrap();
-    fixture.drained(&agent);
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.start_agent(&topology);
+    let points = TestPoints::new("swallowed", 10, 1000);
+    send_plaintext(fixture.graphite_address(), &points, 0..100).unwrap();
+    fixture.wait_for_empty_backlog(&agent);
 
-    fixture.sink.proxy().hold();
-    plaintext(fixture.graphite(), &points, 100..1000).unwrap();
+    fixture.sink.proxy().stall();
+    send_plaintext(fixture.graphite_address(), &points, 100..1000).unwrap();
 
-    let stall_problem = problem(&agent, &format!("link {LINK}"), "stalled for ");
+    let stall_problem = wait_for_problem(&agent, &format!("link {LINK}"), "stalled for ");
     assert!(stall_problem["remedy"].as_str().unwrap().contains("`nc -vz "), "{stall_problem}");
-    outage(&agent, "stalled", "began_ms");
+    wait_for_outage(&agent, "stalled", "began_ms");
 
     fixture.sink.proxy().restore();
-    fixture.drained(&agent);
-    outage(&agent, "stalled", "drained_ms");
-    assert!(agent.terminate(LIMIT).success());
+    fixture.wait_for_empty_backlog(&agent);
+    wait_for_outage(&agent, "stalled", "drained_ms");
+    assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
 #[test]
 fn clients_that_send_garbage_are_named() {
     let fixture = AgentFixture::new("named");
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.agent(&topology);
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.start_agent(&topology);
 
-    TcpStream::connect(fixture.graphite()).unwrap().write_all(b"this is not a metric\n").unwrap();
-    let client_problem = problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
+    TcpStream::connect(fixture.graphite_address()).unwrap().write_all(b"this is not a metric\n").unwrap();
+    let client_problem = wait_for_problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
     assert!(
         client_problem["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
         "{client_problem}"
     );
 
-    TcpStream::connect(fixture.stomp()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
-    problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
-    assert!(agent.terminate(LIMIT).success());
+    TcpStream::connect(fixture.stomp_address()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
+    wait_for_problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
+    assert!(agent.terminate(TEST_TIMEOUT).success());
 }

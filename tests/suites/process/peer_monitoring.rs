@@ -3,74 +3,74 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::clients::load::plaintext;
+use tests::clients::load::send_plaintext;
 use tests::deployment::node::NodeFixture;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
 /// An agent sends self-metrics once a minute.
-const LIMIT: Duration = Duration::from_secs(200);
-const BACKLOG: usize = 20_000;
+const TEST_TIMEOUT: Duration = Duration::from_secs(200);
+const BACKLOG_POINTS: usize = 20_000;
 
 /// The status that `agent` reports for its only peer.
-fn neighbour(agent: &Packetboat) -> Value {
+fn peer_status(agent: &PacketboatProcess) -> Value {
     agent.status()["neighbours"][0].clone()
 }
 
 /// Waits until the peer backlog reported by `agent` satisfies `is_expected`.
-fn knows(agent: &Packetboat, description: &str, is_expected: impl Fn(i64) -> bool) {
-    until(LIMIT, description, || {
-        let peer = neighbour(agent);
-        when(peer["backlog_metrics"].as_i64().is_some_and(&is_expected), peer)
+fn wait_for_peer_backlog(agent: &PacketboatProcess, description: &str, is_expected: impl Fn(i64) -> bool) {
+    poll_until(TEST_TIMEOUT, description, || {
+        let peer = peer_status(agent);
+        ok_if(peer["backlog_metrics"].as_i64().is_some_and(&is_expected), peer)
     });
 }
 
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
-    let scratch = Scratch::new("neighbours");
-    let sink = Sink::alone();
+    let scratch = ScratchDir::new("neighbours");
+    let sink = MockGraphite::standalone();
     let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
     let forward = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
     let entries = [
-        dmz.entry(&scratch, &[]),
-        eu.entry(&scratch, &["collect: [{ from: dmz, max_rate: 1000/s }]", &forward]),
+        dmz.topology_entry(&scratch, &[]),
+        eu.topology_entry(&scratch, &["collect: [{ from: dmz, max_rate: 1000/s }]", &forward]),
     ];
     let topology = scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", entries.concat()));
 
     let mut dmz_agent = dmz.start(&topology, &scratch);
-    let points = Points::new("neighbours", 100, BACKLOG);
-    plaintext(dmz.graphite(), &points, points.all()).unwrap();
+    let points = TestPoints::new("neighbours", 100, BACKLOG_POINTS);
+    send_plaintext(dmz.graphite_address(), &points, points.all()).unwrap();
 
     let mut collector = eu.start(&topology, &scratch);
-    knows(&collector, "a backlog at the neighbour", |lines| lines > 0);
+    wait_for_peer_backlog(&collector, "a backlog at the neighbour", |lines| lines > 0);
     let gauge = collector.metrics().get("packetboat_node_backlog_metrics{node=\"dmz\"}");
     assert!(gauge.is_some_and(|lines| lines > 0.0), "{gauge:?}");
 
     for name in ["carbon.packetboat.dmz.accepted", "carbon.packetboat.eu.links.sink.delivered"] {
-        until(LIMIT, name, || when(sink.ledger().has_metric(name), "nothing"));
+        poll_until(TEST_TIMEOUT, name, || ok_if(sink.ledger().has_metric(name), "nothing"));
     }
 
     // Only the periodic reports of an idle peer show that its backlog is empty.
-    knows(&collector, "no backlog at the neighbour", |lines| lines == 0);
+    wait_for_peer_backlog(&collector, "no backlog at the neighbour", |lines| lines == 0);
     assert_eq!(sink.ledger().compare(&points, points.all()).missing, [0; 0]);
 
     dmz_agent.kill();
-    until(LIMIT, "a link that is down", || {
+    poll_until(TEST_TIMEOUT, "a link that is down", || {
         let is_up = collector.metrics().get("packetboat_link_up{to=\"dmz\"}");
-        when(is_up == Some(0.0), format!("{is_up:?}"))
+        ok_if(is_up == Some(0.0), format!("{is_up:?}"))
     });
 
-    let mesh_status = command(&["status", "-t", topology.to_str().unwrap()]);
+    let mesh_status = run_packetboat(&["status", "-t", topology.to_str().unwrap()]);
     let mesh_status = String::from_utf8(mesh_status.stdout).unwrap();
     assert!(mesh_status.contains("1 of 2 nodes responding"), "{mesh_status}");
     assert!(mesh_status.contains("agent dmz is dead: connection refused"), "{mesh_status}");
 
-    let last_seen_ms = neighbour(&collector)["last_seen_ms"].as_i64().unwrap();
+    let last_seen_ms = peer_status(&collector)["last_seen_ms"].as_i64().unwrap();
     let gauge = collector.metrics().get("packetboat_node_last_seen_timestamp_seconds{node=\"dmz\"}");
     assert_eq!(gauge.map(|seconds| (seconds * 1000.0).round()), Some(last_seen_ms as f64));
-    assert!(collector.terminate(LIMIT).success());
+    assert!(collector.terminate(TEST_TIMEOUT).success());
 }

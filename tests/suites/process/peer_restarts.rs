@@ -8,40 +8,40 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forwarder::crc::crc32c;
-use tests::clients::load::plaintext;
-use tests::clients::stomp::Stomp;
-use tests::deployment::node::drained;
+use tests::clients::load::send_plaintext;
+use tests::clients::stomp::StompConnection;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{AgentEntry, Deployment, forward_to_graphite};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::{Points, now_seconds};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::{TestPoints, now_seconds};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 use tokio::time::Instant;
 
-const LIMIT: Duration = Duration::from_secs(180);
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// After this many starts of each peer, the hub has begun to evict old records.
-const FIRST_STARTS: usize = 8;
+const STARTS_UNTIL_EVICTION: usize = 8;
 
 /// `real` and the simulated peers send to `hub`, which sends to `core`, which writes to Graphite.
 struct HubWithPeers {
-    real: Packetboat,
-    hub: Packetboat,
-    core: Packetboat,
-    played: Vec<Played>,
+    real_peer: PacketboatProcess,
+    hub: PacketboatProcess,
+    core: PacketboatProcess,
+    simulated_peers: Vec<SimulatedPeer>,
     topology: PathBuf,
-    sink: Sink,
+    sink: MockGraphite,
     deployment: Deployment,
 }
 
 /// A simulated peer.
-struct Played {
+struct SimulatedPeer {
     name: String,
-    session: Stomp,
+    session: StompConnection,
 }
 
-impl Played {
-    fn send(&mut self, epoch: usize, seq: usize, accepted_ms: i64, lines: &str) {
+impl SimulatedPeer {
+    fn send_batch(&mut self, epoch: usize, seq: usize, accepted_ms: i64, lines: &str) {
         let body = lines.trim_end().as_bytes();
         let headers = [
             ("destination", "/queue/graphite"),
@@ -56,10 +56,10 @@ impl Played {
             ("packetboat-accepted", &format!("{accepted_ms}-{accepted_ms}")),
             ("packetboat-crc", &format!("{:08x}", crc32c(body))),
         ];
-        self.session.write("SEND", &headers, body).unwrap();
+        self.session.write_frame("SEND", &headers, body).unwrap();
     }
 
-    fn receipt(&mut self) {
+    fn read_receipt(&mut self) {
         self.session.read_receipt().unwrap();
     }
 }
@@ -67,7 +67,7 @@ impl Played {
 impl HubWithPeers {
     fn start(peer_count: usize) -> Self {
         let deployment = Deployment::new("long-life", &["real", "hub", "core"]);
-        let sink = Sink::alone();
+        let sink = MockGraphite::standalone();
 
         let hub_entry = deployment.agent_entry("hub").spool_limits("max_size: 16MiB, when_full: refuse");
         let core_entry =
@@ -93,45 +93,45 @@ impl HubWithPeers {
         let mut simulated_peers = Vec::new();
         for name in peer_names {
             let headers = [("packetboat-wire", "1"), ("packetboat-node", &name)];
-            let session = Stomp::connect(deployment.node("hub").stomp(), &headers).unwrap();
-            simulated_peers.push(Played { name, session });
+            let session = StompConnection::connect(deployment.node("hub").stomp_address(), &headers).unwrap();
+            simulated_peers.push(SimulatedPeer { name, session });
         }
 
-        Self { real, hub, core, played: simulated_peers, topology, sink, deployment }
+        Self { real_peer: real, hub, core, simulated_peers, topology, sink, deployment }
     }
 
     /// Restarts each peer and sends one point from it.
-    fn restart_all(&mut self, points: &Points, start: usize) {
-        let first = start * (self.played.len() + 1);
-        for (peer, point) in self.played.iter_mut().zip(first + 1..) {
-            peer.send(point, 1, now_seconds() * 1000, &points.lines(point..point + 1));
+    fn restart_all_peers(&mut self, points: &TestPoints, start: usize) {
+        let first = start * (self.simulated_peers.len() + 1);
+        for (peer, point) in self.simulated_peers.iter_mut().zip(first + 1..) {
+            peer.send_batch(point, 1, now_seconds() * 1000, &points.lines(point..point + 1));
         }
-        self.restart_real(points, first);
+        self.restart_real_peer(points, first);
 
-        for peer in &mut self.played {
-            peer.receipt();
+        for peer in &mut self.simulated_peers {
+            peer.read_receipt();
         }
-        drained(&self.hub, "core");
+        wait_for_empty_backlog(&self.hub, "core");
 
         // The small spool of `core` drops its oldest batches if the test outruns its link.
-        until(LIMIT, "a short backlog", || {
+        poll_until(TEST_TIMEOUT, "a short backlog", || {
             let backlog = self.core.backlog("sink");
-            when(backlog < 30_000, backlog)
+            ok_if(backlog < 30_000, backlog)
         });
     }
 
-    fn restart_real(&mut self, points: &Points, point: usize) {
-        self.real.kill();
-        self.real.restart();
-        self.real.ready();
+    fn restart_real_peer(&mut self, points: &TestPoints, point: usize) {
+        self.real_peer.kill();
+        self.real_peer.restart();
+        self.real_peer.wait_until_ready();
 
-        plaintext(self.deployment.node("real").graphite(), points, point..point + 1).unwrap();
-        drained(&self.real, "hub");
+        send_plaintext(self.deployment.node("real").graphite_address(), points, point..point + 1).unwrap();
+        wait_for_empty_backlog(&self.real_peer, "hub");
     }
 
-    fn check_arrived_once(&self, points: &Points) {
-        drained(&self.hub, "core");
-        drained(&self.core, "sink");
+    fn check_arrived_once(&self, points: &TestPoints) {
+        wait_for_empty_backlog(&self.hub, "core");
+        wait_for_empty_backlog(&self.core, "sink");
 
         let comparison = self.sink.ledger().compare(points, points.all());
         assert_eq!(comparison.missing.len(), 0);
@@ -140,8 +140,8 @@ impl HubWithPeers {
     }
 
     /// Returns whether `packetboat audit` succeeded, and its output for the real agents.
-    fn audit(&self) -> (bool, String) {
-        let audit = command(&["audit", "-t", self.topology.to_str().unwrap()]);
+    fn run_audit(&self) -> (bool, String) {
+        let audit = run_packetboat(&["audit", "-t", self.topology.to_str().unwrap()]);
         let text = String::from_utf8(audit.stdout).unwrap();
         let lines = text.lines().filter(|line| !line.contains("edge-"));
         (audit.status.success(), lines.collect::<Vec<_>>().join("\n"))
@@ -149,17 +149,17 @@ impl HubWithPeers {
 
     /// Checks `status` and `audit`, and prints the idle hub's resource usage. Returns the size of its spool file.
     fn check_idle(&self, starts: usize) -> u64 {
-        drained(&self.core, "sink");
-        until(LIMIT, "an empty spool", || {
+        wait_for_empty_backlog(&self.core, "sink");
+        poll_until(TEST_TIMEOUT, "an empty spool", || {
             let spool = &self.hub.status()["spool"];
-            when(
+            ok_if(
                 spool["used_bytes"].as_u64().unwrap() < 512 * 1024 && spool["is_full"] == false,
                 spool["used_bytes"].clone(),
             )
         });
 
         let started_at = Instant::now();
-        let (is_explained, text) = self.audit();
+        let (is_explained, text) = self.run_audit();
         let audit_ms = started_at.elapsed().as_millis();
         assert!(
             is_explained && !text.contains("no longer provable") && !text.contains("cannot be reached"),
@@ -172,7 +172,7 @@ impl HubWithPeers {
         let used_bytes = &spool["used_bytes"];
         let file_bytes = &spool["file_bytes"];
 
-        let cpu = self.idle_percent();
+        let cpu = self.measure_idle_cpu_percent();
         println!(
             "{starts} starts: file {file_bytes}, used {used_bytes}, idle CPU {cpu:.2} %, status {status_ms} ms, audit {audit_ms} ms"
         );
@@ -180,11 +180,11 @@ impl HubWithPeers {
     }
 
     /// Measures the hub's CPU usage as a percentage of one core.
-    fn idle_percent(&self) -> f64 {
+    fn measure_idle_cpu_percent(&self) -> f64 {
         let cpu_ns_before = self.hub_cpu_ns();
         let started_at = Instant::now();
-        until(LIMIT, "the end of the measurement", || {
-            when(started_at.elapsed().as_secs() >= short_or_full(1, 8), "it runs")
+        poll_until(TEST_TIMEOUT, "the end of the measurement", || {
+            ok_if(started_at.elapsed().as_secs() >= short_or_full(1, 8), "it runs")
         });
 
         let cpu_seconds = (self.hub_cpu_ns() - cpu_ns_before) / 1e9;
@@ -193,7 +193,7 @@ impl HubWithPeers {
 
     /// The total CPU time of the hub's threads.
     fn hub_cpu_ns(&self) -> f64 {
-        fs::read_dir(format!("/proc/{}/task", self.hub.id()))
+        fs::read_dir(format!("/proc/{}/task", self.hub.pid()))
             .unwrap()
             .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok())
             .filter_map(|times| times.split(' ').next()?.parse::<f64>().ok())
@@ -201,29 +201,29 @@ impl HubWithPeers {
     }
 
     /// Copies a file in the spool of the hub while the hub is stopped.
-    fn copy_at_hub(&mut self, from: &str, to: &str) {
-        assert!(self.hub.terminate(LIMIT).success());
+    fn copy_hub_spool_file(&mut self, from: &str, to: &str) {
+        assert!(self.hub.terminate(TEST_TIMEOUT).success());
         let dir = self.deployment.path("hub");
         fs::copy(dir.join(from), dir.join(to)).unwrap();
         self.hub.restart();
-        self.hub.ready();
+        self.hub.wait_until_ready();
     }
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
+fn a_hub_with_600_peers_does_not_age_with_their_restarts() {
     let mut mesh = HubWithPeers::start(599);
     let starts = short_or_full(16, 1001);
-    let points = Points::new("life", 600, 600 * starts);
+    let points = TestPoints::new("life", 600, 600 * starts);
 
-    for start in 0..FIRST_STARTS {
-        mesh.restart_all(&points, start);
+    for start in 0..STARTS_UNTIL_EVICTION {
+        mesh.restart_all_peers(&points, start);
     }
-    let initial_bytes = mesh.check_idle(FIRST_STARTS);
+    let initial_bytes = mesh.check_idle(STARTS_UNTIL_EVICTION);
 
-    for start in FIRST_STARTS..starts {
-        mesh.restart_all(&points, start);
+    for start in STARTS_UNTIL_EVICTION..starts {
+        mesh.restart_all_peers(&points, start);
     }
     mesh.check_arrived_once(&points);
     let final_bytes = mesh.check_idle(starts);
@@ -233,32 +233,32 @@ fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
     );
 
     // The hub has evicted many records, but `audit` still finds a real loss.
-    mesh.played.clear();
-    mesh.copy_at_hub("spool.db", "backup");
-    mesh.restart_real(&points, 0);
-    mesh.copy_at_hub("backup", "spool.db");
+    mesh.simulated_peers.clear();
+    mesh.copy_hub_spool_file("spool.db", "backup");
+    mesh.restart_real_peer(&points, 0);
+    mesh.copy_hub_spool_file("backup", "spool.db");
 
-    let (is_explained, text) = mesh.audit();
+    let (is_explained, text) = mesh.run_audit();
     assert!(!is_explained && text.contains("older than the receiver's records, 1 UNEXPLAINED"), "{text}");
 }
 
 /// The peer and its clock are rolled back to just after batch 3. It resends those three batches, then reuses sequence
 /// numbers 4 to 20 for new lines. After a link outage, it sends them all again.
 #[test]
-fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
+fn a_peer_that_returns_to_a_snapshot_loses_nothing() {
     let mut mesh = HubWithPeers::start(1);
     let accepted_ms = now_seconds() * 1000;
-    let points = Points::new("snapshot", 100, 3700);
+    let points = TestPoints::new("snapshot", 100, 3700);
 
     for shift in [0, 1700, 1700] {
         for seq in 1..=20 {
             let first = (seq - 1) * 100 + if seq > 3 { shift } else { 0 };
-            mesh.played[0].send(1, seq, accepted_ms, &points.lines(first..first + 100));
-            mesh.played[0].receipt();
+            mesh.simulated_peers[0].send_batch(1, seq, accepted_ms, &points.lines(first..first + 100));
+            mesh.simulated_peers[0].read_receipt();
         }
     }
 
     mesh.check_arrived_once(&points);
-    let (is_explained, text) = mesh.audit();
+    let (is_explained, text) = mesh.run_audit();
     assert!(is_explained, "{text}");
 }

@@ -7,43 +7,44 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::checks::ledger::Comparison;
-use tests::clients::load::plaintext;
-use tests::clients::stomp::Stomp;
-use tests::deployment::node::{NodeFixture, drained};
+use tests::checks::ledger::LedgerComparison;
+use tests::clients::load::send_plaintext;
+use tests::clients::stomp::StompConnection;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::AgentFixture;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::ports::Port;
-use tests::scratch::Scratch;
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The log line after a reload.
-const RELOADED: &str = "topology reloaded";
+const RELOAD_LOG_MESSAGE: &str = "topology reloaded";
 /// More points than the producers can send.
-const POINTS_MAX: usize = 50_000_000;
+const MAX_POINTS: usize = 50_000_000;
 
 /// Sends SIGHUP, and waits for a new log line that contains `expected`.
-fn reload(node: &mut Packetboat, expected: &str) {
-    let count_matches = |node: &Packetboat| node.log().lines().filter(|line| line.contains(expected)).count();
+fn reload(node: &mut PacketboatProcess, expected: &str) {
+    let count_matches =
+        |node: &PacketboatProcess| node.log().lines().filter(|line| line.contains(expected)).count();
     let previous_matches = count_matches(node);
 
     node.signal(Signal::HUP);
-    until(LIMIT, expected, || {
+    poll_until(TEST_TIMEOUT, expected, || {
         assert!(node.is_running(), "SIGHUP ended the process");
-        when(count_matches(node) > previous_matches, "not yet")
+        ok_if(count_matches(node) > previous_matches, "not yet")
     });
 }
 
 /// Polls the gauge, because it is updated after the reload is logged.
-fn wait_for_stale(node: &Packetboat, is_stale: bool) {
-    until(LIMIT, &format!("stale to be {is_stale}"), || {
+fn wait_for_stale_gauge(node: &PacketboatProcess, is_stale: bool) {
+    poll_until(TEST_TIMEOUT, &format!("stale to be {is_stale}"), || {
         let stale = node.metrics().get("packetboat_topology_stale").unwrap();
-        when(stale == f64::from(is_stale), stale)
+        ok_if(stale == f64::from(is_stale), stale)
     });
 }
 
@@ -54,8 +55,8 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let (reloads, producers, threads) = short_or_full((6, 200, 10), (50, 1000, 20));
     let edge = NodeFixture::new("edge");
     let hub = NodeFixture::new("hub");
-    let scratch = Scratch::new("reload");
-    let sink = Sink::alone();
+    let scratch = ScratchDir::new("reload");
+    let sink = MockGraphite::standalone();
     let write_topology = |round: usize| {
         // Each round changes the links, the order and number of the queues, and the limits.
         let is_even_round = round.is_multiple_of(2);
@@ -67,8 +68,8 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
 
         let text = format!(
             "mesh: test\nself_metrics: off\nqueues: {queues}\nagents:\n{}{}",
-            edge.entry(&scratch, &[&limits, &edge_link]),
-            hub.entry(&scratch, &[&hub_link])
+            edge.topology_entry(&scratch, &[&limits, &edge_link]),
+            hub.topology_entry(&scratch, &[&hub_link])
         );
         scratch.write("topology.yaml", &text)
     };
@@ -76,24 +77,24 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let topology = write_topology(0);
     let mut agents = [hub.start(&topology, &scratch), edge.start(&topology, &scratch)];
 
-    let points = Points::new("reload", 1000, POINTS_MAX);
+    let points = TestPoints::new("reload", 1000, MAX_POINTS);
     let sent_count = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let produce = || produce(&edge, producers / threads, &points, &sent_count, &stop);
+        let produce = || produce_until_stopped(&edge, producers / threads, &points, &sent_count, &stop);
         let producer_threads: Vec<_> = (0..threads).map(|_| scope.spawn(produce)).collect();
         for round in 1..=reloads {
             let before = sent_count.load(Ordering::Relaxed);
-            until(LIMIT, "a load", || {
+            poll_until(TEST_TIMEOUT, "a load", || {
                 let sent_count = sent_count.load(Ordering::Relaxed);
-                when(
+                ok_if(
                     sent_count > before + producers
                         || producer_threads.iter().any(|thread| thread.is_finished()),
                     sent_count,
                 )
             });
             write_topology(round);
-            reload(&mut agents[round % 2], RELOADED);
+            reload(&mut agents[round % 2], RELOAD_LOG_MESSAGE);
         }
 
         stop.store(true, Ordering::Relaxed);
@@ -103,17 +104,18 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     });
 
     let sent_points = 0..sent_count.into_inner();
-    drained(&agents[1], "hub");
+    wait_for_empty_backlog(&agents[1], "hub");
     let accepted_lines = agents[0].status()["spool"]["accepted"]["lines"].as_u64().unwrap();
     assert_eq!(accepted_lines, sent_points.len() as u64, "hub accepted each line once");
 
-    drained(&agents[0], "sink");
-    let Comparison { missing, altered, strangers, .. } = sink.ledger().compare(&points, sent_points);
+    wait_for_empty_backlog(&agents[0], "sink");
+    let LedgerComparison { missing, altered, unexpected: strangers, .. } =
+        sink.ledger().compare(&points, sent_points);
     assert_eq!((missing, altered, strangers), (Vec::new(), Vec::new(), 0));
 
     for agent in &mut agents {
-        wait_for_stale(agent, false);
-        assert_eq!(agent.terminate(LIMIT).code(), Some(0));
+        wait_for_stale_gauge(agent, false);
+        assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
     }
 }
 
@@ -122,13 +124,14 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
 #[test]
 fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
     let [edge, hub, collector] = ["edge", "hub", "collector"].map(NodeFixture::new);
-    let scratch = Scratch::new("reload-alone");
-    let sinks = [Sink::alone(), Sink::alone(), Sink::alone()];
-    let link_to = |name: &str, sink: &Sink| format!("name: {name}, to: 'graphite://{}'", sink.address());
+    let scratch = ScratchDir::new("reload-alone");
+    let sinks = [MockGraphite::standalone(), MockGraphite::standalone(), MockGraphite::standalone()];
+    let link_to =
+        |name: &str, sink: &MockGraphite| format!("name: {name}, to: 'graphite://{}'", sink.address());
     let write_topology = |extra_link_entry: &str| {
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
-            edge.entry(
+            edge.topology_entry(
                 &scratch,
                 &[
                     "serve: true",
@@ -136,8 +139,8 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
                     &format!("forward: [{extra_link_entry}{{ to: hub }}]")
                 ]
             ),
-            hub.entry(&scratch, &[&format!("forward: {{ {} }}", link_to("sink", &sinks[0]))]),
-            collector.entry(
+            hub.topology_entry(&scratch, &[&format!("forward: {{ {} }}", link_to("sink", &sinks[0]))]),
+            collector.topology_entry(
                 &scratch,
                 &["collect: edge", &format!("forward: {{ {} }}", link_to("sink", &sinks[1]))]
             ),
@@ -150,28 +153,28 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
         [&hub, &edge, &collector].map(|node| node.start(&topology, &scratch));
 
     let sessions =
-        |agent: &Packetboat| [session_fields(agent, "hub"), session_fields(&collector_agent, "edge")];
-    let initial_sessions = until(LIMIT, "both links", || {
+        |agent: &PacketboatProcess| [session_fields(agent, "hub"), session_fields(&collector_agent, "edge")];
+    let initial_sessions = poll_until(TEST_TIMEOUT, "both links", || {
         let links = sessions(&agent);
-        when(links.iter().all(|[state, ..]| state == "up"), format!("{links:?}")).map(|()| links)
+        ok_if(links.iter().all(|[state, ..]| state == "up"), format!("{links:?}")).map(|()| links)
     });
-    plaintext_text(&edge, "noise.a 1 1700000000\n");
+    send_plaintext_lines(&edge, "noise.a 1 1700000000\n");
 
     let extra_link =
         |settings: &str| format!("{{ {}, match: other.**{settings} }}, ", link_to("extra", &sinks[2]));
     let changes = ["", "", &extra_link(""), &extra_link(""), &extra_link(", max_rate: 9/s"), "", ""];
-    let points = Points::new("alone", 1000, POINTS_MAX);
+    let points = TestPoints::new("alone", 1000, MAX_POINTS);
     let sent_count = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let producer = scope.spawn(|| produce(&edge, 20, &points, &sent_count, &stop));
+        let producer = scope.spawn(|| produce_until_stopped(&edge, 20, &points, &sent_count, &stop));
         for change in changes {
             let before = sent_count.load(Ordering::Relaxed);
-            until(LIMIT, "a load", || {
-                when(sent_count.load(Ordering::Relaxed) > before + 200 || producer.is_finished(), before)
+            poll_until(TEST_TIMEOUT, "a load", || {
+                ok_if(sent_count.load(Ordering::Relaxed) > before + 200 || producer.is_finished(), before)
             });
             write_topology(change);
-            reload(&mut agent, RELOADED);
+            reload(&mut agent, RELOAD_LOG_MESSAGE);
         }
 
         stop.store(true, Ordering::Relaxed);
@@ -186,22 +189,22 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
         ("packetboat_rule_metrics_total{action=\"drop\",rule=\"drop noise.**\"}", Some(1.0)),
         ("packetboat_link_up{to=\"extra\"}", None),
     ] {
-        until(LIMIT, series, || {
+        poll_until(TEST_TIMEOUT, series, || {
             let value = agent.metrics().get(series);
-            when(value == expected, format!("{value:?} instead of {expected:?}"))
+            ok_if(value == expected, format!("{value:?} instead of {expected:?}"))
         });
     }
     assert_eq!(sessions(&agent), initial_sessions);
 
     for (next_hop, sink) in [&hub_agent, &collector_agent].into_iter().zip(&sinks) {
-        drained(next_hop, "sink");
+        wait_for_empty_backlog(next_hop, "sink");
         assert_eq!(next_hop.metrics().sum("packetboat_duplicate_batches_total"), None);
         assert_eq!(sink.ledger().compare(&points, 0..sent_count).missing, [0; 0]);
     }
 }
 
 /// The state, start time and reconnect count of a link, which show whether its session was interrupted.
-fn session_fields(node: &Packetboat, link_name: &str) -> [serde_json::Value; 3] {
+fn session_fields(node: &PacketboatProcess, link_name: &str) -> [serde_json::Value; 3] {
     let status = node.status();
     let links = status["links"].as_array().unwrap();
     let link = links.iter().find(|link| link["name"] == link_name).unwrap();
@@ -209,8 +212,8 @@ fn session_fields(node: &Packetboat, link_name: &str) -> [serde_json::Value; 3] 
 }
 
 /// Sends `lines` over the Graphite plaintext protocol, and waits for the receipt.
-fn plaintext_text(node: &NodeFixture, lines: &str) {
-    let mut stream = TcpStream::connect(node.graphite()).unwrap();
+fn send_plaintext_lines(node: &NodeFixture, lines: &str) {
+    let mut stream = TcpStream::connect(node.graphite_address()).unwrap();
     stream.write_all(lines.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
@@ -219,46 +222,46 @@ fn plaintext_text(node: &NodeFixture, lines: &str) {
 /// The agent sends self-metrics once a minute. Its next hop treats them as a heartbeat.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
-fn frequent_reloads_do_not_put_off_the_own_figures() {
+fn frequent_reloads_do_not_delay_self_metrics() {
     let edge = NodeFixture::new("edge");
-    let scratch = Scratch::new("reload-figures");
-    let sink = Sink::alone();
+    let scratch = ScratchDir::new("reload-figures");
+    let sink = MockGraphite::standalone();
     let write_topology = |rate: usize| {
         let link = format!("forward: {{ name: sink, to: 'graphite://{}' }}", sink.address());
         let limits = format!("limits: {{ lines_per_second: {rate} }}");
         scratch.write(
             "topology.yaml",
-            &format!("mesh: test\nagents:\n{}", edge.entry(&scratch, &[&link, &limits])),
+            &format!("mesh: test\nagents:\n{}", edge.topology_entry(&scratch, &[&link, &limits])),
         )
     };
 
     let mut rate = 1000;
     let mut agent = edge.start(&write_topology(rate), &scratch);
-    until(LIMIT, "the agent's own figures", || {
+    poll_until(TEST_TIMEOUT, "the agent's own figures", || {
         rate += 1;
         write_topology(rate);
-        reload(&mut agent, RELOADED);
-        when(sink.ledger().has_metric("carbon.packetboat.edge.accepted"), rate)
+        reload(&mut agent, RELOAD_LOG_MESSAGE);
+        ok_if(sink.ledger().has_metric("carbon.packetboat.edge.accepted"), rate)
     });
 }
 
 /// Opens `sessions` sessions and sends one point at a time over each until `stop` is set. Every point has been
 /// acknowledged on return.
-fn produce(
+fn produce_until_stopped(
     node: &NodeFixture,
     sessions: usize,
-    points: &Points,
+    points: &TestPoints,
     next_point: &AtomicUsize,
     stop: &AtomicBool,
 ) -> io::Result<()> {
-    let sessions = (0..sessions).map(|_| Stomp::connect(node.stomp(), &[]));
+    let sessions = (0..sessions).map(|_| StompConnection::connect(node.stomp_address(), &[]));
     let mut sessions = sessions.collect::<io::Result<Vec<_>>>()?;
 
     while !stop.load(Ordering::Relaxed) {
         for session in &mut sessions {
             let number = next_point.fetch_add(1, Ordering::Relaxed);
             let headers = [("destination", "/queue/graphite"), ("receipt", "sent")];
-            session.write("SEND", &headers, points.lines(number..number + 1).as_bytes())?;
+            session.write_frame("SEND", &headers, points.lines(number..number + 1).as_bytes())?;
         }
         for session in &mut sessions {
             session.read_receipt()?;
@@ -272,12 +275,12 @@ fn produce(
 }
 
 #[test]
-fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
+fn a_topology_that_cannot_be_used_is_rejected_and_the_old_one_stays() {
     let fixture = AgentFixture::new("reload-faulty");
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
     let valid_yaml = std::fs::read_to_string(&topology).unwrap();
-    let mut agent = fixture.agent(&topology);
-    let mut producer = Stomp::connect(fixture.stomp(), &[]).unwrap();
+    let mut agent = fixture.start_agent(&topology);
+    let mut producer = StompConnection::connect(fixture.stomp_address(), &[]).unwrap();
 
     let missing = "    tls: { cert: /missing.pem, key: /missing.key }\n    listen: {";
     for (invalid_yaml, expected) in [
@@ -295,39 +298,39 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
         fixture.scratch().write("topology.yaml", &invalid_yaml);
         reload(&mut agent, "the old one stays in use");
         assert!(agent.log().contains(expected), "no {expected:?} in {}", agent.log());
-        wait_for_stale(&agent, true);
+        wait_for_stale_gauge(&agent, true);
         producer.send(QUEUE, b"a 1 1700000000").unwrap();
     }
 
     fixture.scratch().write("topology.yaml", &valid_yaml);
-    reload(&mut agent, RELOADED);
-    wait_for_stale(&agent, false);
+    reload(&mut agent, RELOAD_LOG_MESSAGE);
+    wait_for_stale_gauge(&agent, false);
     producer.send(QUEUE, b"a 1 1700000000").unwrap();
-    fixture.drained(&agent);
+    fixture.wait_for_empty_backlog(&agent);
 }
 
 #[test]
 fn other_addresses_and_spool_directories_wait_for_a_restart() {
     let fixture = AgentFixture::new("reload-restart");
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
     let text = std::fs::read_to_string(&topology).unwrap();
-    let mut agent = fixture.agent(&topology);
+    let mut agent = fixture.start_agent(&topology);
 
-    let stomp = fixture.stomp().to_string();
-    let new_port = Port::free();
+    let stomp = fixture.stomp_address().to_string();
+    let new_port = TestPort::reserve();
     let text = text.replace(&stomp, &new_port.address().to_string()).replace("/spool }", "/other }");
     fixture.scratch().write("topology.yaml", &text.replace("name: sink", "name: renamed"));
 
     reload(&mut agent, "some changes need a restart");
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
-    wait_for_stale(&agent, true);
-    Stomp::connect(fixture.stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    wait_for_stale_gauge(&agent, true);
+    StompConnection::connect(fixture.stomp_address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
 
-    assert_eq!(agent.terminate(LIMIT).code(), Some(0));
+    assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
     agent.restart();
-    agent.ready();
-    wait_for_stale(&agent, false);
-    Stomp::connect(new_port.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    agent.wait_until_ready();
+    wait_for_stale_gauge(&agent, false);
+    StompConnection::connect(new_port.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
     assert!(fixture.scratch().path().join("other").exists());
 }
 
@@ -335,56 +338,58 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
 #[test]
 fn an_agent_that_is_told_to_stop_during_a_reload_stops_without_losses() {
     let fixture = AgentFixture::new("reload-stop");
-    let mut agent = fixture.agent(&fixture.topology(&format!("dir: {}", fixture.spool().display())));
-    let points = Points::new("reload.stop", 500, 5_000);
-    fixture.sink.proxy().hold_after(1_000);
-    plaintext(fixture.graphite(), &points, points.all()).unwrap();
-    until(LIMIT, "lines in flight", || when(fixture.sink.proxy().is_held(), "not yet"));
+    let mut agent =
+        fixture.start_agent(&fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display())));
+    let points = TestPoints::new("reload.stop", 500, 5_000);
+    fixture.sink.proxy().stall_after(1_000);
+    send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
+    poll_until(TEST_TIMEOUT, "lines in flight", || ok_if(fixture.sink.proxy().is_stalled(), "not yet"));
 
     agent.signal(Signal::HUP);
     agent.signal(Signal::HUP);
-    assert_eq!(agent.terminate(LIMIT).code(), Some(0));
+    assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
 
     fixture.sink.proxy().restore();
     agent.restart();
-    agent.ready();
-    fixture.drained(&agent);
+    agent.wait_until_ready();
+    fixture.wait_for_empty_backlog(&agent);
 
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    assert_eq!((comparison.missing, comparison.strangers), (Vec::new(), 0));
+    assert_eq!((comparison.missing, comparison.unexpected), (Vec::new(), 0));
 }
 
 /// A deleted file lives as long as the process has it open. The reload must not close it before the backlog is safe.
 #[test]
 fn a_reload_keeps_the_backlog_of_a_deleted_spool_file() {
     let fixture = AgentFixture::new("reload-deleted");
-    let mut agent = fixture.agent(&fixture.topology(&format!("dir: {}", fixture.spool().display())));
-    let points = Points::new("reload.deleted", 500, 20_000);
-    fixture.sink.proxy().leave();
-    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    let mut agent =
+        fixture.start_agent(&fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display())));
+    let points = TestPoints::new("reload.deleted", 500, 20_000);
+    fixture.sink.proxy().go_offline();
+    send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
 
     for file in ["spool.db", "spool.db-wal", "spool.db-shm"] {
-        std::fs::remove_file(fixture.spool().join(file)).unwrap();
+        std::fs::remove_file(fixture.spool_dir().join(file)).unwrap();
     }
-    reload(&mut agent, RELOADED);
+    reload(&mut agent, RELOAD_LOG_MESSAGE);
 
     fixture.sink.proxy().restore();
-    fixture.drained(&agent);
+    fixture.wait_for_empty_backlog(&agent);
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    assert_eq!((comparison.missing, comparison.strangers), (Vec::new(), 0));
+    assert_eq!((comparison.missing, comparison.unexpected), (Vec::new(), 0));
 }
 
 #[test]
 fn a_consumer_goes_on_with_another_graphite() {
     let edge = NodeFixture::new("edge");
-    let http = Port::free();
-    let scratch = Scratch::new("reload-consumer");
-    let sinks = [Sink::alone(), Sink::alone()];
-    let write_topology = |sink: &Sink| {
+    let http = TestPort::reserve();
+    let scratch = ScratchDir::new("reload-consumer");
+    let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
+    let write_topology = |sink: &MockGraphite| {
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}consumers:\n  eu:\n    from: edge\n    \
              graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-            edge.entry(&scratch, &[]),
+            edge.topology_entry(&scratch, &[]),
             sink.address(),
             http.address()
         );
@@ -393,22 +398,22 @@ fn a_consumer_goes_on_with_another_graphite() {
 
     let topology = write_topology(&sinks[0]);
     let _agent = edge.start(&topology, &scratch);
-    let mut consumer = Packetboat::consumer("eu", &topology, http.address(), &scratch);
+    let mut consumer = PacketboatProcess::start_consumer("eu", &topology, http.address(), &scratch);
 
     for (number, sink) in sinks.iter().enumerate() {
         if number > 0 {
             write_topology(sink);
-            reload(&mut consumer, RELOADED);
+            reload(&mut consumer, RELOAD_LOG_MESSAGE);
         }
-        let points = Points::new(&format!("reload.consumer{number}"), 10, 100);
-        plaintext(edge.graphite(), &points, points.all()).unwrap();
-        until(LIMIT, "all metrics at the sink", || {
+        let points = TestPoints::new(&format!("reload.consumer{number}"), 10, 100);
+        send_plaintext(edge.graphite_address(), &points, points.all()).unwrap();
+        poll_until(TEST_TIMEOUT, "all metrics at the sink", || {
             let missing = sink.ledger().compare(&points, points.all()).missing.len();
-            when(missing == 0, missing)
+            ok_if(missing == 0, missing)
         });
     }
 
-    assert_eq!(consumer.terminate(LIMIT).code(), Some(0));
+    assert_eq!(consumer.terminate(TEST_TIMEOUT).code(), Some(0));
 }
 
 #[test]
@@ -416,7 +421,7 @@ fn systemd_learns_when_an_agent_is_ready_reloads_and_stops() {
     let fixture = AgentFixture::new("notify");
     let path = fixture.scratch().path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let expect_notifications = |expected: &[&str]| {
         let mut bytes = [0; 4096];
         let mut notifications = String::new();
@@ -428,8 +433,8 @@ fn systemd_learns_when_an_agent_is_ready_reloads_and_stops() {
         }
     };
 
-    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.start(&topology, &["env", &format!("NOTIFY_SOCKET={}", path.display())]);
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.spawn_agent(&topology, &["env", &format!("NOTIFY_SOCKET={}", path.display())]);
     // Different tasks send these two, in either order.
     expect_notifications(&["READY=1", "STATUS="]);
 
@@ -437,6 +442,6 @@ fn systemd_learns_when_an_agent_is_ready_reloads_and_stops() {
     expect_notifications(&["RELOADING=1"]);
     expect_notifications(&["READY=1"]);
 
-    assert_eq!(agent.terminate(LIMIT).code(), Some(0));
+    assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
     expect_notifications(&["STOPPING=1"]);
 }

@@ -3,39 +3,39 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::clients::stomp::Stomp;
+use tests::clients::stomp::StompConnection;
 use tests::deployment::node::NodeFixture;
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An agent, the agent that it forwards to, a consumer, and its Graphite.
-struct Chain {
-    nodes: [Packetboat; 3],
-    producer: Stomp,
-    sink: Sink,
+struct NodeChainWithRules {
+    nodes: [PacketboatProcess; 3],
+    producer: StompConnection,
+    sink: MockGraphite,
     topology: PathBuf,
-    _places: ([NodeFixture; 2], Port, Scratch),
+    _fixtures: ([NodeFixture; 2], TestPort, ScratchDir),
 }
 
-impl Chain {
+impl NodeChainWithRules {
     /// Starts the nodes, each with its list of rules.
     fn start([edge_rules, hub_rules, consumer_rules]: [&str; 3]) -> Self {
         let edge = NodeFixture::new("edge");
         let hub = NodeFixture::new("hub");
-        let scratch = Scratch::new("rules");
-        let sink = Sink::alone();
-        let http = Port::free();
+        let scratch = ScratchDir::new("rules");
+        let sink = MockGraphite::standalone();
+        let http = TestPort::reserve();
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}consumers:\n  drain:\n    from: hub\n    graphite: ['{}']\n    \
              listen: {{ http: '{}' }}\n    rules: {consumer_rules}\n",
-            edge.entry(&scratch, &["forward: { to: hub }", &format!("rules: {edge_rules}")]),
-            hub.entry(&scratch, &["serve: true", &format!("rules: {hub_rules}")]),
+            edge.topology_entry(&scratch, &["forward: { to: hub }", &format!("rules: {edge_rules}")]),
+            hub.topology_entry(&scratch, &["serve: true", &format!("rules: {hub_rules}")]),
             sink.address(),
             http.address(),
         );
@@ -43,22 +43,22 @@ impl Chain {
 
         let hub_agent = hub.start(&topology, &scratch);
         let edge_agent = edge.start(&topology, &scratch);
-        let consumer = Packetboat::consumer("drain", &topology, http.address(), &scratch);
+        let consumer = PacketboatProcess::start_consumer("drain", &topology, http.address(), &scratch);
 
         let nodes = [edge_agent, hub_agent, consumer];
-        let producer = Stomp::connect(edge.stomp(), &[]).unwrap();
-        Self { nodes, producer, sink, topology, _places: ([edge, hub], http, scratch) }
+        let producer = StompConnection::connect(edge.stomp_address(), &[]).unwrap();
+        Self { nodes, producer, sink, topology, _fixtures: ([edge, hub], http, scratch) }
     }
 }
 
 #[test]
 fn each_node_applies_its_rules_and_counts_no_loss() {
-    let mut chain = Chain::start([
+    let mut chain = NodeChainWithRules::start([
         "[{ keep: debug.alive }, { drop: debug.** }, { rename: 'old.*.**', to: 'new.$2.$1' }]",
         "[{ drop: new.secret.* }, { rename: 'new.**', to: 'eu.$1' }]",
         "[{ drop: '**.last' }, { rename: plain, to: simple }]",
     ]);
-    let Chain { nodes, producer, sink, topology, .. } = &mut chain;
+    let NodeChainWithRules { nodes, producer, sink, topology, .. } = &mut chain;
 
     // Each node drops one whole batch, and one metric of a mixed one.
     let now = now_seconds();
@@ -68,24 +68,28 @@ fn each_node_applies_its_rules_and_counts_no_loss() {
         let lines: String = names.iter().map(|name| format!("{name} 1 {now}\n")).collect();
         producer.send("/queue/graphite", lines.as_bytes()).unwrap();
         let total_dropped = || nodes.iter().map(dropped_by_rules).sum::<f64>();
-        until(LIMIT, "the drop", || when(total_dropped() >= f64::from(batch_count), total_dropped()));
+        poll_until(TEST_TIMEOUT, "the drop", || {
+            ok_if(total_dropped() >= f64::from(batch_count), total_dropped())
+        });
     }
 
     let ledger = sink.ledger();
-    until(LIMIT, "the kept metrics", || when(ledger.distinct() >= 3, ledger.distinct()));
+    poll_until(TEST_TIMEOUT, "the kept metrics", || {
+        ok_if(ledger.distinct_count() >= 3, ledger.distinct_count())
+    });
     let arrival_counts =
-        ["debug.alive", "eu.cpu.idle.web1;dc=us", "simple"].map(|name| ledger.times(name, now));
+        ["debug.alive", "eu.cpu.idle.web1;dc=us", "simple"].map(|name| ledger.arrival_count(name, now));
     assert_eq!(arrival_counts, [1; 3]);
-    assert_eq!(ledger.lines(), 3);
+    assert_eq!(ledger.line_count(), 3);
 
     for node in nodes {
         assert_eq!(dropped_by_rules(node), 2.0);
         assert_eq!(node.metrics().sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
     }
 
-    until(LIMIT, "an audit without a gap", || {
-        let audit = command(&["audit", "-t", topology.to_str().unwrap()]);
-        when(audit.status.success(), format!("{audit:?}"))
+    poll_until(TEST_TIMEOUT, "an audit without a gap", || {
+        let audit = run_packetboat(&["audit", "-t", topology.to_str().unwrap()]);
+        ok_if(audit.status.success(), format!("{audit:?}"))
     });
 }
 
@@ -93,20 +97,20 @@ fn each_node_applies_its_rules_and_counts_no_loss() {
 fn a_line_that_a_rename_breaks_is_a_dead_letter_or_else_a_loss() {
     let names = ["edge", "hub", "drain"];
     let rules = names.map(|name| format!("[{{ rename: '{name}*', to: $1 }}]"));
-    let mut chain = Chain::start(rules.each_ref().map(String::as_str));
+    let mut chain = NodeChainWithRules::start(rules.each_ref().map(String::as_str));
 
     for (name, node) in names.iter().zip(&chain.nodes) {
         let lines = format!("{name} 1 {}\n", now_seconds()).repeat(130);
         chain.producer.send("/queue/graphite", lines.as_bytes()).unwrap();
-        until(LIMIT, "100 dead letters and 30 losses", || {
+        poll_until(TEST_TIMEOUT, "100 dead letters and 30 losses", || {
             let counts = ["rejected", "dropped"]
                 .map(|outcome| node.metrics().sum(&format!("packetboat_{outcome}_metrics_total")));
-            when(counts == [Some(130.0), Some(30.0)], format!("{name}: {counts:?}"))
+            ok_if(counts == [Some(130.0), Some(30.0)], format!("{name}: {counts:?}"))
         });
     }
 }
 
-fn dropped_by_rules(node: &Packetboat) -> f64 {
+fn dropped_by_rules(node: &PacketboatProcess) -> f64 {
     let rules = node.status()["rules"].as_array().cloned().unwrap_or_default();
     rules.iter().filter(|rule| rule["action"] == "drop").filter_map(|rule| rule["metrics"].as_f64()).sum()
 }

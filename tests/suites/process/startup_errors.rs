@@ -7,14 +7,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use tests::deployment::single_agent::{AgentFixture, assert_says, refusal};
+use tests::deployment::single_agent::{AgentFixture, assert_contains_all, expect_startup_failure};
 
-const LIMIT: Duration = Duration::from_secs(30);
-const FAILED: i32 = 1;
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_FAILURE: i32 = 1;
 /// EX_CONFIG. systemd does not restart the agent after this status.
-const WRONG_TOPOLOGY: i32 = 78;
+const EXIT_INVALID_TOPOLOGY: i32 = 78;
 
-fn dir(dir: &Path) -> String {
+fn spool_dir_setting(dir: &Path) -> String {
     format!("dir: {}", dir.display())
 }
 
@@ -22,67 +22,82 @@ fn dir(dir: &Path) -> String {
 fn a_second_agent_on_a_spool_gets_an_error_that_names_the_first() {
     let first = AgentFixture::new("first");
     let second = AgentFixture::new("second");
-    let mut owner = first.agent(&first.topology(&dir(&first.spool())));
+    let mut owner = first.start_agent(&first.write_topology(&spool_dir_setting(&first.spool_dir())));
 
-    let error = refusal(&second, &second.topology(&dir(&first.spool())), FAILED);
-    assert_says(&error, &[&format!("is in use by process {}", owner.id()), "spool.dir"]);
-    assert_eq!(owner.get("/readyz").unwrap().0, 200);
+    let error = expect_startup_failure(
+        &second,
+        &second.write_topology(&spool_dir_setting(&first.spool_dir())),
+        EXIT_FAILURE,
+    );
+    assert_contains_all(&error, &[&format!("is in use by process {}", owner.pid()), "spool.dir"]);
+    assert_eq!(owner.http_get("/readyz").unwrap().0, 200);
 
-    assert!(owner.terminate(LIMIT).success());
+    assert!(owner.terminate(TEST_TIMEOUT).success());
     // The lock is released when its owner exits.
-    let mut agent = second.agent(&second.topology(&dir(&first.spool())));
-    assert!(agent.terminate(LIMIT).success());
+    let mut agent = second.start_agent(&second.write_topology(&spool_dir_setting(&first.spool_dir())));
+    assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
 #[test]
-fn all_faults_of_a_topology_are_reported_at_once() {
+fn all_errors_of_a_topology_are_reported_at_once() {
     let fixture = AgentFixture::new("faults");
     let text = "mesh: test\nqeue: /queue/x\nagents:\n  edge:\n    listen: { stomp: 0.0.0.0:61613 }\n    \
                 spool: { dir: relative, max_size: 20 }\n    forward: { to: nobody }\n";
     let topology = fixture.scratch().write("topology.yaml", text);
 
-    let error = refusal(&fixture, &topology, WRONG_TOPOLOGY);
+    let error = expect_startup_failure(&fixture, &topology, EXIT_INVALID_TOPOLOGY);
     let path = topology.display().to_string();
-    assert_says(&error, &[&path, "qeue", "open: true", "relative", "without a unit", "nobody", ":7: "]);
+    assert_contains_all(
+        &error,
+        &[&path, "qeue", "open: true", "relative", "without a unit", "nobody", ":7: "],
+    );
     assert!(!error.contains("panicked"), "{error}");
 }
 
 #[test]
 fn a_topology_that_cannot_be_read_is_named() {
     let fixture = AgentFixture::new("no-topology");
-    let error = refusal(&fixture, Path::new("/nonexistent/topology.yaml"), WRONG_TOPOLOGY);
-    assert_says(&error, &["/nonexistent/topology.yaml"]);
+    let error =
+        expect_startup_failure(&fixture, Path::new("/nonexistent/topology.yaml"), EXIT_INVALID_TOPOLOGY);
+    assert_contains_all(&error, &["/nonexistent/topology.yaml"]);
 }
 
 #[test]
 fn the_error_for_an_unknown_agent_lists_the_known_ones() {
     let fixture = AgentFixture::new("unknown");
-    let topology = fixture.topology(&dir(&fixture.spool()));
+    let topology = fixture.write_topology(&spool_dir_setting(&fixture.spool_dir()));
     let text = fs::read_to_string(&topology).unwrap().replace("  edge:", "  edgy:");
     fs::write(&topology, text).unwrap();
 
-    assert_says(&refusal(&fixture, &topology, WRONG_TOPOLOGY), &["`edge`", "edgy"]);
-    assert!(!fixture.spool().exists(), "a wrong name creates no directory");
+    assert_contains_all(
+        &expect_startup_failure(&fixture, &topology, EXIT_INVALID_TOPOLOGY),
+        &["`edge`", "edgy"],
+    );
+    assert!(!fixture.spool_dir().exists(), "a wrong name creates no directory");
 }
 
 #[test]
 fn the_error_for_a_taken_port_names_it_and_no_spool_is_created() {
-    for port in [AgentFixture::stomp, AgentFixture::graphite, AgentFixture::http] {
+    for port in [AgentFixture::stomp_address, AgentFixture::graphite_address, AgentFixture::http_address] {
         let fixture = AgentFixture::new("port");
         let address = port(&fixture);
         let _other = TcpListener::bind(address).unwrap();
 
-        let error = refusal(&fixture, &fixture.topology(&dir(&fixture.spool())), FAILED);
-        assert_says(&error, &[&address.to_string()]);
-        assert!(!fixture.spool().exists(), "the agent binds its sockets before it creates the spool");
+        let error = expect_startup_failure(
+            &fixture,
+            &fixture.write_topology(&spool_dir_setting(&fixture.spool_dir())),
+            EXIT_FAILURE,
+        );
+        assert_contains_all(&error, &[&address.to_string()]);
+        assert!(!fixture.spool_dir().exists(), "the agent binds its sockets before it creates the spool");
     }
 }
 
 #[test]
 fn a_file_that_is_no_spool_is_left_unchanged() {
     let fixture = AgentFixture::new("not-ours");
-    let spool = fixture.spool();
-    let topology = fixture.topology(&dir(&fixture.spool()));
+    let spool = fixture.spool_dir();
+    let topology = fixture.write_topology(&spool_dir_setting(&fixture.spool_dir()));
     fs::create_dir(&spool).unwrap();
     let foreign_database = rusqlite::Connection::open(spool.join("spool.db")).unwrap();
     foreign_database.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE photos (id INTEGER)").unwrap();
@@ -91,8 +106,8 @@ fn a_file_that_is_no_spool_is_left_unchanged() {
     for content in [fs::read(spool.join("spool.db")).unwrap(), b"a letter to my aunt".to_vec(), vec![0; 8192]]
     {
         fs::write(spool.join("spool.db"), &content).unwrap();
-        let error = refusal(&fixture, &topology, FAILED);
-        assert_says(&error, &["spool.db is not a packetboat spool", "spool.dir"]);
+        let error = expect_startup_failure(&fixture, &topology, EXIT_FAILURE);
+        assert_contains_all(&error, &["spool.db is not a packetboat spool", "spool.dir"]);
         assert_eq!(fs::read(spool.join("spool.db")).unwrap(), content);
     }
 }
@@ -100,25 +115,29 @@ fn a_file_that_is_no_spool_is_left_unchanged() {
 #[test]
 fn a_spool_of_a_newer_release_is_left_unchanged() {
     let fixture = AgentFixture::new("newer");
-    let topology = fixture.topology(&dir(&fixture.spool()));
-    assert!(fixture.agent(&topology).terminate(LIMIT).success());
+    let topology = fixture.write_topology(&spool_dir_setting(&fixture.spool_dir()));
+    assert!(fixture.start_agent(&topology).terminate(TEST_TIMEOUT).success());
 
-    let path = fixture.spool().join("spool.db");
+    let path = fixture.spool_dir().join("spool.db");
     // Offset 60 holds `user_version` in the file format of SQLite.
     fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
     let original_content = fs::read(&path).unwrap();
 
-    let error = refusal(&fixture, &topology, FAILED);
-    assert_says(&error, &["schema version 99", "install the newer release"]);
+    let error = expect_startup_failure(&fixture, &topology, EXIT_FAILURE);
+    assert_contains_all(&error, &["schema version 99", "install the newer release"]);
     assert_eq!(fs::read(&path).unwrap(), original_content);
 }
 
 #[test]
 fn a_file_in_place_of_the_spool_directory_is_named_in_the_error() {
     let fixture = AgentFixture::new("a-file");
-    fs::write(fixture.spool(), "not a folder").unwrap();
+    fs::write(fixture.spool_dir(), "not a folder").unwrap();
 
-    let error = refusal(&fixture, &fixture.topology(&dir(&fixture.spool())), FAILED);
-    assert_says(&error, &[&fixture.spool().display().to_string(), "is not a directory"]);
-    assert_eq!(fs::read_to_string(fixture.spool()).unwrap(), "not a folder");
+    let error = expect_startup_failure(
+        &fixture,
+        &fixture.write_topology(&spool_dir_setting(&fixture.spool_dir())),
+        EXIT_FAILURE,
+    );
+    assert_contains_all(&error, &[&fixture.spool_dir().display().to_string(), "is not a directory"]);
+    assert_eq!(fs::read_to_string(fixture.spool_dir()).unwrap(), "not a folder");
 }

@@ -22,113 +22,113 @@ mod subscriptions;
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Write as _};
 
-use tests::clients::stomp::{Frame, Stomp};
-use tests::deployment::running_agent::Edge;
+use tests::clients::stomp::{RawStompFrame, StompConnection};
+use tests::deployment::running_agent::RunningAgent;
 
-const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
+const STOMP_VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
 
 /// A STOMP session, with methods for the usual frames.
-struct TestClient {
-    session: Stomp,
+struct ConformanceClient {
+    session: StompConnection,
     /// MESSAGEs that came before a RECEIPT that the test waited for. A server may send them in any order.
-    early: VecDeque<Frame>,
+    buffered_messages: VecDeque<RawStompFrame>,
 }
 
-impl TestClient {
-    fn new(edge: &Edge, version: &str) -> Self {
-        let session = Stomp::connect(edge.stomp(), &[("accept-version", version)]).unwrap();
-        Self { session, early: VecDeque::new() }
+impl ConformanceClient {
+    fn new(edge: &RunningAgent, version: &str) -> Self {
+        let session = StompConnection::connect(edge.stomp_address(), &[("accept-version", version)]).unwrap();
+        Self { session, buffered_messages: VecDeque::new() }
     }
 
     /// Opens a session with one subscription to the queue, and waits for its receipt.
-    fn subscribed(edge: &Edge, version: &str, extra_headers: &str) -> Self {
+    fn with_subscription(edge: &RunningAgent, version: &str, extra_headers: &str) -> Self {
         let mut client = Self::new(edge, version);
-        client.asks(&format!("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n{extra_headers}"));
+        client.send_with_receipt(&format!("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n{extra_headers}"));
         client
     }
 
     /// Sends these bytes unchanged.
-    fn say(&mut self, bytes: impl AsRef<[u8]>) {
+    fn send_raw(&mut self, bytes: impl AsRef<[u8]>) {
         self.session.socket().write_all(bytes.as_ref()).unwrap();
     }
 
     /// Reads the next frame, which must have this command.
-    fn hears(&mut self, command: &str) -> Frame {
-        let frame = match self.early.pop_front() {
+    fn expect_frame(&mut self, command: &str) -> RawStompFrame {
+        let frame = match self.buffered_messages.pop_front() {
             Some(frame) => frame,
-            None => self.session.read().unwrap(),
+            None => self.session.read_frame().unwrap(),
         };
         assert_eq!(frame.command, command, "{frame:?}");
         frame
     }
 
     /// Sends a frame with a receipt header and no body, and waits for the receipt.
-    fn asks(&mut self, frame: &str) {
-        self.say(format!("{frame}receipt:asked\n\n\0"));
-        self.is_told("asked");
+    fn send_with_receipt(&mut self, frame: &str) {
+        self.send_raw(format!("{frame}receipt:asked\n\n\0"));
+        self.expect_receipt("asked");
     }
 
     /// Checks that this RECEIPT comes next. MESSAGEs may come before it.
-    fn is_told(&mut self, receipt: &str) {
+    fn expect_receipt(&mut self, receipt: &str) {
         let response = loop {
-            let frame = self.session.read().unwrap();
+            let frame = self.session.read_frame().unwrap();
             if frame.command != "MESSAGE" {
                 break frame;
             }
-            self.early.push_back(frame);
+            self.buffered_messages.push_back(frame);
         };
         assert_eq!(&*response.command, "RECEIPT");
         assert_eq!(response.header("receipt-id"), Some(receipt));
     }
 
     /// Checks that the next frame is an ERROR with this text, and that the agent then closes the connection.
-    fn ends_with_error(mut self, expected: &str) -> Frame {
-        let error = self.hears("ERROR");
-        assert!(error.text().contains(expected), "{expected:?}: {error:?}");
-        self.ends();
+    fn expect_error_and_close(mut self, expected: &str) -> RawStompFrame {
+        let error = self.expect_frame("ERROR");
+        assert!(error.body_text().contains(expected), "{expected:?}: {error:?}");
+        self.expect_close();
         error
     }
 
-    fn ends(mut self) {
-        let end = self.session.read().unwrap_err();
+    fn expect_close(mut self) {
+        let end = self.session.read_frame().unwrap_err();
         assert_eq!(end.kind(), ErrorKind::UnexpectedEof, "{end}");
     }
 
     /// Checks that the agent has sent nothing else before the receipt of a new request.
-    fn is_quiet(&mut self) {
-        self.asks("BEGIN\ntransaction:quiet\n");
-        self.asks("ABORT\ntransaction:quiet\n");
-        assert_eq!(self.early, []);
+    fn assert_no_pending_frames(&mut self) {
+        self.send_with_receipt("BEGIN\ntransaction:quiet\n");
+        self.send_with_receipt("ABORT\ntransaction:quiet\n");
+        assert_eq!(self.buffered_messages, []);
     }
 
     /// Sends each line while the subscriber waits for it, so that each line is one MESSAGE. Returns the ids
     /// for their ACKs.
-    fn is_sent<const N: usize>(&mut self, edge: &Edge, names: [&str; N]) -> [String; N] {
+    fn publish_and_receive<const N: usize>(&mut self, edge: &RunningAgent, names: [&str; N]) -> [String; N] {
         names.map(|name| {
-            append(edge, name);
-            self.gets(name)
+            publish_metric(edge, name);
+            self.expect_metric(name)
         })
     }
 
     /// Checks that the next frame is a MESSAGE with only this line. Returns the id for its ACK.
-    fn gets(&mut self, name: &str) -> String {
-        let message = self.hears("MESSAGE");
-        assert_eq!(message.text(), line(name));
+    fn expect_metric(&mut self, name: &str) -> String {
+        let message = self.expect_frame("MESSAGE");
+        assert_eq!(message.body_text(), metric_line(name));
         message.header("ack").or(message.header("message-id")).unwrap().to_owned()
     }
 }
 
-fn line(name: &str) -> String {
+fn metric_line(name: &str) -> String {
     format!("{name} 1 1700000000")
 }
 
-fn send(name: &str, extra_headers: &str) -> String {
-    format!("SEND\ndestination:/queue/graphite\n{extra_headers}\n{}\0", line(name))
+fn format_send_frame(name: &str, extra_headers: &str) -> String {
+    format!("SEND\ndestination:/queue/graphite\n{extra_headers}\n{}\0", metric_line(name))
 }
 
 /// Sends one line. If no subscriber is waiting, the agent may merge it with later lines into one MESSAGE.
-fn append(edge: &Edge, name: &str) {
-    let mut producer = TestClient::new(edge, "1.2");
-    producer.say(send(name, "receipt:sent\n"));
-    producer.is_told("sent");
+fn publish_metric(edge: &RunningAgent, name: &str) {
+    let mut producer = ConformanceClient::new(edge, "1.2");
+    producer.send_raw(format_send_frame(name, "receipt:sent\n"));
+    producer.expect_receipt("sent");
 }

@@ -10,45 +10,45 @@ const BLOCK_BYTES: usize = 4096;
 /// Each compressed batch begins with these bytes.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The first byte of a SQLite table leaf page.
-const LEAF_PAGE: u8 = 0x0d;
+const LEAF_PAGE_TYPE: u8 = 0x0d;
 
 /// A disk. Unwritten blocks read as zeros.
 #[derive(Default)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockDevice {
     durable: BTreeMap<usize, Vec<u8>>,
     cached: BTreeMap<usize, Vec<u8>>,
     is_off: bool,
-    cut: Option<Cut>,
-    failure: Option<Failure>,
+    scheduled_cut: Option<ScheduledPowerCut>,
+    write_fault: Option<InjectedWriteFault>,
     failed_writes: u64,
 }
 
 /// A scheduled power failure.
-struct Cut {
+struct ScheduledPowerCut {
     /// The number of flushes that succeed before the power fails.
-    flushes: u64,
-    forgotten_percent: u8,
+    remaining_flushes: u64,
+    loss_percent: u8,
     seed: u64,
 }
 
 /// Writes that will fail.
-struct Failure {
+struct InjectedWriteFault {
     /// Returns whether a write that contains this block should fail.
-    hits: fn(&[u8]) -> bool,
-    writes: u64,
+    matches_block: fn(&[u8]) -> bool,
+    remaining_writes: u64,
     /// Writes at this offset keep failing, because the kernel splits a long write and retries from the failed part.
     last_offset: Option<usize>,
 }
 
-impl Failure {
+impl InjectedWriteFault {
     /// Whether a write of `data` at `offset` must fail.
     fn applies_to(&self, offset: usize, data: &[u8]) -> bool {
         let is_retry = self.last_offset == Some(offset);
-        is_retry || (self.writes > 0 && data.chunks(BLOCK_BYTES).any(self.hits))
+        is_retry || (self.remaining_writes > 0 && data.chunks(BLOCK_BYTES).any(self.matches_block))
     }
 }
 
-impl Blocks {
+impl BlockDevice {
     /// Executes a command. Returns the power state (`on` or `off`) and the number of injected write failures.
     ///
     /// | command | effect |
@@ -59,26 +59,29 @@ impl Blocks {
     /// | `fail pages WRITES` | fails the next `WRITES` writes that contain a database page with a batch |
     /// | `mend` | restores the power and clears all injected faults |
     /// | `state` | none |
-    pub(crate) fn obey(&mut self, command: &str) -> anyhow::Result<String> {
+    pub(crate) fn execute_command(&mut self, command: &str) -> anyhow::Result<String> {
         match command.split(' ').collect::<Vec<_>>()[..] {
             ["cut", percent, seed] => self.cut_power(percent.parse()?, seed.parse()?),
             ["cut", percent, seed, flushes] => {
-                self.cut = Some(Cut {
-                    flushes: flushes.parse()?,
-                    forgotten_percent: percent.parse()?,
+                self.scheduled_cut = Some(ScheduledPowerCut {
+                    remaining_flushes: flushes.parse()?,
+                    loss_percent: percent.parse()?,
                     seed: seed.parse()?,
                 });
             }
             ["fail", kind @ ("batches" | "pages"), writes] => {
                 let matches_block = if kind == "batches" { has_batch } else { is_page_with_batch };
-                self.failure =
-                    Some(Failure { hits: matches_block, writes: writes.parse()?, last_offset: None });
+                self.write_fault = Some(InjectedWriteFault {
+                    matches_block,
+                    remaining_writes: writes.parse()?,
+                    last_offset: None,
+                });
                 self.failed_writes = 0;
             }
             ["mend"] => {
                 self.is_off = false;
-                self.cut = None;
-                self.failure = None;
+                self.scheduled_cut = None;
+                self.write_fault = None;
             }
             ["state"] => {}
             _ => bail!("no such command"),
@@ -89,10 +92,10 @@ impl Blocks {
     }
 
     pub(crate) fn read(&self, offset: usize, bytes: usize) -> Result<Vec<u8>, Errno> {
-        self.has_power()?;
+        self.check_power()?;
 
         let mut data = Vec::with_capacity(bytes);
-        for (number, range) in pieces(offset, bytes) {
+        for (number, range) in block_ranges(offset, bytes) {
             data.extend_from_slice(&self.block(number)[range]);
         }
         Ok(data)
@@ -100,18 +103,18 @@ impl Blocks {
 
     /// A write that fails changes nothing.
     pub(crate) fn write(&mut self, offset: usize, mut data: &[u8]) -> Result<(), Errno> {
-        self.has_power()?;
+        self.check_power()?;
 
-        if let Some(failure) = &mut self.failure
+        if let Some(failure) = &mut self.write_fault
             && failure.applies_to(offset, data)
         {
-            failure.writes = failure.writes.saturating_sub(1);
+            failure.remaining_writes = failure.remaining_writes.saturating_sub(1);
             failure.last_offset = Some(offset);
             self.failed_writes += 1;
             return Err(Errno::IO);
         }
 
-        for (number, range) in pieces(offset, data.len()) {
+        for (number, range) in block_ranges(offset, data.len()) {
             let (chunk, rest) = data.split_at(range.len());
             // Skip unchanged data, so that the many zeros written by mkfs use no memory.
             if self.block(number)[range.clone()] != *chunk {
@@ -125,15 +128,15 @@ impl Blocks {
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Errno> {
-        match self.cut {
-            Some(Cut { flushes: 0, forgotten_percent: loss_percent, seed }) => {
+        match self.scheduled_cut {
+            Some(ScheduledPowerCut { remaining_flushes: 0, loss_percent, seed }) => {
                 self.cut_power(loss_percent, seed)
             }
-            Some(ref mut cut) => cut.flushes -= 1,
+            Some(ref mut cut) => cut.remaining_flushes -= 1,
             None => {}
         }
 
-        self.has_power()?;
+        self.check_power()?;
         self.durable.extend(std::mem::take(&mut self.cached));
         Ok(())
     }
@@ -148,10 +151,10 @@ impl Blocks {
         }
 
         self.is_off = true;
-        self.cut = None;
+        self.scheduled_cut = None;
     }
 
-    fn has_power(&self) -> Result<(), Errno> {
+    fn check_power(&self) -> Result<(), Errno> {
         if self.is_off { Err(Errno::IO) } else { Ok(()) }
     }
 
@@ -162,7 +165,7 @@ impl Blocks {
 }
 
 /// Splits a byte range into block numbers and the range within each block.
-fn pieces(offset: usize, bytes: usize) -> impl Iterator<Item = (usize, Range<usize>)> {
+fn block_ranges(offset: usize, bytes: usize) -> impl Iterator<Item = (usize, Range<usize>)> {
     let end = offset + bytes;
     (offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)).map(move |number| {
         let start = number * BLOCK_BYTES;
@@ -176,5 +179,5 @@ fn has_batch(block: &[u8]) -> bool {
 
 /// Pages are block-aligned in the database file, but rarely in the write-ahead log.
 fn is_page_with_batch(block: &[u8]) -> bool {
-    block.starts_with(&[LEAF_PAGE]) && has_batch(block)
+    block.starts_with(&[LEAF_PAGE_TYPE]) && has_batch(block)
 }

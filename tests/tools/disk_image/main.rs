@@ -3,7 +3,7 @@
 //!
 //!     disk_image FILE BYTES SOCKET
 //!
-//! Each connection to `SOCKET` sends one command and receives the disk state. [`Blocks::obey`] lists the commands.
+//! Each connection to `SOCKET` sends one command and receives the disk state. [`BlockDevice::execute_command`] lists the commands.
 //!
 //! The server is a separate process, because a killed process cannot exit while it is blocked on a file that it serves
 //! itself.
@@ -16,7 +16,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use blocks::Blocks;
+use blocks::BlockDevice;
 use parking_lot::Mutex;
 
 fn main() -> anyhow::Result<()> {
@@ -24,25 +24,26 @@ fn main() -> anyhow::Result<()> {
     let [file, bytes, socket] = &arguments[..] else { bail!("usage: disk_image FILE BYTES SOCKET") };
     let bytes = bytes.parse().context("BYTES is a number")?;
 
-    let blocks = Arc::new(Mutex::new(Blocks::default()));
-    let mount = fuse::Mount::on(file, bytes)?;
+    let blocks = Arc::new(Mutex::new(BlockDevice::default()));
+    let mount = fuse::FuseMount::new(file, bytes)?;
 
     let listener = UnixListener::bind(socket)?;
     std::thread::spawn({
         let blocks = Arc::clone(&blocks);
-        move || obey(&listener, &blocks)
+        move || serve_commands(&listener, &blocks)
     });
 
     mount.serve(&blocks)
 }
 
-fn obey(listener: &UnixListener, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
+fn serve_commands(listener: &UnixListener, blocks: &Mutex<BlockDevice>) -> anyhow::Result<()> {
     loop {
         let (mut connection, _) = listener.accept()?;
         let mut command = String::new();
         connection.read_to_string(&mut command)?;
 
-        let response = blocks.lock().obey(&command).unwrap_or_else(|error| format!("{command}: {error}"));
+        let response =
+            blocks.lock().execute_command(&command).unwrap_or_else(|error| format!("{command}: {error}"));
         // A client that was only probing the socket has already disconnected.
         drop(connection.write_all(response.as_bytes()));
     }

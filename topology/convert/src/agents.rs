@@ -3,39 +3,44 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use topology::first::head;
+use topology::starter::render_file_header;
 
-use super::relay::{Listener, Relay, Step};
-use super::{Choices, Draft, Note, quoted, routing};
+use super::relay::{RelayListener, RelayModel, RelayStep};
+use super::{ConversionDraft, ConversionNote, ConversionOptions, quote_yaml, routing};
 
-const HTTP_PORT: usize = 9613;
+const FIRST_HTTP_PORT: usize = 9613;
 
 /// Returns the agent names, each with its relay. The first agent is called `name`. Skips relays without destinations.
-pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) -> Vec<(String, Relay)> {
+pub(super) fn assign_agents(
+    draft: &mut ConversionDraft,
+    mut relays: Vec<RelayModel>,
+    name: &str,
+) -> Vec<(String, RelayModel)> {
     relays.retain(|relay| relay.steps.iter().any(|step| !step.targets().is_empty()));
-    let sockets = relays.iter().flat_map(|relay| &relay.listeners).filter_map(Listener::socket);
-    draft.taken_ports.extend(sockets.map(|socket| socket.port()));
+    let sockets = relays.iter().flat_map(|relay| &relay.listeners).filter_map(RelayListener::socket_address);
+    draft.used_ports.extend(sockets.map(|socket| socket.port()));
 
     let mut agents = Vec::new();
     let mut used_names = HashSet::from([name.to_owned()]);
     let mut bound_sockets = Vec::new();
     for mut relay in relays {
-        join_listeners(draft, &mut relay);
-        free_ports(draft, &mut relay, &mut bound_sockets);
+        merge_listeners(draft, &mut relay);
+        resolve_port_conflicts(draft, &mut relay, &mut bound_sockets);
 
-        for listeners in one_of_each_kind(&relay.listeners) {
+        for listeners in group_listeners_by_agent(&relay.listeners) {
             let agent_name = if agents.is_empty() {
                 name.to_owned()
             } else {
                 let Some(listener) = listeners.first() else { continue };
-                let extra_name = routing::free_name(&format!("{name}-{}", relay.instance), &mut used_names);
-                draft.check(
-                    &listener.at,
+                let extra_name =
+                    routing::reserve_unique_name(&format!("{name}-{}", relay.instance), &mut used_names);
+                draft.note_for_review(
+                    &listener.location,
                     format!("{} needs a separate agent; also start `{extra_name}`", listener.address),
                 );
                 extra_name
             };
-            agents.push((agent_name, Relay { listeners, ..relay.clone() }));
+            agents.push((agent_name, RelayModel { listeners, ..relay.clone() }));
         }
     }
     agents
@@ -43,23 +48,23 @@ pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) 
 
 /// Merges overlapping listeners. An agent accepts UDP on its plaintext TCP port, and a wildcard listener covers the
 /// other listeners on the same port.
-fn join_listeners(draft: &mut Draft, relay: &mut Relay) {
+fn merge_listeners(draft: &mut ConversionDraft, relay: &mut RelayModel) {
     let listeners = &mut relay.listeners;
-    for (location, address) in &relay.udp {
+    for (location, address) in &relay.udp_addresses {
         let tcp_sockets: Vec<_> = listeners
             .iter()
             .filter(|listener| listener.key == "graphite")
-            .filter_map(Listener::socket)
+            .filter_map(RelayListener::socket_address)
             .collect();
 
-        if !tcp_sockets.iter().any(|socket| collide(*socket, *address)) {
-            draft.check(
+        if !tcp_sockets.iter().any(|socket| sockets_overlap(*socket, *address)) {
+            draft.note_for_review(
                 location,
                 format!("the agent also listens for TCP on {address}; make sure that no other program does"),
             );
-            listeners.push(Listener::new(location, "graphite", address));
+            listeners.push(RelayListener::new(location, "graphite", address));
         } else if !tcp_sockets.contains(address) {
-            draft.check(
+            draft.note_for_review(
                 location,
                 format!("the agent listens for UDP on its TCP address, not on {address}; compare the two"),
             );
@@ -78,18 +83,18 @@ fn join_listeners(draft: &mut Draft, relay: &mut Relay) {
     }
 }
 
-fn listeners_overlap(one: &Listener, other: &Listener) -> bool {
+fn listeners_overlap(one: &RelayListener, other: &RelayListener) -> bool {
     if one.key != other.key {
         return false;
     }
 
-    match (one.socket(), other.socket()) {
-        (Some(one), Some(other)) => collide(one, other),
+    match (one.socket_address(), other.socket_address()) {
+        (Some(one), Some(other)) => sockets_overlap(one, other),
         _ => one.address == other.address,
     }
 }
 
-fn collide(one: SocketAddr, other: SocketAddr) -> bool {
+fn sockets_overlap(one: SocketAddr, other: SocketAddr) -> bool {
     let covers = |one: IpAddr, other: IpAddr| {
         one == other || (one.is_unspecified() && (one.is_ipv6() || other.is_ipv4()))
     };
@@ -97,22 +102,27 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
 }
 
 /// Moves each listener whose port is already in `bound_sockets`, or is used by a local destination of the relay.
-fn free_ports(draft: &mut Draft, relay: &mut Relay, bound_sockets: &mut Vec<SocketAddr>) {
+fn resolve_port_conflicts(
+    draft: &mut ConversionDraft,
+    relay: &mut RelayModel,
+    bound_sockets: &mut Vec<SocketAddr>,
+) {
     let mut local_destinations = HashSet::new();
-    for target in relay.steps.iter().flat_map(Step::targets) {
-        for endpoint in target.near() {
+    for target in relay.steps.iter().flat_map(RelayStep::targets) {
+        for endpoint in target.loopback_endpoints() {
             let ip = endpoint.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
             local_destinations.insert(SocketAddr::new(ip, endpoint.port));
         }
     }
 
     for listener in &mut relay.listeners {
-        let Some(mut socket) = listener.socket() else { continue };
-        let is_in_use = local_destinations.iter().chain(&*bound_sockets).any(|other| collide(socket, *other));
+        let Some(mut socket) = listener.socket_address() else { continue };
+        let is_in_use =
+            local_destinations.iter().chain(&*bound_sockets).any(|other| sockets_overlap(socket, *other));
         if is_in_use {
-            socket.set_port(draft.free_port(socket.port()));
-            draft.missing(
-                &listener.at,
+            socket.set_port(draft.reserve_free_port(socket.port()));
+            draft.note_untranslated(
+                &listener.location,
                 format!(
                     "{} is used by a destination or another listener, so the agent listens on {socket}; \
                      point the senders there, or fix the port and convert again",
@@ -126,8 +136,8 @@ fn free_ports(draft: &mut Draft, relay: &mut Relay, bound_sockets: &mut Vec<Sock
 }
 
 /// Groups listeners by agent. An agent supports one listener per protocol, so additional listeners need more agents.
-fn one_of_each_kind(listeners: &[Listener]) -> Vec<Vec<Listener>> {
-    let mut groups = vec![Vec::<Listener>::new()];
+fn group_listeners_by_agent(listeners: &[RelayListener]) -> Vec<Vec<RelayListener>> {
+    let mut groups = vec![Vec::<RelayListener>::new()];
     for listener in listeners {
         match groups.iter_mut().find(|group| group.iter().all(|other| other.key != listener.key)) {
             Some(group) => group.push(listener.clone()),
@@ -138,13 +148,13 @@ fn one_of_each_kind(listeners: &[Listener]) -> Vec<Vec<Listener>> {
 }
 
 /// Generates the topology file.
-pub(super) fn text(
-    agents: &[(String, Relay)],
+pub(super) fn format_topology(
+    agents: &[(String, RelayModel)],
     relay_name: &str,
-    notes: &[Note],
-    options: Choices<'_>,
+    notes: &[ConversionNote],
+    options: ConversionOptions<'_>,
 ) -> String {
-    let mut text = head(options.mesh);
+    let mut text = render_file_header(options.mesh);
     text += &format!("\n# Converted from {relay_name}; see /usr/share/doc/packetboat/docs/switching.md\n");
     for note in notes {
         text += &format!("# {note}\n");
@@ -154,30 +164,30 @@ pub(super) fn text(
     for (index, (name, relay)) in agents.iter().enumerate() {
         let spool_dir =
             if index == 0 { options.spool_dir.to_owned() } else { options.spool_dir.with_file_name(name) };
-        text += &format!("  {}:\n{}", quoted(name), listen(relay, HTTP_PORT + index));
-        text += &format!("    spool:\n      dir: {}\n", quoted(&spool_dir.to_string_lossy()));
-        text += &routing::text(relay);
+        text += &format!("  {}:\n{}", quote_yaml(name), format_listeners(relay, FIRST_HTTP_PORT + index));
+        text += &format!("    spool:\n      dir: {}\n", quote_yaml(&spool_dir.to_string_lossy()));
+        text += &routing::format_rules_and_links(relay);
     }
     text
 }
 
 /// Generates the `open`, `tls` and `listen` keys.
-fn listen(relay: &Relay, http_port: usize) -> String {
+fn format_listeners(relay: &RelayModel, http_port: usize) -> String {
     let listeners = &relay.listeners;
     let mut text = String::new();
 
-    if listeners.iter().filter_map(Listener::socket).any(|socket| !socket.ip().is_loopback()) {
+    if listeners.iter().filter_map(RelayListener::socket_address).any(|socket| !socket.ip().is_loopback()) {
         text += "    # As with the relay, any host that can reach these ports may send metrics.\n    open: true\n";
     }
-    for keys in listeners.iter().filter_map(|listener| listener.tls.as_ref()) {
+    for keys in listeners.iter().filter_map(|listener| listener.tls_keys.as_ref()) {
         text += &format!("    tls: {{ {keys} }}\n");
     }
 
     text += "    listen:\n";
     for listener in listeners {
-        text += &format!("      {}: {}\n", listener.key, quoted(&listener.address));
-        let has_udp = |socket| relay.udp.iter().any(|(_, other)| collide(socket, *other));
-        if listener.key == "graphite" && !listener.socket().is_some_and(has_udp) {
+        text += &format!("      {}: {}\n", listener.key, quote_yaml(&listener.address));
+        let has_udp = |socket| relay.udp_addresses.iter().any(|(_, other)| sockets_overlap(socket, *other));
+        if listener.key == "graphite" && !listener.socket_address().is_some_and(has_udp) {
             text += "      udp: false\n";
         }
     }

@@ -10,62 +10,63 @@ use std::rc::Rc;
 
 use regex_automata::meta::Regex;
 use topology::model::GRAPHITE_PORT;
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use super::condition::{Condition, regex};
-use super::expression::{Dialect, Expression};
-use super::relay::{Listener, Program, Relay};
-use super::target::{Target, split_destination};
-use super::{Draft, Host, Place, quoted};
-use cluster::Cluster;
-use statements::bare;
+use super::condition::{NameCondition, format_regex_pattern};
+use super::expression::{RegexDialect, TranslatedRegex};
+use super::relay::{InstalledRelay, RelayListener, RelayModel};
+use super::target::{RelayTarget, split_destination};
+use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
+use cluster::CRelayCluster;
+use statements::unquote;
 
 /// The words that begin a statement.
-pub(super) const STATEMENTS: [&str; 8] =
+pub(super) const STATEMENT_KEYWORDS: [&str; 8] =
     ["cluster", "match", "rewrite", "aggregate", "send", "statistics", "listen", "include"];
 /// A `validate` that accepts all these values is assumed to check only that the value is numeric.
-const VALUES: [&str; 6] = ["0", "1", "42", "1234567890", "0.25", "-3.5"];
-const CLIENT_CA: &str = "/etc/packetboat/client-ca.pem";
+const SAMPLE_VALUES: [&str; 6] = ["0", "1", "42", "1234567890", "0.25", "-3.5"];
+const CLIENT_CA_PATH: &str = "/etc/packetboat/client-ca.pem";
 
 /// A `match` or an `aggregate`.
 #[derive(Default)]
-struct Route<'s> {
+struct CRelayRoute<'s> {
     expressions: &'s [&'s str],
     validate: Option<&'s str>,
-    using: Option<&'s str>,
-    clusters: Vec<Cluster<'s>>,
+    route_using: Option<&'s str>,
+    clusters: Vec<CRelayCluster<'s>>,
     stops: bool,
 }
 
-enum Action<'s> {
-    Match(Route<'s>),
-    Aggregate(Route<'s>),
+enum CRelayAction<'s> {
+    Match(CRelayRoute<'s>),
+    Aggregate(CRelayRoute<'s>),
     Rewrite(&'s str, &'s str),
 }
 
-struct Reader<'s> {
-    draft: &'s mut Draft,
-    host: &'s dyn Host,
-    clusters: HashMap<&'s str, Cluster<'s>>,
+struct CRelayReader<'s> {
+    draft: &'s mut ConversionDraft,
+    host: &'s dyn RelayHost,
+    clusters: HashMap<&'s str, CRelayCluster<'s>>,
     /// Keyed by cluster name and `hash_as`.
-    targets: HashMap<(&'s str, Option<String>), Vec<Rc<Target>>>,
-    relay: Relay,
+    targets: HashMap<(&'s str, Option<String>), Vec<Rc<RelayTarget>>>,
+    relay: RelayModel,
 }
 
 /// Parses the configuration `text`. Returns one relay, or one per cluster if the relay aggregates.
-pub(super) fn read(
-    draft: &mut Draft,
+pub(super) fn read_config(
+    draft: &mut ConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn Host,
-) -> Result<Vec<Relay>, String> {
-    let statements = statements::read(draft, file, text, host)?;
-    let statements: Vec<(&Place, Vec<&str>)> = statements
+    host: &dyn RelayHost,
+) -> Result<Vec<RelayModel>, String> {
+    let statements = statements::read_with_includes(draft, file, text, host)?;
+    let statements: Vec<(&ConfigLocation, Vec<&str>)> = statements
         .iter()
         .map(|(location, words)| (location, words.iter().map(String::as_str).collect()))
         .collect();
-    let relay = Relay { program: Some(Program::CRelay(file.to_owned())), ..Relay::default() };
-    let mut reader = Reader { draft, host, clusters: HashMap::new(), targets: HashMap::new(), relay };
+    let relay =
+        RelayModel { program: Some(InstalledRelay::CRelay(file.to_owned())), ..RelayModel::default() };
+    let mut reader = CRelayReader { draft, host, clusters: HashMap::new(), targets: HashMap::new(), relay };
 
     let mut actions = Vec::new();
     let mut listen_statements = Vec::new();
@@ -74,73 +75,78 @@ pub(super) fn read(
         match words[..] {
             [] => {}
             ["cluster", name, kind, ref words @ ..] => {
-                let name = bare(name);
-                let previous = reader.clusters.insert(name, Cluster { at: location, name, kind, words });
+                let name = unquote(name);
+                let previous = reader.clusters.insert(name, CRelayCluster { location, name, kind, words });
                 if previous.is_some() {
-                    return Err(format!("{location}: duplicate cluster name `{}`", plain(name)));
+                    return Err(format!("{location}: duplicate cluster name `{}`", escape_for_message(name)));
                 }
             }
             ["match", ref rest @ ..] => {
-                actions.push((location, Action::Match(reader.route(location, rest)?)))
+                actions.push((location, CRelayAction::Match(reader.parse_match(location, rest)?)))
             }
             ["aggregate", ..] => {
-                actions.push((location, Action::Aggregate(reader.destinations(location, words)?)))
+                actions.push((location, CRelayAction::Aggregate(reader.parse_destinations(location, words)?)))
             }
-            ["rewrite", old, "into", new] => actions.push((location, Action::Rewrite(bare(old), bare(new)))),
+            ["rewrite", old, "into", new] => {
+                actions.push((location, CRelayAction::Rewrite(unquote(old), unquote(new))))
+            }
             ["send", "statistics", ..] | ["statistics", ..] => {
-                statistics = Some((location, reader.destinations(location, words)?))
+                statistics = Some((location, reader.parse_destinations(location, words)?))
             }
             ["listen", ref rest @ ..] => listen_statements.push((location, rest)),
             [keyword, ..] => {
                 return Err(format!(
                     "{location}: this `{}` statement is not valid in carbon-c-relay",
-                    plain(keyword)
+                    escape_for_message(keyword)
                 ));
             }
         }
     }
     remove_dead_actions(&mut actions);
 
-    if let Some((location, _)) = actions.iter().find(|(_, action)| matches!(action, Action::Aggregate(_))) {
+    if let Some((location, _)) =
+        actions.iter().find(|(_, action)| matches!(action, CRelayAction::Aggregate(_)))
+    {
         // The relay stays, and keeps its ports.
         for (_, words) in &listen_statements {
             let ports = words.iter().filter_map(|word| word.rsplit(':').next()?.parse::<u16>().ok());
-            reader.draft.taken_ports.extend(ports);
+            reader.draft.used_ports.extend(ports);
         }
-        return Ok(reader.behind_aggregator(location, &actions));
+        return Ok(reader.build_relays_behind_aggregator(location, &actions));
     }
 
-    let file_start = Place::new(file, 1);
-    reader.steps(&file_start, &actions);
+    let file_start = ConfigLocation::new(file, 1);
+    reader.translate_actions(&file_start, &actions);
     if let Some((location, route)) = &statistics {
-        reader.figures(location, route);
+        reader.translate_statistics(location, route);
     }
-    reader.listeners(&file_start, &listen_statements);
+    reader.translate_listeners(&file_start, &listen_statements);
     Ok(vec![reader.relay])
 }
 
 /// Removes the actions that no metric reaches, and the final actions that have no effect.
-fn remove_dead_actions(actions: &mut Vec<(&Place, Action<'_>)>) {
-    let catch_all =
-        actions.iter().position(|(_, action)| matches!(action, Action::Match(route) if route.is_last()));
+fn remove_dead_actions(actions: &mut Vec<(&ConfigLocation, CRelayAction<'_>)>) {
+    let catch_all = actions
+        .iter()
+        .position(|(_, action)| matches!(action, CRelayAction::Match(route) if route.stops_all_metrics()));
     if let Some(index) = catch_all {
         actions.truncate(index + 1);
     }
 
-    while actions.last().is_some_and(|(_, action)| action.is_idle()) {
+    while actions.last().is_some_and(|(_, action)| action.has_no_output()) {
         actions.pop();
     }
 }
 
-impl Route<'_> {
-    fn is_last(&self) -> bool {
-        self.stops && self.expressions.iter().any(|word| matches!(bare(word), "*" | ".*" | "^.*" | "^.*$"))
+impl CRelayRoute<'_> {
+    fn stops_all_metrics(&self) -> bool {
+        self.stops && self.expressions.iter().any(|word| matches!(unquote(word), "*" | ".*" | "^.*" | "^.*$"))
     }
 }
 
-impl Action<'_> {
+impl CRelayAction<'_> {
     /// Whether the action has no effect if it comes last.
-    fn is_idle(&self) -> bool {
+    fn has_no_output(&self) -> bool {
         match self {
             Self::Match(route) => route.clusters.is_empty(),
             Self::Aggregate(_) => false,
@@ -149,10 +155,14 @@ impl Action<'_> {
     }
 }
 
-impl<'s> Reader<'s> {
+impl<'s> CRelayReader<'s> {
     /// Reads the `send to CLUSTER… [stop]` at the end of a statement.
-    fn destinations(&self, location: &Place, words: &[&str]) -> Result<Route<'s>, String> {
-        let mut route = Route::default();
+    fn parse_destinations(
+        &self,
+        location: &ConfigLocation,
+        words: &[&str],
+    ) -> Result<CRelayRoute<'s>, String> {
+        let mut route = CRelayRoute::default();
         let Some(start) = words.windows(2).position(|pair| matches!(pair, ["send" | "statistics", "to"]))
         else {
             return Ok(route);
@@ -164,11 +174,11 @@ impl<'s> Reader<'s> {
                 continue;
             }
 
-            let name = bare(word);
+            let name = unquote(word);
             let Some(cluster) = self.clusters.get(name) else {
                 return Err(format!(
                     "{location}: cluster `{}` is not defined before this statement",
-                    plain(name)
+                    escape_for_message(name)
                 ));
             };
             route.clusters.push(*cluster);
@@ -176,18 +186,22 @@ impl<'s> Reader<'s> {
         Ok(route)
     }
 
-    fn route(&self, location: &Place, words: &'s [&'s str]) -> Result<Route<'s>, String> {
+    fn parse_match(
+        &self,
+        location: &ConfigLocation,
+        words: &'s [&'s str],
+    ) -> Result<CRelayRoute<'s>, String> {
         let expression_count =
             words.iter().take_while(|word| !["validate", "route", "send"].contains(word)).count();
         let (expressions, mut rest) = words.split_at(expression_count);
-        let mut route = Route { expressions, ..self.destinations(location, rest)? };
+        let mut route = CRelayRoute { expressions, ..self.parse_destinations(location, rest)? };
 
         if let ["validate", expression, "else", _, tail @ ..] = rest {
-            route.validate = Some(bare(expression));
+            route.validate = Some(unquote(expression));
             rest = tail;
         }
         if let ["route", "using", name, tail @ ..] = rest {
-            route.using = Some(bare(name));
+            route.route_using = Some(unquote(name));
             rest = tail;
         }
 
@@ -197,9 +211,13 @@ impl<'s> Reader<'s> {
         }
     }
 
-    fn steps(&mut self, file_start: &Place, actions: &[(&Place, Action<'s>)]) {
-        self.relay.change(self.draft, file_start, "clean: \"**\"".to_owned());
-        self.draft.check(
+    fn translate_actions(
+        &mut self,
+        file_start: &ConfigLocation,
+        actions: &[(&ConfigLocation, CRelayAction<'s>)],
+    ) {
+        self.relay.add_rename_step(self.draft, file_start, "clean: \"**\"".to_owned());
+        self.draft.note_for_review(
             file_start,
             "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those \
              characters to `allow`",
@@ -208,46 +226,51 @@ impl<'s> Reader<'s> {
         let mut tag_source = None;
         for (location, action) in actions {
             match action {
-                Action::Match(route) => self.send(location, route, tag_source),
-                Action::Rewrite(old, new) => {
+                CRelayAction::Match(route) => self.translate_match(location, route, tag_source),
+                CRelayAction::Rewrite(old, new) => {
                     if let Some(tag_source) = tag_source
-                        && added_tags::affect_rewrite(old)
+                        && added_tags::tag_may_affect_rewrite(old)
                     {
-                        added_tags::note_match(self.draft, location, tag_source);
+                        added_tags::note_matched_tag(self.draft, location, tag_source);
                     }
                     if tag_source.is_none() && new.contains(';') {
                         tag_source = Some(*location);
                     }
-                    if let Some(rule) = self.rename(location, old, new) {
-                        self.relay.change(self.draft, location, rule);
+                    if let Some(rule) = self.translate_rewrite(location, old, new) {
+                        self.relay.add_rename_step(self.draft, location, rule);
                     }
                 }
-                Action::Aggregate(_) => {}
+                CRelayAction::Aggregate(_) => {}
             }
         }
     }
 
     /// Translates a `match`. `tag_source` is the first earlier `rewrite` that adds a tag.
-    fn send(&mut self, location: &Place, route: &Route<'s>, tag_source: Option<&Place>) {
+    fn translate_match(
+        &mut self,
+        location: &ConfigLocation,
+        route: &CRelayRoute<'s>,
+        tag_source: Option<&ConfigLocation>,
+    ) {
         let can_pass_validation = match route.validate {
-            Some(expression) => self.validate(location, expression),
+            Some(expression) => self.translate_validation(location, expression),
             None => true,
         };
         let stops = route.stops || (!can_pass_validation && route.clusters.is_empty());
 
         // `route using` can also add a tag, which affects only the hash.
         let mut hashed_tag_source = tag_source;
-        if tag_source.is_none() && route.using.is_some_and(|name| name.contains(';')) {
+        if tag_source.is_none() && route.route_using.is_some_and(|name| name.contains(';')) {
             hashed_tag_source = Some(location);
         }
 
-        for expression in route.expressions.iter().map(|word| bare(word)) {
+        for expression in route.expressions.iter().map(|word| unquote(word)) {
             if let Some(tag_source) = tag_source
-                && added_tags::affect_match(expression)
+                && added_tags::tag_may_affect_match(expression)
             {
-                added_tags::note_match(self.draft, location, tag_source);
+                added_tags::note_matched_tag(self.draft, location, tag_source);
             } else if expression.contains(';') {
-                self.draft.check(
+                self.draft.note_for_review(
                     location,
                     "the relay matches tags only if its -c option includes `;`; if so, replace `regex` \
                      with `regex+tags`",
@@ -255,46 +278,59 @@ impl<'s> Reader<'s> {
             }
 
             let source = if expression == "*" { "" } else { expression };
-            let Some(condition) = self.draft.condition(location, source, Dialect::Posix) else { continue };
-            let hash_as = match route.using {
-                Some(name) => self.rename(location, expression, name),
+            let Some(condition) = self.draft.translate_condition(location, source, RegexDialect::Posix)
+            else {
+                continue;
+            };
+            let hash_as = match route.route_using {
+                Some(name) => self.translate_rewrite(location, expression, name),
                 None => None,
             };
 
             let mut targets = Vec::new();
             if can_pass_validation {
                 for cluster in &route.clusters {
-                    targets.extend(self.targets(cluster, hash_as.clone()));
+                    targets.extend(self.translate_cluster(cluster, hash_as.clone()));
                 }
             }
             if let Some(tag_source) = hashed_tag_source
                 && targets.iter().any(|target| target.hashes_names())
             {
-                added_tags::note_hash(self.draft, location, tag_source);
+                added_tags::note_hashed_tag(self.draft, location, tag_source);
             }
 
-            self.relay.send(location, condition, targets, stops);
+            self.relay.add_send_step(location, condition, targets, stops);
         }
     }
 
-    fn targets(&mut self, cluster: &Cluster<'s>, hash_as: Option<String>) -> Vec<Rc<Target>> {
+    fn translate_cluster(
+        &mut self,
+        cluster: &CRelayCluster<'s>,
+        hash_as: Option<String>,
+    ) -> Vec<Rc<RelayTarget>> {
         self.targets
             .entry((cluster.name, hash_as))
-            .or_insert_with_key(|(_, hash_as)| cluster.targets(self.draft, self.host, hash_as.as_deref()))
+            .or_insert_with_key(|(_, hash_as)| {
+                cluster.build_targets(self.draft, self.host, hash_as.as_deref())
+            })
             .clone()
     }
 
     /// Whether any metric can pass this check of its value and timestamp. An agent has no equivalent, but accepts only
     /// numbers anyway.
-    fn validate(&mut self, location: &Place, source: &str) -> bool {
-        let Some(expression) = self.draft.expression(location, source, Dialect::Posix) else { return true };
+    fn translate_validation(&mut self, location: &ConfigLocation, source: &str) -> bool {
+        let Some(expression) = self.draft.translate_regex(location, source, RegexDialect::Posix) else {
+            return true;
+        };
         let Ok(regex) = Regex::new(&expression.text) else { return true };
 
-        let rejected_values: Vec<_> =
-            VALUES.into_iter().filter(|value| !regex.is_match(&format!("{value} 1789012345"))).collect();
+        let rejected_values: Vec<_> = SAMPLE_VALUES
+            .into_iter()
+            .filter(|value| !regex.is_match(&format!("{value} 1789012345")))
+            .collect();
         let lacks_outer_brackets = source.replace("[[:", "").contains("[:space:]");
-        if rejected_values == VALUES && lacks_outer_brackets {
-            self.draft.check(
+        if rejected_values == SAMPLE_VALUES && lacks_outer_brackets {
+            self.draft.note_for_review(
                 location,
                 "no metric passes this `validate`, so the route sends nothing; if that is unintended, use \
                  `[[:space:]]` and convert again",
@@ -303,12 +339,12 @@ impl<'s> Reader<'s> {
         }
 
         match rejected_values.first() {
-            None => self.draft.check(
+            None => self.draft.note_for_review(
                 location,
                 "`validate` is omitted because an agent only accepts numbers; it may accept more than the \
                  relay, such as exponents and tagged names",
             ),
-            Some(value) => self.draft.missing(
+            Some(value) => self.draft.note_untranslated(
                 location,
                 format!(
                     "this `validate` rejects values such as {value}, but an agent accepts any number; \
@@ -320,51 +356,60 @@ impl<'s> Reader<'s> {
     }
 
     /// Returns the keys of a rule that replaces the first match of `old`.
-    fn rename(&mut self, location: &Place, old: &str, new: &str) -> Option<String> {
+    fn translate_rewrite(&mut self, location: &ConfigLocation, old: &str, new: &str) -> Option<String> {
         let has_metacharacters = old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']);
         if has_metacharacters && !old.contains('(') {
-            self.draft.check(
+            self.draft.note_for_review(
                 location,
                 "without a capture group, the relay may replace a part of the name other than the match; \
                  compare the names in Graphite",
             );
         }
 
-        let expression = self.draft.longest(location, if old == "*" { "^" } else { old })?;
-        let template = replacement(new, &expression);
-        Some(format!("rename: {}, to: {}", quoted(&regex(&expression.text, false)), quoted(&template)))
+        let expression =
+            self.draft.translate_longest_match_regex(location, if old == "*" { "^" } else { old })?;
+        let template = translate_replacement(new, &expression);
+        Some(format!(
+            "rename: {}, to: {}",
+            quote_yaml(&format_regex_pattern(&expression.text, false)),
+            quote_yaml(&template)
+        ))
     }
 
-    fn figures(&mut self, location: &Place, route: &Route<'s>) {
-        self.draft.check(
+    fn translate_statistics(&mut self, location: &ConfigLocation, route: &CRelayRoute<'s>) {
+        self.draft.note_for_review(
             location,
             "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update \
              your dashboards",
         );
 
         let mut targets = Vec::new();
-        for cluster in route.clusters.iter().filter(|cluster| cluster.foreign_word().is_none()) {
-            targets.extend(self.targets(cluster, None));
+        for cluster in route.clusters.iter().filter(|cluster| cluster.unsupported_output().is_none()) {
+            targets.extend(self.translate_cluster(cluster, None));
         }
-        self.relay.figures = targets;
+        self.relay.self_metrics_targets = targets;
     }
 
     /// Places agents behind a relay that aggregates. The relay keeps all its statements, because any of them may feed
     /// an `aggregate` or process its output; only its clusters change. A line does not identify its cluster, so each
     /// cluster gets its own agent.
-    fn behind_aggregator(&mut self, location: &Place, actions: &[(&Place, Action<'s>)]) -> Vec<Relay> {
+    fn build_relays_behind_aggregator(
+        &mut self,
+        location: &ConfigLocation,
+        actions: &[(&ConfigLocation, CRelayAction<'s>)],
+    ) -> Vec<RelayModel> {
         let mut replaceable_clusters = Vec::new();
         for ClusterUse { cluster, hashes_other_name } in used_clusters(actions) {
-            if hashes_other_name || cluster.foreign_word().is_some() {
-                self.draft.check(
-                    cluster.at,
+            if hashes_other_name || cluster.unsupported_output().is_some() {
+                self.draft.note_for_review(
+                    cluster.location,
                     "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
                 );
             } else {
                 replaceable_clusters.push(cluster);
             }
         }
-        self.draft.missing(
+        self.draft.note_untranslated(
             location,
             "Packetboat does not aggregate, so the relay stays in front of the agent; change only the \
              clusters listed in the other notes",
@@ -373,7 +418,7 @@ impl<'s> Reader<'s> {
         // Translate all clusters first, so that no agent gets the port of a local destination.
         let mut cluster_targets = Vec::new();
         for cluster in replaceable_clusters {
-            let targets = self.targets(&cluster, None);
+            let targets = self.translate_cluster(&cluster, None);
             if !targets.is_empty() {
                 cluster_targets.push((cluster, targets));
             }
@@ -381,28 +426,33 @@ impl<'s> Reader<'s> {
 
         let mut relays = Vec::new();
         for (cluster, targets) in cluster_targets {
-            let (mut relay, address) = Relay::behind_aggregator(self.draft, cluster.at, "graphite");
-            self.draft.check(
-                cluster.at,
+            let (mut relay, address) =
+                RelayModel::new_behind_aggregator(self.draft, cluster.location, "graphite");
+            self.draft.note_for_review(
+                cluster.location,
                 format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
-            relay.send(cluster.at, Condition::default(), targets, true);
-            relays.push(Relay { instance: cluster.name.to_owned(), ..relay });
+            relay.add_send_step(cluster.location, NameCondition::default(), targets, true);
+            relays.push(RelayModel { instance: cluster.name.to_owned(), ..relay });
         }
         relays
     }
 
-    fn listeners(&mut self, file_start: &Place, statements: &[(&Place, &[&str])]) {
+    fn translate_listeners(
+        &mut self,
+        file_start: &ConfigLocation,
+        statements: &[(&ConfigLocation, &[&str])],
+    ) {
         for (location, words) in statements {
             for clause in words.split(|word| *word == "type") {
-                self.listen(location, clause);
+                self.translate_listen_clause(location, clause);
             }
         }
 
         if statements.is_empty() {
-            let port = self.draft.free_port(GRAPHITE_PORT).to_string();
-            self.listen(file_start, &[&port, "proto", "tcp", &port, "proto", "udp"]);
-            self.draft.check(
+            let port = self.draft.reserve_free_port(GRAPHITE_PORT).to_string();
+            self.translate_listen_clause(file_start, &[&port, "proto", "tcp", &port, "proto", "udp"]);
+            self.draft.note_for_review(
                 file_start,
                 format!(
                     "there is no `listen`, so the agent listens on port {port}; check this against the \
@@ -414,11 +464,11 @@ impl<'s> Reader<'s> {
         self.relay.note_ipv6(self.draft);
     }
 
-    fn listen(&mut self, location: &Place, words: &[&str]) {
+    fn translate_listen_clause(&mut self, location: &ConfigLocation, words: &[&str]) {
         let Self { draft, relay, .. } = self;
         if let Some(word) = words.iter().find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
         {
-            draft.missing(
+            draft.note_untranslated(
                 location,
                 format!(
                     "agents do not accept `{word}`; replace the sending relays with agents, which also \
@@ -432,7 +482,7 @@ impl<'s> Reader<'s> {
         let first_new_listener = relay.listeners.len();
         for window in words.windows(3) {
             let &[address, "proto", protocol] = window else { continue };
-            let (host, port) = match split_destination(bare(address)) {
+            let (host, port) = match split_destination(unquote(address)) {
                 (port, "", _) if port.parse::<u16>().is_ok() => ("", port),
                 (host, "", _) => (host, "2003"),
                 (host, port, _) => (host, port),
@@ -440,68 +490,81 @@ impl<'s> Reader<'s> {
 
             match (protocol, &tls) {
                 ("unix", None) => {
-                    relay.listeners.push(Listener::new(location, "unix", absolute_path(address)))
+                    relay.listeners.push(RelayListener::new(location, "unix", absolute_path(address)))
                 }
-                ("unix", Some(_)) => draft.missing(
+                ("unix", Some(_)) => draft.note_untranslated(
                     location,
                     "agents do not support TLS on a Unix socket; add `listen.unix` for plaintext",
                 ),
-                ("udp", _) => relay.listen(draft, location, "udp", host, port),
-                (_, None) => relay.listen(draft, location, "graphite", host, port),
-                (_, Some(_)) => relay.listen(draft, location, "graphite+tls", host, port),
+                ("udp", _) => relay.add_listener(draft, location, "udp", host, port),
+                (_, None) => relay.add_listener(draft, location, "graphite", host, port),
+                (_, Some(_)) => relay.add_listener(draft, location, "graphite+tls", host, port),
             }
         }
 
         for listener in &mut relay.listeners[first_new_listener..] {
-            listener.tls.clone_from(&tls);
+            listener.tls_keys.clone_from(&tls);
         }
     }
 }
 
 /// A cluster that a route sends to.
 struct ClusterUse<'s> {
-    cluster: Cluster<'s>,
+    cluster: CRelayCluster<'s>,
     /// Whether the cluster is a ring that a route selects with `route using`.
     hashes_other_name: bool,
 }
 
 /// Returns each cluster that `actions` send to, sorted by location.
-fn used_clusters<'s>(actions: &[(&Place, Action<'s>)]) -> Vec<ClusterUse<'s>> {
+fn used_clusters<'s>(actions: &[(&ConfigLocation, CRelayAction<'s>)]) -> Vec<ClusterUse<'s>> {
     let mut uses = Vec::new();
     for (_, action) in actions {
-        let (Action::Match(route) | Action::Aggregate(route)) = action else { continue };
+        let (CRelayAction::Match(route) | CRelayAction::Aggregate(route)) = action else { continue };
         for &cluster in &route.clusters {
-            uses.push(ClusterUse { cluster, hashes_other_name: route.using.is_some() && cluster.is_ring() });
+            uses.push(ClusterUse {
+                cluster,
+                hashes_other_name: route.route_using.is_some() && cluster.is_ring(),
+            });
         }
     }
 
     // A use that hashes another name sorts first, so that it survives deduplication.
-    uses.sort_by_key(|usage| (usage.cluster.at, usage.cluster.name, !usage.hashes_other_name));
+    uses.sort_by_key(|usage| (usage.cluster.location, usage.cluster.name, !usage.hashes_other_name));
     uses.dedup_by_key(|usage| usage.cluster.name);
     uses
 }
 
 /// Returns the `tls` keys for the `words` of a listener, or `None` if it does not use TLS.
-fn translate_tls_settings(draft: &mut Draft, location: &Place, words: &[&str]) -> Option<String> {
+fn translate_tls_settings(
+    draft: &mut ConversionDraft,
+    location: &ConfigLocation,
+    words: &[&str],
+) -> Option<String> {
     let keyword_index = words.iter().position(|&word| matches!(word, "ssl" | "mtls"))?;
-    let file = quoted(&absolute_path(words.get(keyword_index + 1)?));
-    draft.check(location, format!("the agent accepts TLS 1.2 and 1.3; give its user read access to {file}"));
+    let file = quote_yaml(&absolute_path(words.get(keyword_index + 1)?));
+    draft.note_for_review(
+        location,
+        format!("the agent accepts TLS 1.2 and 1.3; give its user read access to {file}"),
+    );
 
     let mut keys = format!("cert: {file}, key: {file}");
     if words[keyword_index] == "mtls" {
-        draft.check(location, format!("copy the CA certificates from the relay's -C option to {CLIENT_CA}"));
-        keys += &format!(", client_ca: {CLIENT_CA}");
+        draft.note_for_review(
+            location,
+            format!("copy the CA certificates from the relay's -C option to {CLIENT_CA_PATH}"),
+        );
+        keys += &format!(", client_ca: {CLIENT_CA_PATH}");
     }
     Some(keys)
 }
 
 fn absolute_path(word: &str) -> String {
-    path::absolute(bare(word)).unwrap_or_default().display().to_string()
+    path::absolute(unquote(word)).unwrap_or_default().display().to_string()
 }
 
 /// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` interprets them. A backreference that
 /// directly follows another inherits its modifiers and cannot have its own. An unknown group expands to nothing.
-fn replacement(text: &str, expression: &Expression) -> String {
+fn translate_replacement(text: &str, expression: &TranslatedRegex) -> String {
     let mut template = String::new();
     let mut open_reference: Option<Backreference> = None;
 
@@ -570,9 +633,9 @@ impl Backreference {
     }
 
     /// Appends the backreference in topology syntax, if `expression` has its group.
-    fn write_to(&self, template: &mut String, expression: &Expression) {
+    fn write_to(&self, template: &mut String, expression: &TranslatedRegex) {
         let group = self.group.unwrap_or(0);
-        if group > 0 && expression.group(&group.to_string()).is_some() {
+        if group > 0 && expression.group_index(&group.to_string()).is_some() {
             *template += &format!("${{{group}{}{}}}", self.case_modifier, self.dots_modifier);
         }
     }

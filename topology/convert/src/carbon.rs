@@ -8,77 +8,79 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use topology::model::is_loopback;
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use super::condition::{Condition, without};
-use super::expression::Dialect;
-use super::relay::{Program, Relay};
-use super::target::{Target, address, split_destination};
-use super::{Draft, Host, Place, quoted};
-use sections::{IniSetting, Section, instances, sections};
+use super::condition::{NameCondition, subtract_condition};
+use super::expression::RegexDialect;
+use super::relay::{InstalledRelay, RelayModel};
+use super::target::{RelayTarget, shard_address, split_destination};
+use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
+use sections::{IniSection, IniSetting, daemon_instances, parse_ini_sections};
 
 /// The plaintext port of the relay in the stock carbon.conf.
 const STOCK_RELAY_PORT: u16 = 2013;
 /// A daemon without a plaintext port is advised to open one this far above its pickle port.
 const SUGGESTED_PORT_OFFSET: u16 = 10_000;
 
-struct Reader<'a> {
-    draft: &'a mut Draft,
-    host: &'a dyn Host,
+struct CarbonConfigReader<'a> {
+    draft: &'a mut ConversionDraft,
+    host: &'a dyn RelayHost,
     /// The file given on the command line.
     file: &'a Path,
     /// Whether `file` contains relay rules. Otherwise it is carbon.conf.
-    names_rules: bool,
+    is_rules_file: bool,
     /// All daemons in carbon.conf. Empty if that file is missing.
-    daemons: Vec<Section>,
+    daemons: Vec<IniSection>,
 }
 
 /// Parses `text`, which is carbon.conf or a rules file. Returns the relays that agents can replace.
-pub(super) fn read(
-    draft: &mut Draft,
+pub(super) fn read_config(
+    draft: &mut ConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn Host,
-) -> Result<Vec<Relay>, String> {
-    let file_sections = sections(file, text)?;
+    host: &dyn RelayHost,
+) -> Result<Vec<RelayModel>, String> {
+    let file_sections = parse_ini_sections(file, text)?;
     let is_rules_file = file_sections
         .iter()
         .any(|section| section.get("PATTERN").is_some() || section.get("DEFAULT").is_some());
-    let mut reader = Reader { draft, host, file, names_rules: is_rules_file, daemons: Vec::new() };
+    let mut reader = CarbonConfigReader { draft, host, file, is_rules_file, daemons: Vec::new() };
     let settings = if is_rules_file {
-        reader.sections(&file.with_file_name("carbon.conf"))?.unwrap_or_default()
+        reader.read_sections(&file.with_file_name("carbon.conf"))?.unwrap_or_default()
     } else {
         file_sections
     };
 
     for program in ["cache", "aggregator-cache", "relay", "aggregator"] {
-        reader.daemons.extend(instances(&settings, program));
+        reader.daemons.extend(daemon_instances(&settings, program));
     }
     reader.reserve_daemon_ports();
 
-    let all_relays = instances(&settings, "relay");
+    let all_relays = daemon_instances(&settings, "relay");
     if all_relays.is_empty() && is_rules_file {
-        return Ok(vec![reader.rules_alone()?]);
+        return Ok(vec![reader.translate_standalone_rules()?]);
     }
 
     // The stock carbon.conf has both [relay] and [aggregator], so only their rule files show which are in use.
-    let mut aggregators = instances(&settings, "aggregator");
+    let mut aggregators = daemon_instances(&settings, "aggregator");
     if !all_relays.is_empty() {
-        aggregators
-            .retain(|aggregator| reader.aggregates(aggregator) || reader.has_rewrite_rules(aggregator));
+        aggregators.retain(|aggregator| {
+            reader.has_aggregation_rules(aggregator) || reader.has_rewrite_rules(aggregator)
+        });
     }
     let mut replaced_relays = all_relays.clone();
     if !aggregators.is_empty() {
-        replaced_relays.retain(|relay| !reader.stays_for(relay, &aggregators));
+        replaced_relays.retain(|relay| !reader.note_if_left_unconverted(relay, &aggregators));
     }
 
     // An aggregator that writes to a replaced relay already has an agent behind it.
-    aggregators.retain(|aggregator| !replaced_relays.iter().any(|relay| feeds(aggregator, relay)));
+    aggregators
+        .retain(|aggregator| !replaced_relays.iter().any(|relay| sends_to_local_daemon(aggregator, relay)));
     let replaces_all_relays = !all_relays.is_empty() && replaced_relays.len() == all_relays.len();
     if replaces_all_relays {
         for aggregator in aggregators.drain(..) {
-            reader.draft.check(
-                &aggregator.at,
+            reader.draft.note_for_review(
+                &aggregator.location,
                 "this aggregator does not write to the relay, so it is left unchanged",
             );
         }
@@ -87,17 +89,17 @@ pub(super) fn read(
     let mut relays = Vec::new();
     let is_only_relay = all_relays.len() == 1;
     for section in &replaced_relays {
-        relays.push(reader.relay(section, is_only_relay)?);
+        relays.push(reader.translate_relay(section, is_only_relay)?);
     }
     for group in aggregators.chunk_by(|one, other| one.get("DESTINATIONS") == other.get("DESTINATIONS")) {
-        relays.push(reader.behind_aggregators(group));
+        relays.push(reader.build_relay_behind_aggregators(group));
     }
     Ok(relays)
 }
 
 /// Whether one carbon daemon sends to another on the same host.
-fn feeds(sender: &Section, receiver: &Section) -> bool {
-    let (receiver_port, _) = receiver.port(if writes_lines(sender) { "LINE" } else { "PICKLE" });
+fn sends_to_local_daemon(sender: &IniSection, receiver: &IniSection) -> bool {
+    let (receiver_port, _) = receiver.receiver_port(if sends_plaintext(sender) { "LINE" } else { "PICKLE" });
     let (destinations, _) = sender.destinations();
 
     destinations
@@ -106,97 +108,99 @@ fn feeds(sender: &Section, receiver: &Section) -> bool {
         .any(|(host, port, _)| is_loopback(host) && port == receiver_port)
 }
 
-fn writes_lines(settings: &Section) -> bool {
+fn sends_plaintext(settings: &IniSection) -> bool {
     settings.value_or("DESTINATION_PROTOCOL", "pickle") == "line"
 }
 
-fn instance(settings: &Section) -> &str {
+fn instance_name(settings: &IniSection) -> &str {
     settings.name.split_once(':').map_or("a", |(_, instance)| instance)
 }
 
 /// Returns the conditions for the names that a whitelist drops. Returns `None` if an entry was not translated, or if
 /// `drop` rules cannot express the result.
-fn invert_whitelist(entries: Vec<Option<(Place, Condition)>>) -> Option<Vec<Condition>> {
+fn invert_whitelist(entries: Vec<Option<(ConfigLocation, NameCondition)>>) -> Option<Vec<NameCondition>> {
     let mut simple_patterns = Vec::new();
     let mut complex_conditions = Vec::new();
     for entry in entries {
         let (_, condition) = entry?;
-        if condition.is_simple() {
-            simple_patterns.extend(condition.all);
+        if condition.is_single_pattern() {
+            simple_patterns.extend(condition.required);
         } else {
             complex_conditions.push(condition);
         }
     }
 
-    let mut complement = vec![Condition { all: Vec::new(), none: simple_patterns }];
+    let mut complement = vec![NameCondition { required: Vec::new(), excluded: simple_patterns }];
     for condition in &complex_conditions {
-        complement = without(complement, condition)?;
+        complement = subtract_condition(complement, condition)?;
     }
 
     // A step that stops can require at most one pattern.
-    if complement.iter().any(|condition| condition.all.len() > 1) {
+    if complement.iter().any(|condition| condition.required.len() > 1) {
         return None;
     }
     Some(complement)
 }
 
-impl Reader<'_> {
+impl CarbonConfigReader<'_> {
     fn reserve_daemon_ports(&mut self) {
         for daemon in &self.daemons {
             for kind in ["LINE", "PICKLE"] {
-                let (port, _) = daemon.port(kind);
+                let (port, _) = daemon.receiver_port(kind);
                 if let Ok(port) = port.parse() {
-                    self.draft.taken_ports.push(port);
+                    self.draft.used_ports.push(port);
                 }
             }
         }
     }
 
-    fn text(&self, file: &Path) -> Result<Option<String>, String> {
-        match self.host.read(file) {
+    fn read_optional_file(&self, file: &Path) -> Result<Option<String>, String> {
+        match self.host.read_file(file) {
             Ok(text) => Ok(Some(text)),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(format!("cannot read {}: {cause}", file.display())),
         }
     }
 
-    fn sections(&self, file: &Path) -> Result<Option<Vec<Section>>, String> {
-        self.text(file)?.map(|text| sections(file, &text)).transpose()
+    fn read_sections(&self, file: &Path) -> Result<Option<Vec<IniSection>>, String> {
+        self.read_optional_file(file)?.map(|text| parse_ini_sections(file, &text)).transpose()
     }
 
     /// Whether the file `name` contains more than comments and section headers. An unreadable file is assumed to.
-    fn has_entries(&self, name: &str) -> bool {
+    fn file_has_entries(&self, name: &str) -> bool {
         let is_entry = |line: &str| line.contains('=') && !line.trim_start().starts_with('#');
-        match self.text(&self.file.with_file_name(name)) {
+        match self.read_optional_file(&self.file.with_file_name(name)) {
             Ok(Some(text)) => text.lines().any(is_entry),
             Ok(None) => false,
             Err(_) => true,
         }
     }
 
-    fn aggregates(&self, settings: &Section) -> bool {
-        self.has_entries(settings.value_or("AGGREGATION_RULES", "aggregation-rules.conf"))
+    fn has_aggregation_rules(&self, settings: &IniSection) -> bool {
+        self.file_has_entries(settings.value_or("AGGREGATION_RULES", "aggregation-rules.conf"))
     }
 
-    fn has_rewrite_rules(&self, settings: &Section) -> bool {
-        self.has_entries(settings.value_or("REWRITE_RULES", "rewrite-rules.conf"))
+    fn has_rewrite_rules(&self, settings: &IniSection) -> bool {
+        self.file_has_entries(settings.value_or("REWRITE_RULES", "rewrite-rules.conf"))
     }
 
     /// Whether `relay` is left unconverted, because it sends to one of the `aggregators` or cannot run.
-    fn stays_for(&mut self, relay: &Section, aggregators: &[Section]) -> bool {
+    fn note_if_left_unconverted(&mut self, relay: &IniSection, aggregators: &[IniSection]) -> bool {
         let method = relay.value_or("RELAY_METHOD", "rules");
         let rules_file = relay.value_or("RELAY_RULES", "relay-rules.conf");
-        if method == "rules" && !self.names_rules && !self.has_entries(rules_file) {
-            self.draft
-                .check(&relay.at, "this relay has no rules file and cannot run, so it is not converted");
+        if method == "rules" && !self.is_rules_file && !self.file_has_entries(rules_file) {
+            self.draft.note_for_review(
+                &relay.location,
+                "this relay has no rules file and cannot run, so it is not converted",
+            );
             return true;
         }
 
-        let sends_to_aggregator =
-            method.contains("aggregated") || aggregators.iter().any(|aggregator| feeds(relay, aggregator));
+        let sends_to_aggregator = method.contains("aggregated")
+            || aggregators.iter().any(|aggregator| sends_to_local_daemon(relay, aggregator));
         if sends_to_aggregator {
-            self.draft.check(
-                &relay.at,
+            self.draft.note_for_review(
+                &relay.location,
                 "this relay sends to an aggregator, where a backlog would distort the aggregates; leave it \
                  unchanged",
             );
@@ -205,39 +209,40 @@ impl Reader<'_> {
     }
 
     /// Places an agent behind aggregators that share their destinations. Aggregators always use consistent hashing.
-    fn behind_aggregators(&mut self, group: &[Section]) -> Relay {
+    fn build_relay_behind_aggregators(&mut self, group: &[IniSection]) -> RelayModel {
         let first = &group[0];
-        let targets = self.ring(first);
-        let key = if writes_lines(first) { "graphite" } else { "pickle" };
-        let (mut relay, address) = Relay::behind_aggregator(self.draft, &first.at, key);
+        let targets = self.translate_ring(first);
+        let key = if sends_plaintext(first) { "graphite" } else { "pickle" };
+        let (mut relay, address) = RelayModel::new_behind_aggregator(self.draft, &first.location, key);
 
-        for Section { at: location, name, .. } in group {
-            self.draft.missing(
+        for IniSection { location, name, .. } in group {
+            self.draft.note_untranslated(
                 location,
                 format!(
                     "Packetboat does not aggregate, so the aggregator stays in front of the agent; in \
                      [{}], set `DESTINATIONS = {address}` and `REPLICATION_FACTOR = 1`",
-                    plain(name)
+                    escape_for_message(name)
                 ),
             );
         }
 
-        relay.send(&first.at, Condition::default(), targets, true);
-        Relay { instance: first.name.clone(), ..relay }
+        relay.add_send_step(&first.location, NameCondition::default(), targets, true);
+        RelayModel { instance: first.name.clone(), ..relay }
     }
 
     /// Translates a rules file that has no carbon.conf with a relay next to it.
-    fn rules_alone(&mut self) -> Result<Relay, String> {
-        let mut relay = Relay::default();
-        let location = Place::new(self.file, 1);
-        let empty_settings = Section { name: String::new(), at: location.clone(), keys: Vec::new() };
-        self.rules(&mut relay, &empty_settings, self.file)?;
+    fn translate_standalone_rules(&mut self) -> Result<RelayModel, String> {
+        let mut relay = RelayModel::default();
+        let location = ConfigLocation::new(self.file, 1);
+        let empty_settings =
+            IniSection { name: String::new(), location: location.clone(), settings: Vec::new() };
+        self.translate_rules(&mut relay, &empty_settings, self.file)?;
 
-        let plaintext_port = self.draft.free_port(STOCK_RELAY_PORT);
-        let pickle_port = self.draft.free_port(plaintext_port + 1);
-        relay.listen(self.draft, &location, "graphite", "", &plaintext_port.to_string());
-        relay.listen(self.draft, &location, "pickle", "", &pickle_port.to_string());
-        self.draft.check(
+        let plaintext_port = self.draft.reserve_free_port(STOCK_RELAY_PORT);
+        let pickle_port = self.draft.reserve_free_port(plaintext_port + 1);
+        relay.add_listener(self.draft, &location, "graphite", "", &plaintext_port.to_string());
+        relay.add_listener(self.draft, &location, "pickle", "", &pickle_port.to_string());
+        self.draft.note_for_review(
             &location,
             format!(
                 "there is no carbon.conf with [relay] next to this file, so the agent listens on ports \
@@ -247,58 +252,70 @@ impl Reader<'_> {
         Ok(relay)
     }
 
-    fn relay(&mut self, settings: &Section, is_only_relay: bool) -> Result<Relay, String> {
-        let rules_file = self.rules_file(settings, is_only_relay);
-        let instance = instance(settings).to_owned();
+    fn translate_relay(&mut self, settings: &IniSection, is_only_relay: bool) -> Result<RelayModel, String> {
+        let rules_file = self.choose_rules_file(settings, is_only_relay);
+        let instance = instance_name(settings).to_owned();
         let file =
-            if self.names_rules { self.file.with_file_name("carbon.conf") } else { self.file.to_owned() };
-        let program = Some(Program::Carbon { file, instance: instance.clone(), rules: rules_file.clone() });
-        let mut relay = Relay { instance, program, ..Relay::default() };
+            if self.is_rules_file { self.file.with_file_name("carbon.conf") } else { self.file.to_owned() };
+        let program =
+            Some(InstalledRelay::Carbon { file, instance: instance.clone(), rules_file: rules_file.clone() });
+        let mut relay = RelayModel { instance, program, ..RelayModel::default() };
 
         let mut receivers = vec![("graphite", "LINE"), ("pickle", "PICKLE")];
         if settings.is_enabled("ENABLE_UDP_LISTENER") {
             receivers.push(("udp", "UDP"));
         }
         for (key, kind) in receivers {
-            let (port, location) = settings.port(kind);
+            let (port, location) = settings.receiver_port(kind);
             let interface = settings.value_or(&format!("{kind}_RECEIVER_INTERFACE"), "");
-            relay.listen(self.draft, location, key, interface, port);
+            relay.add_listener(self.draft, location, key, interface, port);
         }
 
-        self.other_keys(settings);
+        self.note_unsupported_settings(settings);
         if settings.is_enabled("USE_WHITELIST") {
-            self.lists(&mut relay)?;
+            self.translate_filter_lists(&mut relay)?;
         }
         if settings.is_enabled("TAG_RELAY_NORMALIZED") {
-            relay.change(self.draft, &settings.at, "sort_tags: \"**\"".to_owned());
+            relay.add_rename_step(self.draft, &settings.location, "sort_tags: \"**\"".to_owned());
         }
 
-        match settings.or("RELAY_METHOD", "rules") {
-            ("rules" | "relay-rules", _) => self.rules(&mut relay, settings, &rules_file)?,
-            ("constant", _) => {
-                relay.send(&settings.at, Condition::default(), self.targets(settings, settings), true)
-            }
-            ("consistent-hashing", _) => {
-                relay.send(&settings.at, Condition::default(), self.ring(settings), true)
-            }
-            ("aggregated-consistent-hashing", location) if !self.aggregates(settings) => {
-                self.draft.check(
+        match settings.get_or("RELAY_METHOD", "rules") {
+            ("rules" | "relay-rules", _) => self.translate_rules(&mut relay, settings, &rules_file)?,
+            ("constant", _) => relay.add_send_step(
+                &settings.location,
+                NameCondition::default(),
+                self.translate_rule_destinations(settings, settings),
+                true,
+            ),
+            ("consistent-hashing", _) => relay.add_send_step(
+                &settings.location,
+                NameCondition::default(),
+                self.translate_ring(settings),
+                true,
+            ),
+            ("aggregated-consistent-hashing", location) if !self.has_aggregation_rules(settings) => {
+                self.draft.note_for_review(
                     location,
                     "there are no aggregation rules next to this file, so the ring hashes names unchanged; \
                      make sure that the relay has none",
                 );
-                relay.send(&settings.at, Condition::default(), self.ring(settings), true);
+                relay.add_send_step(
+                    &settings.location,
+                    NameCondition::default(),
+                    self.translate_ring(settings),
+                    true,
+                );
             }
-            (method, location) if method.contains("aggregated") => self.draft.missing(
+            (method, location) if method.contains("aggregated") => self.draft.note_untranslated(
                 location,
                 "this relay sends to aggregators, where a backlog would distort the aggregates; keep it, \
                  and convert the aggregators' carbon.conf",
             ),
-            (method, location) => self.draft.missing(
+            (method, location) => self.draft.note_untranslated(
                 location,
                 format!(
                     "Packetboat does not support `{}`; keep the relay, and put an agent in front of it",
-                    plain(method)
+                    escape_for_message(method)
                 ),
             ),
         }
@@ -307,26 +324,29 @@ impl Reader<'_> {
 
     /// Returns the relay's rules file. A file given on the command line wins, unless several relays configure their
     /// own.
-    fn rules_file(&mut self, settings: &Section, is_only_relay: bool) -> PathBuf {
+    fn choose_rules_file(&mut self, settings: &IniSection, is_only_relay: bool) -> PathBuf {
         match settings.get("RELAY_RULES") {
-            Some((name, location)) if self.names_rules && is_only_relay => {
+            Some((name, location)) if self.is_rules_file && is_only_relay => {
                 if !self.file.ends_with(name) {
-                    self.draft.check(
+                    self.draft.note_for_review(
                         location,
-                        format!("the relay reads {}, not this rules file; compare the two", plain(name)),
+                        format!(
+                            "the relay reads {}, not this rules file; compare the two",
+                            escape_for_message(name)
+                        ),
                     );
                 }
                 self.file.to_owned()
             }
             Some((name, _)) => self.file.with_file_name(name),
-            None if self.names_rules => self.file.to_owned(),
+            None if self.is_rules_file => self.file.to_owned(),
             None => self.file.with_file_name("relay-rules.conf"),
         }
     }
 
-    fn other_keys(&mut self, settings: &Section) {
-        for IniSetting { key, .. } in &settings.keys {
-            let (value, location) = settings.or(key, "");
+    fn note_unsupported_settings(&mut self, settings: &IniSection) {
+        for IniSetting { key, .. } in &settings.settings {
+            let (value, location) = settings.get_or(key, "");
             let (is_untranslated, fix) = match (key.as_str(), value.to_lowercase().as_str()) {
                 (_, "" | "false" | "no" | "off" | "0" | "none")
                 | ("DESTINATION_PROTOCOL", "line" | "pickle") => continue,
@@ -346,28 +366,31 @@ impl Reader<'_> {
 
             let message = format!("Packetboat does not support this {key} setting; {fix}");
             if is_untranslated {
-                self.draft.missing(location, message);
+                self.draft.note_untranslated(location, message);
             } else {
-                self.draft.check(location, message);
+                self.draft.note_for_review(location, message);
             }
         }
     }
 
     /// Parses a whitelist or blacklist. `None` represents a line that could not be translated.
-    fn list(&mut self, file: &Path) -> Result<Vec<Option<(Place, Condition)>>, String> {
-        let text = self.text(file)?.unwrap_or_default();
+    fn read_filter_list(
+        &mut self,
+        file: &Path,
+    ) -> Result<Vec<Option<(ConfigLocation, NameCondition)>>, String> {
+        let text = self.read_optional_file(file)?.unwrap_or_default();
 
         let mut entries = Vec::new();
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
-            let location = Place::new(file, number);
+            let location = ConfigLocation::new(file, number);
             match line.trim() {
                 "" => {}
-                line if line.starts_with(['*', '+', '?']) => self.draft.check(
+                line if line.starts_with(['*', '+', '?']) => self.draft.note_for_review(
                     &location,
                     "carbon skips this line because it is not a valid regex, and the topology omits it",
                 ),
                 line => {
-                    let condition = self.draft.condition(&location, line, Dialect::Python);
+                    let condition = self.draft.translate_condition(&location, line, RegexDialect::Python);
                     entries.push(condition.map(|condition| (location, condition)));
                 }
             }
@@ -376,27 +399,27 @@ impl Reader<'_> {
     }
 
     /// Translates the blacklist and the whitelist. An empty whitelist lets all names pass.
-    fn lists(&mut self, relay: &mut Relay) -> Result<(), String> {
-        let blacklist = self.list(&self.file.with_file_name("blacklist.conf"))?;
+    fn translate_filter_lists(&mut self, relay: &mut RelayModel) -> Result<(), String> {
+        let blacklist = self.read_filter_list(&self.file.with_file_name("blacklist.conf"))?;
         for entry in blacklist {
             let Some((location, condition)) = entry else { continue };
-            relay.drop(&location, condition);
+            relay.add_drop_step(&location, condition);
         }
 
         let whitelist_file = self.file.with_file_name("whitelist.conf");
-        let whitelist = self.list(&whitelist_file)?;
+        let whitelist = self.read_filter_list(&whitelist_file)?;
         if whitelist.is_empty() {
             return Ok(());
         }
 
-        let location = Place::new(&whitelist_file, 1);
+        let location = ConfigLocation::new(&whitelist_file, 1);
         match invert_whitelist(whitelist) {
             Some(conditions) => {
                 for condition in conditions {
-                    relay.drop(&location, condition);
+                    relay.add_drop_step(&location, condition);
                 }
             }
-            None => self.draft.misrouted(
+            None => self.draft.note_routing_difference(
                 &location,
                 "the list cannot be fully translated and a partial list would drop too much, so all names \
                  pass; rewrite it as `keep` rules",
@@ -406,15 +429,21 @@ impl Reader<'_> {
     }
 
     /// Returns the destination with its plaintext port, using the daemons in carbon.conf to map a pickle port to it.
-    fn shard(&mut self, settings: &Section, location: &Place, destination: &str) -> String {
-        if writes_lines(settings) {
+    fn translate_destination(
+        &mut self,
+        settings: &IniSection,
+        location: &ConfigLocation,
+        destination: &str,
+    ) -> String {
+        if sends_plaintext(settings) {
             return destination.to_owned();
         }
 
         let (_, port, _) = split_destination(destination);
-        let is_receiver = |daemon: &&Section| daemon.name != settings.name && daemon.port("PICKLE").0 == port;
+        let is_receiver =
+            |daemon: &&IniSection| daemon.name != settings.name && daemon.receiver_port("PICKLE").0 == port;
         let Some(receiver) = self.daemons.iter().find(is_receiver) else {
-            return self.draft.line_port(location, destination, None);
+            return self.draft.replace_pickle_port(location, destination, None);
         };
 
         let mut known_port = receiver.value_or("LINE_RECEIVER_PORT", "").parse().ok();
@@ -423,32 +452,32 @@ impl Reader<'_> {
             let suggested_port = pickle_port.wrapping_add(SUGGESTED_PORT_OFFSET);
             known_port = Some(suggested_port);
 
-            let (_, port_location) = receiver.port("LINE");
-            self.draft.missing(
+            let (_, port_location) = receiver.receiver_port("LINE");
+            self.draft.note_untranslated(
                 port_location,
                 format!(
                     "[{}] only accepts pickle, but Packetboat sends plaintext; set `LINE_RECEIVER_PORT = \
                      {suggested_port}` there on each host, and restart it",
-                    plain(&receiver.name)
+                    escape_for_message(&receiver.name)
                 ),
             );
         }
-        self.draft.line_port(location, destination, known_port)
+        self.draft.replace_pickle_port(location, destination, known_port)
     }
 
-    fn ring(&mut self, settings: &Section) -> Vec<Rc<Target>> {
+    fn translate_ring(&mut self, settings: &IniSection) -> Vec<Rc<RelayTarget>> {
         let (destinations, location) = settings.destinations();
         let mut shards = Vec::new();
         for destination in destinations {
-            shards.push(self.shard(settings, location, destination));
+            shards.push(self.translate_destination(settings, location, destination));
         }
 
         // Instances at the same address are one server, which needs no ring.
-        if shards.len() > 1 && shards.iter().all(|shard| address(shard) == address(&shards[0])) {
-            return self.draft.graphite(location, "graphite", &shards[0], 1).into_iter().collect();
+        if shards.len() > 1 && shards.iter().all(|shard| shard_address(shard) == shard_address(&shards[0])) {
+            return self.draft.add_graphite_target(location, "graphite", &shards[0], 1).into_iter().collect();
         }
 
-        let is_diverse = settings.flag("DIVERSE_REPLICAS").unwrap_or(true);
+        let is_diverse = settings.get_bool("DIVERSE_REPLICAS").unwrap_or(true);
         let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).0).collect();
         // carbon uses fewer replicas if there are too few destinations.
         let max_replicas =
@@ -464,7 +493,7 @@ impl Reader<'_> {
             } else {
                 String::new()
             };
-            self.draft.check(
+            self.draft.note_for_review(
                 location,
                 format!(
                     "carbon 0.9 assigns some names to different shards than this ring; if it wrote the \
@@ -475,56 +504,72 @@ impl Reader<'_> {
 
         let keys = format!(
             "hash: {}, replicas: {replicas}, diverse_replicas: {is_diverse}",
-            quoted(hash.unwrap_or("carbon_ch"))
+            quote_yaml(hash.unwrap_or("carbon_ch"))
         );
-        self.draft.ring(location, "graphite", &shards, &keys).into_iter().collect()
+        self.draft.add_ring_target(location, "graphite", &shards, &keys).into_iter().collect()
     }
 
     /// Translates relay-rules.conf. The default rule applies last, regardless of its position in the file.
-    fn rules(&mut self, relay: &mut Relay, settings: &Section, file: &Path) -> Result<(), String> {
-        let (_, location) = settings.or("RELAY_METHOD", "");
-        let Some(rules) = self.sections(file)? else {
+    fn translate_rules(
+        &mut self,
+        relay: &mut RelayModel,
+        settings: &IniSection,
+        file: &Path,
+    ) -> Result<(), String> {
+        let (_, location) = settings.get_or("RELAY_METHOD", "");
+        let Some(rules) = self.read_sections(file)? else {
             return Err(format!("{location}: the relay routes by rules, but {} is missing", file.display()));
         };
 
         let Some(default_rule) = rules.iter().find(|rule| rule.is_enabled("DEFAULT")) else {
             return Err(format!(
                 "{}: no rule has `default = true`, which carbon requires",
-                Place::new(file, 1)
+                ConfigLocation::new(file, 1)
             ));
         };
 
         for rule in rules.iter().filter(|rule| rule.get("PATTERN").is_some()).chain([default_rule]) {
-            if relay.has_ended() {
+            if relay.ends_with_catch_all() {
                 break;
             }
 
-            let (expression, location) = rule.or("PATTERN", "");
-            if let Some(condition) = self.draft.condition(location, expression, Dialect::PythonAnyCase) {
-                let targets = self.targets(settings, rule);
+            let (expression, location) = rule.get_or("PATTERN", "");
+            if let Some(condition) =
+                self.draft.translate_condition(location, expression, RegexDialect::PythonIgnoreCase)
+            {
+                let targets = self.translate_rule_destinations(settings, rule);
                 let stops = !rule.is_enabled("CONTINUE");
-                relay.send(location, condition, targets, stops);
+                relay.add_send_step(location, condition, targets, stops);
             }
         }
         Ok(())
     }
 
-    fn targets(&mut self, settings: &Section, rule: &Section) -> Vec<Rc<Target>> {
+    fn translate_rule_destinations(
+        &mut self,
+        settings: &IniSection,
+        rule: &IniSection,
+    ) -> Vec<Rc<RelayTarget>> {
         let (destinations, location) = rule.destinations();
         let (relay_destinations, _) = settings.destinations();
 
         let mut targets = Vec::new();
         for destination in &destinations {
             if relay_destinations.is_empty() || relay_destinations.contains(destination) {
-                let shard = self.shard(settings, location, destination);
-                targets.extend(self.draft.graphite(location, &rule.name, &shard, destinations.len()));
+                let shard = self.translate_destination(settings, location, destination);
+                targets.extend(self.draft.add_graphite_target(
+                    location,
+                    &rule.name,
+                    &shard,
+                    destinations.len(),
+                ));
             } else {
-                self.draft.check(
+                self.draft.note_for_review(
                     location,
                     format!(
                         "the relay skips {} because it is not in DESTINATIONS; if it should receive \
                          metrics, add it there and convert again",
-                        plain(destination)
+                        escape_for_message(destination)
                     ),
                 );
             }

@@ -2,31 +2,31 @@
 
 use regex_syntax::hir::{Dot, Hir, HirKind, Look};
 
-use super::list;
+use super::format_yaml_list;
 
-pub(super) const ALL: &str = "**";
+pub(super) const MATCH_ALL: &str = "**";
 /// Limit on the number of alternatives, which each negation can multiply.
-const ALTERNATIVES_MAX: usize = 4096;
+const MAX_ALTERNATIVES: usize = 4096;
 
 /// A topology pattern, with the lower-case literal prefix and suffix shared by all names that match it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Names {
+pub(super) struct ConditionPattern {
     text: String,
-    start: Vec<u8>,
-    end: Vec<u8>,
+    prefix: Vec<u8>,
+    suffix: Vec<u8>,
 }
 
-impl AsRef<str> for Names {
+impl AsRef<str> for ConditionPattern {
     fn as_ref(&self) -> &str {
         &self.text
     }
 }
 
-impl Names {
+impl ConditionPattern {
     /// Returns the names that `expression` matches. A literal becomes a glob, which is faster and easier to read.
-    pub(super) fn of(expression: &str, tree: &Hir, includes_tags: bool, ignores_case: bool) -> Self {
+    pub(super) fn from_regex(expression: &str, tree: &Hir, includes_tags: bool, ignores_case: bool) -> Self {
         let mut parts = Vec::new();
-        flatten(tree, &mut parts);
+        flatten_concatenation(tree, &mut parts);
         let mut body = &parts[..];
 
         let mut is_start_anchored = false;
@@ -46,63 +46,63 @@ impl Names {
 
         // `.*` and `.+` match every name.
         if let [part] = body
-            && matches!(least_letters(part), Some(0 | 1))
+            && matches!(wildcard_min_len(part), Some(0 | 1))
         {
-            return Self::starting("");
+            return Self::from_prefix("");
         }
 
         // A `.*` at either end cancels the anchor there.
         while let [rest @ .., last] = body
-            && least_letters(last) == Some(0)
+            && wildcard_min_len(last) == Some(0)
         {
             body = rest;
             is_end_anchored = false;
         }
         while let [first, rest @ ..] = body
-            && least_letters(first) == Some(0)
+            && wildcard_min_len(first) == Some(0)
         {
             body = rest;
             is_start_anchored = false;
         }
         if body.is_empty() && !(is_start_anchored && is_end_anchored) {
-            return Self::starting("");
+            return Self::from_prefix("");
         }
 
-        let first_literal = literal(body.first());
-        let last_literal = literal(body.last());
+        let first_literal = ascii_literal(body.first());
+        let last_literal = ascii_literal(body.last());
         let is_literal = body.len() == 1 && is_safe_in_glob(first_literal);
         // A literal prefix cannot reach into the tags.
         let is_literal_prefix = is_literal && is_start_anchored && !is_end_anchored;
         let can_match_tags = includes_tags && !is_literal_prefix;
 
         let text = if is_literal && !can_match_tags && !ignores_case {
-            let leading_wildcard = if is_start_anchored { "" } else { ALL };
-            let trailing_wildcard = if is_end_anchored { "" } else { ALL };
+            let leading_wildcard = if is_start_anchored { "" } else { MATCH_ALL };
+            let trailing_wildcard = if is_end_anchored { "" } else { MATCH_ALL };
             format!("{leading_wildcard}{first_literal}{trailing_wildcard}")
         } else {
             let flags = if ignores_case { "(?i)" } else { "" };
-            regex(&format!("{flags}{expression}"), can_match_tags)
+            format_regex_pattern(&format!("{flags}{expression}"), can_match_tags)
         };
 
         let prefix = if is_start_anchored { first_literal } else { "" };
         let suffix = if is_end_anchored { last_literal } else { "" };
-        Self { text, start: prefix.to_ascii_lowercase().into(), end: suffix.to_ascii_lowercase().into() }
+        Self { text, prefix: prefix.to_ascii_lowercase().into(), suffix: suffix.to_ascii_lowercase().into() }
     }
 
     /// Returns the pattern for all names with the lower-case literal `prefix`.
-    pub(super) fn starting(prefix: &str) -> Self {
-        Self { text: format!("{prefix}{ALL}"), start: prefix.into(), end: Vec::new() }
+    pub(super) fn from_prefix(prefix: &str) -> Self {
+        Self { text: format!("{prefix}{MATCH_ALL}"), prefix: prefix.into(), suffix: Vec::new() }
     }
 
     /// Whether every name is known to begin with `prefix`, ignoring case.
-    pub(super) fn all_start_with(&self, prefix: &str) -> bool {
-        self.start.starts_with(prefix.to_ascii_lowercase().as_bytes())
+    pub(super) fn requires_prefix(&self, prefix: &str) -> bool {
+        self.prefix.starts_with(prefix.to_ascii_lowercase().as_bytes())
     }
 
     /// Whether a name may match both patterns. False positives are possible, false negatives are not.
-    fn may_meet(&self, other: &Self) -> bool {
-        let prefixes_agree = self.start.starts_with(&other.start) || other.start.starts_with(&self.start);
-        let suffixes_agree = self.end.ends_with(&other.end) || other.end.ends_with(&self.end);
+    fn may_overlap(&self, other: &Self) -> bool {
+        let prefixes_agree = self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix);
+        let suffixes_agree = self.suffix.ends_with(&other.suffix) || other.suffix.ends_with(&self.suffix);
         prefixes_agree && suffixes_agree
     }
 
@@ -112,7 +112,7 @@ impl Names {
         if self == other {
             return true;
         }
-        let Some(prefix) = self.text.strip_suffix(ALL) else { return false };
+        let Some(prefix) = self.text.strip_suffix(MATCH_ALL) else { return false };
 
         // Only a regex pattern contains a space, after its keyword.
         let is_literal_prefix = !prefix.contains(['*', ' ']);
@@ -122,7 +122,7 @@ impl Names {
 }
 
 /// Formats a regex as a topology pattern.
-pub(super) fn regex(expression: &str, includes_tags: bool) -> String {
+pub(super) fn format_regex_pattern(expression: &str, includes_tags: bool) -> String {
     let keyword = if includes_tags { "regex+tags" } else { "regex" };
     format!("{keyword} {expression}")
 }
@@ -133,13 +133,13 @@ fn is_safe_in_glob(literal: &str) -> bool {
         && literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
 }
 
-fn flatten<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
+fn flatten_concatenation<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
     match tree.kind() {
         HirKind::Empty => {}
-        HirKind::Capture(group) => flatten(&group.sub, parts),
+        HirKind::Capture(group) => flatten_concatenation(&group.sub, parts),
         HirKind::Concat(children) => {
             for child in children {
-                flatten(child, parts);
+                flatten_concatenation(child, parts);
             }
         }
         _ => parts.push(tree),
@@ -147,7 +147,7 @@ fn flatten<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
 }
 
 /// Returns the minimum length of an unbounded wildcard: 0 for `.*`, 1 for `.+`.
-fn least_letters(part: &Hir) -> Option<u32> {
+fn wildcard_min_len(part: &Hir) -> Option<u32> {
     let HirKind::Repetition(repetition) = part.kind() else { return None };
 
     let is_wildcard = repetition.max.is_none() && *repetition.sub == Hir::dot(Dot::AnyCharExceptLF);
@@ -155,7 +155,7 @@ fn least_letters(part: &Hir) -> Option<u32> {
 }
 
 /// Returns the text of an ASCII literal, or an empty string for any other part.
-fn literal<'t>(part: Option<&&'t Hir>) -> &'t str {
+fn ascii_literal<'t>(part: Option<&&'t Hir>) -> &'t str {
     match part.map(|part| part.kind()) {
         Some(HirKind::Literal(bytes)) if bytes.0.is_ascii() => str::from_utf8(&bytes.0).unwrap_or_default(),
         _ => "",
@@ -165,90 +165,97 @@ fn literal<'t>(part: Option<&&'t Hir>) -> &'t str {
 /// A name satisfies a condition if it matches every required pattern and no excluded pattern. The default condition is
 /// always true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Condition {
-    pub(super) all: Vec<Names>,
-    pub(super) none: Vec<Names>,
+pub(super) struct NameCondition {
+    pub(super) required: Vec<ConditionPattern>,
+    pub(super) excluded: Vec<ConditionPattern>,
 }
 
-impl From<Names> for Condition {
-    fn from(pattern: Names) -> Self {
-        if pattern.text == ALL {
+impl From<ConditionPattern> for NameCondition {
+    fn from(pattern: ConditionPattern) -> Self {
+        if pattern.text == MATCH_ALL {
             return Self::default();
         }
-        Self { all: vec![pattern], none: Vec::new() }
+        Self { required: vec![pattern], excluded: Vec::new() }
     }
 }
 
-impl Condition {
-    pub(super) fn is_always(&self) -> bool {
-        self.all.is_empty() && self.none.is_empty()
+impl NameCondition {
+    pub(super) fn is_always_true(&self) -> bool {
+        self.required.is_empty() && self.excluded.is_empty()
     }
 
     /// Whether the condition is a single pattern.
-    pub(super) fn is_simple(&self) -> bool {
-        self.all.len() == 1 && self.none.is_empty()
+    pub(super) fn is_single_pattern(&self) -> bool {
+        self.required.len() == 1 && self.excluded.is_empty()
     }
 
     /// Returns the first pattern.
-    pub(super) fn pattern(&self) -> &str {
-        self.all.first().map_or(ALL, Names::as_ref)
+    pub(super) fn first_pattern(&self) -> &str {
+        self.required.first().map_or(MATCH_ALL, ConditionPattern::as_ref)
     }
 
     /// Formats the `unless` key of a rule, with a leading comma.
-    pub(super) fn unless(&self) -> String {
-        if self.none.is_empty() { String::new() } else { format!(", unless: {}", list(&self.none)) }
+    pub(super) fn format_unless_key(&self) -> String {
+        if self.excluded.is_empty() {
+            String::new()
+        } else {
+            format!(", unless: {}", format_yaml_list(&self.excluded))
+        }
     }
 
     /// Whether a name may satisfy both conditions.
-    pub(super) fn may_meet(&self, other: &Self) -> bool {
-        self.all.iter().all(|ours| other.all.iter().all(|theirs| ours.may_meet(theirs)))
+    pub(super) fn may_overlap(&self, other: &Self) -> bool {
+        self.required.iter().all(|ours| other.required.iter().all(|theirs| ours.may_overlap(theirs)))
     }
 
     /// Returns the conjunction of both conditions, or `None` if it is unsatisfiable.
-    pub(super) fn and(&self, other: &Self) -> Option<Self> {
-        if !self.may_meet(other) {
+    pub(super) fn intersect(&self, other: &Self) -> Option<Self> {
+        if !self.may_overlap(other) {
             return None;
         }
 
         // Where one required pattern covers another, only the narrower pattern is needed.
-        let mut requirements = self.all.clone();
-        for theirs in &other.all {
-            if !self.all.iter().any(|ours| theirs.covers(ours)) {
+        let mut requirements = self.required.clone();
+        for theirs in &other.required {
+            if !self.required.iter().any(|ours| theirs.covers(ours)) {
                 requirements.retain(|ours| !ours.covers(theirs));
                 requirements.push(theirs.clone());
             }
         }
 
         // An exclusion matters only if it may overlap every required pattern.
-        let mut exclusions = self.none.clone();
-        exclusions.extend(other.none.iter().filter(|theirs| !self.none.contains(theirs)).cloned());
-        exclusions.retain(|exclusion| requirements.iter().all(|pattern| pattern.may_meet(exclusion)));
+        let mut exclusions = self.excluded.clone();
+        exclusions.extend(other.excluded.iter().filter(|theirs| !self.excluded.contains(theirs)).cloned());
+        exclusions.retain(|exclusion| requirements.iter().all(|pattern| pattern.may_overlap(exclusion)));
 
         for exclusion in &exclusions {
-            if exclusion.text == ALL || requirements.iter().any(|pattern| exclusion.covers(pattern)) {
+            if exclusion.text == MATCH_ALL || requirements.iter().any(|pattern| exclusion.covers(pattern)) {
                 return None;
             }
         }
-        Some(Self { all: requirements, none: exclusions })
+        Some(Self { required: requirements, excluded: exclusions })
     }
 }
 
 /// Subtracts `other` from the union of `alternatives`. Returns `None` if the result needs too many alternatives.
-pub(super) fn without(alternatives: Vec<Condition>, other: &Condition) -> Option<Vec<Condition>> {
+pub(super) fn subtract_condition(
+    alternatives: Vec<NameCondition>,
+    other: &NameCondition,
+) -> Option<Vec<NameCondition>> {
     // A name fails `other` if it misses a required pattern or matches an excluded pattern.
     let mut negations = Vec::new();
-    for pattern in &other.all {
-        negations.push(Condition { all: Vec::new(), none: vec![pattern.clone()] });
+    for pattern in &other.required {
+        negations.push(NameCondition { required: Vec::new(), excluded: vec![pattern.clone()] });
     }
-    for pattern in &other.none {
-        negations.push(Condition::from(pattern.clone()));
+    for pattern in &other.excluded {
+        negations.push(NameCondition::from(pattern.clone()));
     }
 
     let (overlaps, mut difference): (Vec<_>, Vec<_>) =
-        alternatives.into_iter().partition(|alternative| alternative.may_meet(other));
+        alternatives.into_iter().partition(|alternative| alternative.may_overlap(other));
     for alternative in overlaps {
-        difference.extend(negations.iter().filter_map(|negation| alternative.and(negation)));
+        difference.extend(negations.iter().filter_map(|negation| alternative.intersect(negation)));
     }
 
-    if difference.len() <= ALTERNATIVES_MAX { Some(difference) } else { None }
+    if difference.len() <= MAX_ALTERNATIVES { Some(difference) } else { None }
 }

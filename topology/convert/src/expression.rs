@@ -8,36 +8,36 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::util::{start, syntax};
 use regex_automata::{Anchored, MatchKind};
 use regex_syntax::hir::{Hir, HirKind};
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use super::condition::{Condition, Names};
-use super::{Draft, Place};
+use super::condition::{ConditionPattern, NameCondition};
+use super::{ConfigLocation, ConversionDraft};
 
 /// Maximum number of state pairs to visit when searching for a name with a longer match.
-const STATES_MAX: usize = 2000;
+const MAX_SEARCH_STATES: usize = 2000;
 /// The characters that begin a quantifier.
 const QUANTIFIER_CHARS: [char; 4] = ['*', '+', '?', '{'];
 
 /// A regex dialect. All except `Posix` also match against tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dialect {
+pub(super) enum RegexDialect {
     /// POSIX extended regular expressions, as implemented by glibc.
     Posix,
     Python,
     /// Python, case-insensitive.
-    PythonAnyCase,
+    PythonIgnoreCase,
     Go,
 }
 
 /// A valid expression in the syntax of a topology.
-pub(super) struct Expression {
+pub(super) struct TranslatedRegex {
     pub(super) text: String,
     pub(super) tree: Hir,
 }
 
-impl Expression {
+impl TranslatedRegex {
     /// Returns the index of the capture group `name`, which may be a number.
-    pub(super) fn group(&self, name: &str) -> Option<usize> {
+    pub(super) fn group_index(&self, name: &str) -> Option<usize> {
         let group_count = self.tree.properties().explicit_captures_len();
         match name.parse() {
             Ok(index) if index <= group_count => Some(index),
@@ -53,85 +53,95 @@ fn find_named_group(tree: &Hir, name: &str) -> Option<usize> {
     }
 }
 
-impl Draft {
+impl ConversionDraft {
     /// Translates a regex. On failure, adds a note and returns `None`.
-    pub(super) fn expression(
+    pub(super) fn translate_regex(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         source: &str,
-        dialect: Dialect,
-    ) -> Option<Expression> {
+        dialect: RegexDialect,
+    ) -> Option<TranslatedRegex> {
         let depends_on_library =
             ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|syntax| source.contains(syntax));
-        if dialect == Dialect::Posix && depends_on_library && !is_perl(source) {
-            self.check(
+        if dialect == RegexDialect::Posix && depends_on_library && !has_perl_syntax(source) {
+            self.note_for_review(
                 location,
                 format!(
                     "`{}` is interpreted as in libc, where `\\d` is the letter d and there are no lazy \
                      quantifiers; if `carbon-c-relay -v` shows another regex library, copy the expression \
                      unchanged",
-                    plain(source)
+                    escape_for_message(source)
                 ),
             );
         }
 
-        let text = tokens(source, dialect).concat();
+        let text = tokenize_regex(source, dialect).concat();
         let reason = match regex_syntax::parse(&text) {
-            Ok(tree) => return Some(Expression { text, tree }),
+            Ok(tree) => return Some(TranslatedRegex { text, tree }),
             Err(regex_syntax::Error::Parse(error)) => error.kind().to_string(),
             Err(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
             Err(other) => other.to_string(),
         };
-        self.misrouted(
+        self.note_routing_difference(
             location,
-            format!("`{}` is omitted: {reason}; rewrite it and convert again", plain(source)),
+            format!("`{}` is omitted: {reason}; rewrite it and convert again", escape_for_message(source)),
         );
         None
     }
 
-    pub(super) fn names(&mut self, location: &Place, source: &str, dialect: Dialect) -> Option<Names> {
-        let Expression { text, tree } = self.expression(location, source, dialect)?;
-        let includes_tags = dialect != Dialect::Posix;
-        let ignores_case = dialect == Dialect::PythonAnyCase;
-        Some(Names::of(&text, &tree, includes_tags, ignores_case))
+    pub(super) fn translate_pattern(
+        &mut self,
+        location: &ConfigLocation,
+        source: &str,
+        dialect: RegexDialect,
+    ) -> Option<ConditionPattern> {
+        let TranslatedRegex { text, tree } = self.translate_regex(location, source, dialect)?;
+        let includes_tags = dialect != RegexDialect::Posix;
+        let ignores_case = dialect == RegexDialect::PythonIgnoreCase;
+        Some(ConditionPattern::from_regex(&text, &tree, includes_tags, ignores_case))
     }
 
     /// Returns the condition that `source` matches. A negative lookahead at a fixed position becomes an exclusion.
-    pub(super) fn condition(
+    pub(super) fn translate_condition(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         source: &str,
-        dialect: Dialect,
-    ) -> Option<Condition> {
+        dialect: RegexDialect,
+    ) -> Option<NameCondition> {
         let mut source = source.to_owned();
         let mut exclusions = Vec::new();
-        while let Some((rest, exclusion)) = without_look_ahead(&source) {
-            exclusions.push(self.names(location, &exclusion, dialect)?);
+        while let Some((rest, exclusion)) = split_negative_lookahead(&source) {
+            exclusions.push(self.translate_pattern(location, &exclusion, dialect)?);
             source = rest;
         }
 
-        let pattern = self.names(location, &source, dialect)?;
-        Some(Condition { none: exclusions, ..pattern.into() })
+        let pattern = self.translate_pattern(location, &source, dialect)?;
+        Some(NameCondition { excluded: exclusions, ..pattern.into() })
     }
 
     /// Translates a POSIX regex used in a rewrite. POSIX matching is leftmost-longest, while a topology uses
     /// leftmost-first, so longer alternatives are moved to the front where that changes the result.
-    pub(super) fn longest(&mut self, location: &Place, source: &str) -> Option<Expression> {
-        let mut expression = self.expression(location, source, Dialect::Posix)?;
+    pub(super) fn translate_longest_match_regex(
+        &mut self,
+        location: &ConfigLocation,
+        source: &str,
+    ) -> Option<TranslatedRegex> {
+        let mut expression = self.translate_regex(location, source, RegexDialect::Posix)?;
 
-        if !is_perl(source)
-            && let Some(name) = cut_short(&expression.text)
+        if !has_perl_syntax(source)
+            && let Some(name) = find_name_with_shorter_match(&expression.text)
         {
-            let reordered_text = longest_first(&tokens(source, Dialect::Posix));
-            if cut_short(&reordered_text).is_none() {
+            let reordered_text =
+                sort_alternatives_longest_first(&tokenize_regex(source, RegexDialect::Posix));
+            if find_name_with_shorter_match(&reordered_text).is_none() {
                 expression.text = reordered_text;
             } else {
-                self.check(
+                self.note_for_review(
                     location,
                     format!(
                         "the relay replaces the longest match of `{}`, but Packetboat replaces a shorter \
                          one in names such as `{name}`; test your names with --verify",
-                        plain(source)
+                        escape_for_message(source)
                     ),
                 );
             }
@@ -141,14 +151,14 @@ impl Draft {
 }
 
 /// libc rejects `(?`, so a carbon-c-relay that accepts it was built with PCRE or Oniguruma.
-fn is_perl(source: &str) -> bool {
+fn has_perl_syntax(source: &str) -> bool {
     source.replace("\\(", "").contains("(?")
 }
 
 /// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. Also supports `^((?!b).)*$`.
-fn without_look_ahead(source: &str) -> Option<(String, String)> {
+fn split_negative_lookahead(source: &str) -> Option<(String, String)> {
     let (prefix, tail) = source.split_once("(?!")?;
-    let tail_tokens = tokens(tail, Dialect::Python);
+    let tail_tokens = tokenize_regex(tail, RegexDialect::Python);
 
     let mut depth = 1_i32;
     let mut closing_index = None;
@@ -185,33 +195,34 @@ fn without_look_ahead(source: &str) -> Option<(String, String)> {
 }
 
 /// Splits `source` into characters, escapes and character classes, each translated to the topology's syntax.
-fn tokens(source: &str, dialect: Dialect) -> Vec<String> {
-    let dialect = if dialect == Dialect::Posix && is_perl(source) { Dialect::Go } else { dialect };
+fn tokenize_regex(source: &str, dialect: RegexDialect) -> Vec<String> {
+    let dialect =
+        if dialect == RegexDialect::Posix && has_perl_syntax(source) { RegexDialect::Go } else { dialect };
 
     let mut tokens: Vec<String> = Vec::new();
     let mut rest = source;
-    while let Some(char) = next(&mut rest) {
+    while let Some(char) = consume_char(&mut rest) {
         let follows_quantifier = tokens.last().is_some_and(|token| token.starts_with(QUANTIFIER_CHARS));
         tokens.push(match char {
-            '\\' => escape(&mut rest, dialect),
-            '[' => class(&mut rest, dialect),
-            '{' => count(&mut rest, dialect).unwrap_or_else(|| letter('{')),
+            '\\' => parse_escape(&mut rest, dialect),
+            '[' => parse_char_class(&mut rest, dialect),
+            '{' => parse_repetition_count(&mut rest, dialect).unwrap_or_else(|| escape_literal_char('{')),
             // POSIX has no lazy quantifiers.
-            '?' if dialect == Dialect::Posix && follows_quantifier => "{0,1}".to_owned(),
-            _ if char.is_whitespace() => letter(char),
+            '?' if dialect == RegexDialect::Posix && follows_quantifier => "{0,1}".to_owned(),
+            _ if char.is_whitespace() => escape_literal_char(char),
             _ => char.to_string(),
         });
     }
     tokens
 }
 
-fn next(rest: &mut &str) -> Option<char> {
+fn consume_char(rest: &mut &str) -> Option<char> {
     let char = rest.chars().next()?;
     *rest = &rest[char.len_utf8()..];
     Some(char)
 }
 
-fn letter(char: char) -> String {
+fn escape_literal_char(char: char) -> String {
     if char.is_whitespace() {
         format!("\\x{{{:x}}}", u32::from(char))
     } else {
@@ -220,10 +231,10 @@ fn letter(char: char) -> String {
 }
 
 /// Parses the escape sequence after a backslash.
-fn escape(rest: &mut &str, dialect: Dialect) -> String {
-    use Dialect::{Go, Posix};
+fn parse_escape(rest: &mut &str, dialect: RegexDialect) -> String {
+    use RegexDialect::{Go, Posix};
 
-    let Some(char) = next(rest) else { return "\\".to_owned() };
+    let Some(char) = consume_char(rest) else { return "\\".to_owned() };
     match (char, dialect) {
         ('w', Posix | Go) => "[0-9A-Za-z_]".to_owned(),
         ('W', Posix | Go) => "[^0-9A-Za-z_]".to_owned(),
@@ -231,12 +242,12 @@ fn escape(rest: &mut &str, dialect: Dialect) -> String {
         ('Q', Go) => {
             let (literal, tail) = rest.split_once("\\E").unwrap_or((rest, ""));
             *rest = tail;
-            literal.chars().map(letter).collect()
+            literal.chars().map(escape_literal_char).collect()
         }
         ('s' | 'S' | 'b' | 'B' | '<' | '>' | '1'..='9', Posix) => format!("\\{char}"),
         ('`', Posix) => "^".to_owned(),
         ('\'', Posix) => "$".to_owned(),
-        _ if dialect == Posix || !char.is_ascii_alphanumeric() => letter(char),
+        _ if dialect == Posix || !char.is_ascii_alphanumeric() => escape_literal_char(char),
         ('Z', _) => "$".to_owned(),
         ('p' | 'P' | 'x', _) if rest.starts_with('{') => match rest.split_once('}') {
             Some((name, tail)) => {
@@ -250,9 +261,9 @@ fn escape(rest: &mut &str, dialect: Dialect) -> String {
 }
 
 /// Parses the repetition count after a `{`, if there is one.
-fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
+fn parse_repetition_count(rest: &mut &str, dialect: RegexDialect) -> Option<String> {
     let (bounds, tail) = rest.split_once('}')?;
-    let implied_min = if bounds.starts_with(',') && dialect != Dialect::Go { "0" } else { "" };
+    let implied_min = if bounds.starts_with(',') && dialect != RegexDialect::Go { "0" } else { "" };
     let bounds = format!("{implied_min}{bounds}");
 
     let (min, max) = bounds.split_once(',').unwrap_or((&bounds, ""));
@@ -266,7 +277,7 @@ fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
 }
 
 /// Parses the character class after a `[`. In POSIX, a backslash inside a class is literal.
-fn class(rest: &mut &str, dialect: Dialect) -> String {
+fn parse_char_class(rest: &mut &str, dialect: RegexDialect) -> String {
     let mut opening = "[";
     if let Some(tail) = rest.strip_prefix('^') {
         *rest = tail;
@@ -275,11 +286,12 @@ fn class(rest: &mut &str, dialect: Dialect) -> String {
 
     let mut items: Vec<String> = Vec::new();
     let mut can_start_range = false;
-    while let Some(char) = next(rest) {
+    while let Some(char) = consume_char(rest) {
         let is_named_class =
-            matches!(dialect, Dialect::Posix | Dialect::Go) && char == '[' && rest.starts_with(':');
-        let is_perl_class =
-            char == '\\' && dialect != Dialect::Posix && rest.starts_with(['w', 'W', 'd', 'D', 's', 'S']);
+            matches!(dialect, RegexDialect::Posix | RegexDialect::Go) && char == '[' && rest.starts_with(':');
+        let is_perl_class = char == '\\'
+            && dialect != RegexDialect::Posix
+            && rest.starts_with(['w', 'W', 'd', 'D', 's', 'S']);
 
         let item = if is_named_class && let Some((name, tail)) = rest.split_once(":]") {
             *rest = tail;
@@ -287,10 +299,10 @@ fn class(rest: &mut &str, dialect: Dialect) -> String {
         } else {
             match char {
                 ']' if !items.is_empty() => return format!("{opening}{}]", items.concat()),
-                '\\' if dialect != Dialect::Posix => escape(rest, dialect),
+                '\\' if dialect != RegexDialect::Posix => parse_escape(rest, dialect),
                 '-' if can_start_range && !rest.starts_with(']') => "-".to_owned(),
                 '.' | '+' | '|' => char.to_string(),
-                _ => letter(char),
+                _ => escape_literal_char(char),
             }
         };
 
@@ -304,7 +316,7 @@ fn class(rest: &mut &str, dialect: Dialect) -> String {
 }
 
 /// Sorts the alternatives of each group longest first, unless they contain groups, which would be renumbered.
-fn longest_first(tokens: &[String]) -> String {
+fn sort_alternatives_longest_first(tokens: &[String]) -> String {
     let is_parenthesis = |token: &String| token == "(" || token == ")";
     let mut text = String::new();
     let mut is_group_start = true;
@@ -330,7 +342,7 @@ fn longest_first(tokens: &[String]) -> String {
 
 /// Finds a name that `expression` can match in full, but whose leftmost-first match is shorter. Uses a breadth-first
 /// search over the product of two automata.
-fn cut_short(expression: &str) -> Option<String> {
+fn find_name_with_shorter_match(expression: &str) -> Option<String> {
     let mut first_match = AnchoredDfa::new(expression, MatchKind::LeftmostFirst)?;
     let mut any_match = AnchoredDfa::new(expression, MatchKind::All)?;
 
@@ -340,7 +352,7 @@ fn cut_short(expression: &str) -> Option<String> {
 
     let mut visited = HashSet::new();
     let mut queue = VecDeque::from([(first_match.start_state, any_match.start_state, String::new())]);
-    while visited.len() < STATES_MAX {
+    while visited.len() < MAX_SEARCH_STATES {
         let (first_state, any_state, name) = queue.pop_front()?;
         if any_match.matches_at_end(any_state)? && !first_match.matches_at_end(first_state)? {
             return Some(name);

@@ -2,7 +2,7 @@
 //!
 //! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
 //! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
-//! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a [`Note`] wherever
+//! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a [`ConversionNote`] wherever
 //! the topology behaves differently from the relay. `verify` compares the two on a list of metric names.
 
 mod agents;
@@ -26,26 +26,26 @@ use topology::Topology;
 use topology::model::Agent;
 use topology::text::{BYTE_ORDER_MARK, is_invisible};
 
-use relay::Relay;
-use target::Target;
-pub use verify::Verified;
+use relay::RelayModel;
+use target::RelayTarget;
+pub use verify::VerificationReport;
 
 /// The distance between the ports that are tried for a listener.
 const PORT_SEARCH_STEP: usize = 10;
 
 /// File system and DNS access on the relay's host.
-pub trait Host {
+pub trait RelayHost {
     /// Reads a text file.
-    fn read(&self, file: &Path) -> io::Result<String>;
+    fn read_file(&self, file: &Path) -> io::Result<String>;
     /// Lists the entries of a directory. Returns an empty list if it cannot be read.
-    fn list(&self, directory: &Path) -> Vec<String>;
+    fn list_directory(&self, directory: &Path) -> Vec<String>;
     /// Resolves a host name. Returns an empty list if it is unknown.
-    fn addresses(&self, name: &str) -> Vec<IpAddr>;
+    fn resolve_host(&self, name: &str) -> Vec<IpAddr>;
 }
 
 /// Settings that a topology requires but a relay configuration does not provide.
 #[derive(Debug, Clone, Copy)]
-pub struct Choices<'a> {
+pub struct ConversionOptions<'a> {
     /// The name of the mesh.
     pub mesh: &'a str,
     /// The name of the agent.
@@ -56,49 +56,49 @@ pub struct Choices<'a> {
 
 /// A translated configuration.
 #[derive(Debug)]
-pub struct Converted {
+pub struct RelayConversion {
     /// The detected relay implementation.
-    pub relay: &'static str,
+    pub relay_name: &'static str,
     /// The topology, which is valid. `None` if no destination could be translated.
-    pub text: Option<String>,
+    pub topology_yaml: Option<String>,
     /// All differences, sorted by file and line.
-    pub notes: Vec<Note>,
+    pub notes: Vec<ConversionNote>,
     /// The names of the agents, each with the relay that it replaces.
-    agents: Vec<(String, Relay)>,
-    line_ports: HashMap<String, String>,
-    misrouted: Option<Place>,
+    agents: Vec<(String, RelayModel)>,
+    plaintext_addresses: HashMap<String, String>,
+    first_routing_difference: Option<ConfigLocation>,
 }
 
 /// A difference between the relay and the topology.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Note {
-    at: Place,
+pub struct ConversionNote {
+    location: ConfigLocation,
     /// Whether part of the configuration was not translated. If false, it was translated but needs review.
-    pub is_missing: bool,
+    pub is_untranslated: bool,
     text: String,
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for ConversionNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.is_missing { "not translated" } else { "check" };
-        write!(f, "{}: {kind}: {}", self.at, self.text.replace(is_invisible, " "))
+        let kind = if self.is_untranslated { "not translated" } else { "check" };
+        write!(f, "{}: {kind}: {}", self.location, self.text.replace(is_invisible, " "))
     }
 }
 
 /// A line in a configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct ConfigLocation {
     file: PathBuf,
     line: usize,
 }
 
-impl Place {
+impl ConfigLocation {
     fn new(file: &Path, line: usize) -> Self {
         Self { file: file.to_owned(), line }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ConfigLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file.to_string_lossy().replace(is_invisible, " "), self.line)
     }
@@ -106,16 +106,16 @@ impl fmt::Display for Place {
 
 /// The state of a conversion in progress.
 #[derive(Debug, Default)]
-struct Draft {
-    notes: Vec<Note>,
+struct ConversionDraft {
+    notes: Vec<ConversionNote>,
     /// Targets keyed by their YAML entries, so that identical destinations share one target.
-    targets: HashMap<String, Rc<Target>>,
+    targets: HashMap<String, Rc<RelayTarget>>,
     /// Maps each pickle `HOST:PORT` to the plaintext address that replaces it.
-    line_ports: HashMap<String, String>,
+    plaintext_addresses: HashMap<String, String>,
     /// Ports already in use on the host.
-    taken_ports: Vec<u16>,
+    used_ports: Vec<u16>,
     /// The first statement that the steps do not reproduce.
-    misrouted: Option<Place>,
+    first_routing_difference: Option<ConfigLocation>,
 }
 
 /// Converts `file`, detecting which relay it configures.
@@ -123,16 +123,20 @@ struct Draft {
 /// # Errors
 ///
 /// Fails with the location of invalid relay configuration, or the name of a file that cannot be read.
-pub fn convert(file: &Path, host: &dyn Host, options: Choices<'_>) -> Result<Converted, String> {
-    let text = host.read(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
+pub fn convert_relay_config(
+    file: &Path,
+    host: &dyn RelayHost,
+    options: ConversionOptions<'_>,
+) -> Result<RelayConversion, String> {
+    let text = host.read_file(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
 
-    let mut draft = Draft::default();
+    let mut draft = ConversionDraft::default();
     let (relay_name, relays) = read_relays(&mut draft, file, text, host)?;
-    let agents = agents::for_relays(&mut draft, relays, options.agent);
-    if agents.is_empty() && draft.notes.iter().all(|note| !note.is_missing) {
-        draft.check(
-            &Place::new(file, 1),
+    let agents = agents::assign_agents(&mut draft, relays, options.agent);
+    if agents.is_empty() && draft.notes.iter().all(|note| !note.is_untranslated) {
+        draft.note_for_review(
+            &ConfigLocation::new(file, 1),
             "this relay does not route metrics to any destination; pass its main configuration file",
         );
     }
@@ -142,28 +146,28 @@ pub fn convert(file: &Path, host: &dyn Host, options: Choices<'_>) -> Result<Con
 
     let mut topology = None;
     if !agents.is_empty() {
-        let yaml = agents::text(&agents, relay_name, &draft.notes, options);
+        let yaml = agents::format_topology(&agents, relay_name, &draft.notes, options);
         validate_topology(file, &yaml)?;
         topology = Some(yaml);
     }
 
-    Ok(Converted {
-        relay: relay_name,
-        text: topology,
+    Ok(RelayConversion {
+        relay_name,
+        topology_yaml: topology,
         notes: draft.notes,
         agents,
-        line_ports: draft.line_ports,
-        misrouted: draft.misrouted,
+        plaintext_addresses: draft.plaintext_addresses,
+        first_routing_difference: draft.first_routing_difference,
     })
 }
 
 /// Detects the relay implementation and runs its parser. Returns the implementation's name and its instances.
 fn read_relays(
-    draft: &mut Draft,
+    draft: &mut ConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn Host,
-) -> Result<(&'static str, Vec<Relay>), String> {
+    host: &dyn RelayHost,
+) -> Result<(&'static str, Vec<RelayModel>), String> {
     let lines: Vec<&str> = text
         .lines()
         .map(str::trim)
@@ -174,12 +178,12 @@ fn read_relays(
         lines.iter().any(|line| prefixes.iter().any(|prefix| line.to_lowercase().starts_with(prefix)))
     };
 
-    if first_word.is_some_and(|word| c_relay::STATEMENTS.contains(&word)) {
-        Ok(("carbon-c-relay", c_relay::read(draft, file, text, host)?))
+    if first_word.is_some_and(|word| c_relay::STATEMENT_KEYWORDS.contains(&word)) {
+        Ok(("carbon-c-relay", c_relay::read_config(draft, file, text, host)?))
     } else if any_line_starts_with(&["[[route]]", "[init]", "listen_addr", "pickle_addr"]) {
-        Ok(("carbon-relay-ng", vec![ng::read(draft, file, text, host)?]))
+        Ok(("carbon-relay-ng", vec![ng::read_config(draft, file, text, host)?]))
     } else if any_line_starts_with(&["[relay]", "[relay:", "destinations"]) {
-        Ok(("carbon-relay", carbon::read(draft, file, text, host)?))
+        Ok(("carbon-relay", carbon::read_config(draft, file, text, host)?))
     } else {
         let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or \
             carbon-relay-ng configuration";
@@ -192,38 +196,49 @@ fn validate_topology(file: &Path, yaml: &str) -> Result<(), String> {
     let Err(errors) = Topology::parse(yaml) else { return Ok(()) };
 
     let mut reasons = String::new();
-    for error in errors.faults() {
+    for error in errors.errors() {
         reasons += &format!("\n  {}: {}; {}", error.path, error.message, error.fix);
     }
     Err(format!("cannot convert {} to a valid topology:{reasons}", file.display()))
 }
 
-impl Draft {
+impl ConversionDraft {
     /// Notes a part of the configuration that was not translated.
-    fn missing(&mut self, location: &Place, text: impl Into<String>) {
-        self.notes.push(Note { at: location.clone(), is_missing: true, text: text.into() });
+    fn note_untranslated(&mut self, location: &ConfigLocation, text: impl Into<String>) {
+        self.notes.push(ConversionNote {
+            location: location.clone(),
+            is_untranslated: true,
+            text: text.into(),
+        });
     }
 
     /// Notes an untranslated statement that affects routing, so that only the real relay can verify a topology.
-    fn misrouted(&mut self, location: &Place, text: impl Into<String>) {
-        self.misrouted.get_or_insert_with(|| location.clone());
-        self.missing(location, text);
+    fn note_routing_difference(&mut self, location: &ConfigLocation, text: impl Into<String>) {
+        self.first_routing_difference.get_or_insert_with(|| location.clone());
+        self.note_untranslated(location, text);
     }
 
     /// Notes a translation that the user should review.
-    fn check(&mut self, location: &Place, text: impl Into<String>) {
-        self.notes.push(Note { at: location.clone(), is_missing: false, text: text.into() });
+    fn note_for_review(&mut self, location: &ConfigLocation, text: impl Into<String>) {
+        self.notes.push(ConversionNote {
+            location: location.clone(),
+            is_untranslated: false,
+            text: text.into(),
+        });
     }
 
     /// Parses a trial agent with these `keys`. If it is invalid, adds a note per error and returns `None`.
-    fn trial(&mut self, location: &Place, subject: &str, keys: &str) -> Option<Agent> {
+    fn parse_trial_agent(&mut self, location: &ConfigLocation, subject: &str, keys: &str) -> Option<Agent> {
         let text = format!("mesh: m\nagents:\n  a: {{ listen: {{ unix: /a }}, {keys} }}");
         match Topology::parse(&text) {
             Ok(mut mesh) => mesh.agents.pop(),
             Err(errors) => {
-                for error in errors.faults() {
+                for error in errors.errors() {
                     let key = error.path.rsplit('.').next().unwrap_or_default();
-                    self.misrouted(location, format!("{subject}: {key} {}; {}", error.message, error.fix));
+                    self.note_routing_difference(
+                        location,
+                        format!("{subject}: {key} {}; {}", error.message, error.fix),
+                    );
                 }
                 None
             }
@@ -231,10 +246,10 @@ impl Draft {
     }
 
     /// Reserves the first free port from `first`, in steps of [`PORT_SEARCH_STEP`].
-    fn free_port(&mut self, first: u16) -> u16 {
+    fn reserve_free_port(&mut self, first: u16) -> u16 {
         for port in (first..=u16::MAX).step_by(PORT_SEARCH_STEP) {
-            if !self.taken_ports.contains(&port) {
-                self.taken_ports.push(port);
+            if !self.used_ports.contains(&port) {
+                self.used_ports.push(port);
                 return port;
             }
         }
@@ -243,14 +258,14 @@ impl Draft {
 }
 
 /// Quotes `text` as needed for every YAML parser to read it as this string.
-fn quoted(text: &str) -> String {
+fn quote_yaml(text: &str) -> String {
     let is_boolean = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_boolean || (text.contains('\\') && !text.contains(is_invisible)) {
         return format!("'{}'", text.replace('\'', "''"));
     }
 
     let mut scalar = String::new();
-    for char in topology::first::scalar(text).chars() {
+    for char in topology::starter::format_yaml_scalar(text).chars() {
         if is_invisible(char) {
             scalar += &format!("\\U{:08x}", u32::from(char));
         } else {
@@ -260,8 +275,8 @@ fn quoted(text: &str) -> String {
     scalar
 }
 
-fn list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let items: Vec<_> = texts.into_iter().map(|text| quoted(text.as_ref())).collect();
+fn format_yaml_list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let items: Vec<_> = texts.into_iter().map(|text| quote_yaml(text.as_ref())).collect();
     format!("[{}]", items.join(", "))
 }
 

@@ -5,124 +5,131 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use topology::model::Rule;
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use super::condition::Condition;
-use super::target::Target;
-use super::{Draft, Place};
+use super::condition::NameCondition;
+use super::target::RelayTarget;
+use super::{ConfigLocation, ConversionDraft};
 
 /// The first port tried for an agent behind an aggregator. It is far from all default Graphite ports.
 const PORT_BEHIND_AGGREGATOR: u16 = 12003;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Relay {
+pub(super) struct RelayModel {
     /// Distinguishes this relay from others in the same file.
     pub(super) instance: String,
-    pub(super) listeners: Vec<Listener>,
+    pub(super) listeners: Vec<RelayListener>,
     /// The addresses on which it accepts plaintext over UDP.
-    pub(super) udp: Vec<(Place, SocketAddr)>,
+    pub(super) udp_addresses: Vec<(ConfigLocation, SocketAddr)>,
     /// A metric that no step sends is dropped.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<RelayStep>,
     /// The destinations of its self-metrics, if configured.
-    pub(super) figures: Vec<Rc<Target>>,
+    pub(super) self_metrics_targets: Vec<Rc<RelayTarget>>,
     /// The program to query for the real relay's routing decisions.
-    pub(super) program: Option<Program>,
+    pub(super) program: Option<InstalledRelay>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Listener {
-    pub(super) at: Place,
+pub(super) struct RelayListener {
+    pub(super) location: ConfigLocation,
     /// Its key in `listen`.
     pub(super) key: &'static str,
     /// An IP address with a port, or a path.
     pub(super) address: String,
     /// The keys that it needs in `tls`.
-    pub(super) tls: Option<String>,
+    pub(super) tls_keys: Option<String>,
 }
 
-impl Listener {
-    pub(super) fn new(location: &Place, key: &'static str, address: impl ToString) -> Self {
-        Self { at: location.clone(), key, address: address.to_string(), tls: None }
+impl RelayListener {
+    pub(super) fn new(location: &ConfigLocation, key: &'static str, address: impl ToString) -> Self {
+        Self { location: location.clone(), key, address: address.to_string(), tls_keys: None }
     }
 
-    pub(super) fn socket(&self) -> Option<SocketAddr> {
+    pub(super) fn socket_address(&self) -> Option<SocketAddr> {
         self.address.parse().ok()
     }
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Step {
+pub(super) enum RelayStep {
     /// A rule that renames metrics for later steps, as YAML keys and in parsed form.
-    Change(Place, String, Vec<Rule>),
+    Rename(ConfigLocation, String, Vec<Rule>),
     /// Sends matching metrics to `targets`. If the step `stops`, later steps do not see those metrics, and it has at
     /// most one pattern that a name must match.
-    Send { at: Place, when: Condition, targets: Vec<Rc<Target>>, stops: bool },
+    Send { location: ConfigLocation, condition: NameCondition, targets: Vec<Rc<RelayTarget>>, stops: bool },
 }
 
-impl Step {
-    pub(super) fn targets(&self) -> &[Rc<Target>] {
+impl RelayStep {
+    pub(super) fn targets(&self) -> &[Rc<RelayTarget>] {
         match self {
             Self::Send { targets, .. } => targets,
-            Self::Change(..) => &[],
+            Self::Rename(..) => &[],
         }
     }
 
     /// Whether no metric gets past it.
-    pub(super) fn is_last(&self) -> bool {
-        matches!(self, Self::Send { when: condition, stops: true, .. } if condition.is_always())
+    pub(super) fn stops_all_metrics(&self) -> bool {
+        matches!(self, Self::Send { condition, stops: true, .. } if condition.is_always_true())
     }
 }
 
-impl Relay {
+impl RelayModel {
     /// Creates a relay that receives only from a local aggregator. Also returns its listen address.
-    pub(super) fn behind_aggregator(
-        draft: &mut Draft,
-        location: &Place,
+    pub(super) fn new_behind_aggregator(
+        draft: &mut ConversionDraft,
+        location: &ConfigLocation,
         key: &'static str,
     ) -> (Self, String) {
-        let address = format!("127.0.0.1:{}", draft.free_port(PORT_BEHIND_AGGREGATOR));
-        let relay = Self { listeners: vec![Listener::new(location, key, &address)], ..Self::default() };
+        let address = format!("127.0.0.1:{}", draft.reserve_free_port(PORT_BEHIND_AGGREGATOR));
+        let relay = Self { listeners: vec![RelayListener::new(location, key, &address)], ..Self::default() };
         (relay, address)
     }
 
     /// Whether no metric would reach a further step.
-    pub(super) fn has_ended(&self) -> bool {
-        self.steps.last().is_some_and(Step::is_last)
+    pub(super) fn ends_with_catch_all(&self) -> bool {
+        self.steps.last().is_some_and(RelayStep::stops_all_metrics)
     }
 
-    pub(super) fn send(
+    pub(super) fn add_send_step(
         &mut self,
-        location: &Place,
-        condition: Condition,
-        targets: Vec<Rc<Target>>,
+        location: &ConfigLocation,
+        condition: NameCondition,
+        targets: Vec<Rc<RelayTarget>>,
         stops: bool,
     ) {
         let has_effect = stops || !targets.is_empty();
-        if has_effect && !self.has_ended() {
-            self.steps.push(Step::Send { at: location.clone(), when: condition, targets, stops });
+        if has_effect && !self.ends_with_catch_all() {
+            self.steps.push(RelayStep::Send { location: location.clone(), condition, targets, stops });
         }
     }
 
-    pub(super) fn drop(&mut self, location: &Place, condition: Condition) {
-        self.send(location, condition, Vec::new(), true);
+    pub(super) fn add_drop_step(&mut self, location: &ConfigLocation, condition: NameCondition) {
+        self.add_send_step(location, condition, Vec::new(), true);
     }
 
     /// Adds the rule with these `keys`.
-    pub(super) fn change(&mut self, draft: &mut Draft, location: &Place, keys: String) {
-        if self.has_ended() {
+    pub(super) fn add_rename_step(
+        &mut self,
+        draft: &mut ConversionDraft,
+        location: &ConfigLocation,
+        keys: String,
+    ) {
+        if self.ends_with_catch_all() {
             return;
         }
 
-        if let Some(agent) = draft.trial(location, "the new name", &format!("rules: [{{ {keys} }}]")) {
-            self.steps.push(Step::Change(location.clone(), keys, agent.rules));
+        if let Some(agent) =
+            draft.parse_trial_agent(location, "the new name", &format!("rules: [{{ {keys} }}]"))
+        {
+            self.steps.push(RelayStep::Rename(location.clone(), keys, agent.rules));
         }
     }
 
     /// Adds a listener for `key`, which may be `udp`. An empty `host` means all addresses, and port 0 disables it.
-    pub(super) fn listen(
+    pub(super) fn add_listener(
         &mut self,
-        draft: &mut Draft,
-        location: &Place,
+        draft: &mut ConversionDraft,
+        location: &ConfigLocation,
         key: &'static str,
         host: &str,
         port: &str,
@@ -135,28 +142,30 @@ impl Relay {
 
         match (ip, port.parse::<u16>()) {
             (_, Ok(0)) => {}
-            (Ok(ip), Ok(port)) if key == "udp" => self.udp.push((location.clone(), (ip, port).into())),
-            (Ok(ip), Ok(port)) => {
-                self.listeners.push(Listener::new(location, key, SocketAddr::new(ip, port)))
+            (Ok(ip), Ok(port)) if key == "udp" => {
+                self.udp_addresses.push((location.clone(), (ip, port).into()))
             }
-            _ => draft.missing(
+            (Ok(ip), Ok(port)) => {
+                self.listeners.push(RelayListener::new(location, key, SocketAddr::new(ip, port)))
+            }
+            _ => draft.note_untranslated(
                 location,
                 format!(
                     "`{}:{}` is not an IP address and port; correct it and convert again",
-                    plain(host),
-                    plain(port)
+                    escape_for_message(host),
+                    escape_for_message(port)
                 ),
             ),
         }
     }
 
     /// Adds a note for relays that also accept IPv6 on an address such as `:2003`.
-    pub(super) fn note_ipv6(&self, draft: &mut Draft) {
+    pub(super) fn note_ipv6(&self, draft: &mut ConversionDraft) {
         let wildcard_listener =
             self.listeners.iter().find(|listener| listener.address.starts_with("0.0.0.0:"));
         if let Some(listener) = wildcard_listener {
-            draft.check(
-                &listener.at,
+            draft.note_for_review(
+                &listener.location,
                 "the relay may also accept IPv6 connections; if you have IPv6 senders, replace 0.0.0.0 \
                  with [::] in `listen`",
             );
@@ -166,7 +175,7 @@ impl Relay {
 
 /// The installed relay that `--verify` can query, with its configuration files.
 #[derive(Debug, Clone)]
-pub(crate) enum Program {
+pub(crate) enum InstalledRelay {
     CRelay(PathBuf),
-    Carbon { file: PathBuf, instance: String, rules: PathBuf },
+    Carbon { file: PathBuf, instance: String, rules_file: PathBuf },
 }

@@ -6,49 +6,49 @@
 
 use std::collections::HashSet;
 
-use super::condition::{Condition, Names};
-use super::relay::{Relay, Step};
-use super::target::Target;
-use super::{Place, list, quoted};
+use super::condition::{ConditionPattern, NameCondition};
+use super::relay::{RelayModel, RelayStep};
+use super::target::RelayTarget;
+use super::{ConfigLocation, format_yaml_list, quote_yaml};
 
 /// The name prefix of an agent's self-metrics.
-const SELF_METRICS: &str = "carbon.packetboat.";
+const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";
 /// Pattern lists longer than this are written one pattern per line.
-const LIST_BYTES_MAX: usize = 100;
+const MAX_INLINE_LIST_BYTES: usize = 100;
 /// If routes stop and may overlap, each link needs the patterns of all the others. Above this many rules, additional
 /// links are cheaper.
-const RULES_MAX: usize = 50_000;
+const MAX_LINK_RULES: usize = 50_000;
 /// Generated names are truncated to this length, before a number is appended.
 const MAX_BASE_NAME_CHARS: usize = 56;
 
-static ALWAYS: Condition = Condition { all: Vec::new(), none: Vec::new() };
+static ALWAYS_TRUE: NameCondition = NameCondition { required: Vec::new(), excluded: Vec::new() };
 
 #[derive(Clone, Copy)]
-enum Rule<'r> {
-    Change(&'r str),
-    Keep(&'r Condition),
-    Drop(&'r Condition),
+enum GeneratedRule<'r> {
+    Rename(&'r str),
+    Keep(&'r NameCondition),
+    Drop(&'r NameCondition),
 }
 
-impl<'r> Rule<'r> {
-    fn condition(&self) -> Option<&'r Condition> {
+impl<'r> GeneratedRule<'r> {
+    fn condition(&self) -> Option<&'r NameCondition> {
         match *self {
             Self::Keep(condition) | Self::Drop(condition) => Some(condition),
-            Self::Change(_) => None,
+            Self::Rename(_) => None,
         }
     }
 }
 
-struct Link<'r> {
-    target: &'r Target,
-    matches: Vec<&'r Condition>,
+struct GeneratedLink<'r> {
+    target: &'r RelayTarget,
+    matches: Vec<&'r NameCondition>,
     is_copy: bool,
-    rules: Vec<Rule<'r>>,
+    rules: Vec<GeneratedRule<'r>>,
 }
 
 /// The steps that one link implements.
 struct LinkSteps<'r> {
-    target: &'r Target,
+    target: &'r RelayTarget,
     /// The indices of the steps that send to the target, in ascending order.
     step_indices: Vec<usize>,
     /// Whether later steps may use this link too.
@@ -56,84 +56,91 @@ struct LinkSteps<'r> {
 }
 
 /// Generates the `rules` and `forward` keys.
-pub(super) fn text(relay: &Relay) -> String {
+pub(super) fn format_rules_and_links(relay: &RelayModel) -> String {
     let agent_step_count = relay.steps.iter().take_while(|step| step.targets().is_empty()).count();
     let (agent_steps, link_steps) = relay.steps.split_at(agent_step_count);
-    let agent_rules: Vec<_> = agent_steps.iter().filter_map(|step| rule(step, false)).collect();
+    let agent_rules: Vec<_> = agent_steps.iter().filter_map(|step| rule_for_step(step, false)).collect();
 
     let mut link_steps = link_steps.to_vec();
-    if let Some(step) = figures(relay, &link_steps) {
+    if let Some(step) = self_metrics_step(relay, &link_steps) {
         link_steps.insert(0, step);
     }
 
-    let mut planned_links = links(&link_steps, true);
+    let mut planned_links = build_links(&link_steps, true);
     let rule_count: usize = planned_links.iter().map(|link| link.rules.len()).sum();
-    if rule_count > RULES_MAX {
-        planned_links = links(&link_steps, false);
+    if rule_count > MAX_LINK_RULES {
+        planned_links = build_links(&link_steps, false);
     }
 
-    let mut text = rules_text(&agent_rules, "    ") + "    forward:\n";
+    let mut text = format_rules(&agent_rules, "    ") + "    forward:\n";
     let mut used_names = HashSet::from(["subscribers".to_owned()]);
-    for Link { target, matches, is_copy, rules } in planned_links {
-        let name = free_name(&target.name, &mut used_names);
-        text += &format!("      - name: {}\n", quoted(&name));
-        for entry in &target.entries {
+    for GeneratedLink { target, matches, is_copy, rules } in planned_links {
+        let name = reserve_unique_name(&target.name, &mut used_names);
+        text += &format!("      - name: {}\n", quote_yaml(&name));
+        for entry in &target.yaml_entries {
             text += &format!("        {entry}\n");
         }
         if !matches.is_empty() {
-            text += &format!("        match: {}\n", patterns(&matches, "        "));
+            text += &format!("        match: {}\n", format_patterns(&matches, "        "));
         }
         if is_copy {
             text += "        copy: true\n";
         }
-        text += &rules_text(&rules, "        ");
+        text += &format_rules(&rules, "        ");
     }
     text
 }
 
 /// Returns a step that routes the agent's self-metrics, unless they already have a route. They go to the destination of
 /// the relay's statistics, or else to the first destination.
-fn figures(relay: &Relay, steps: &[Step]) -> Option<Step> {
-    let self_metrics = Condition::from(Names::starting(SELF_METRICS));
+fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelayStep> {
+    let self_metrics = NameCondition::from(ConditionPattern::from_prefix(SELF_METRICS_PREFIX));
 
     let mut current_targets = Vec::new();
     for step in steps {
-        let Step::Send { when: condition, targets, .. } = step else { continue };
-        let matches_all_self_metrics = self_metrics.and(condition).as_ref() == Some(&self_metrics);
+        let RelayStep::Send { condition, targets, .. } = step else { continue };
+        let matches_all_self_metrics = self_metrics.intersect(condition).as_ref() == Some(&self_metrics);
         if matches_all_self_metrics {
             current_targets.extend(targets);
         }
     }
-    if !current_targets.is_empty() && relay.figures.iter().all(|target| current_targets.contains(&target)) {
+    if !current_targets.is_empty()
+        && relay.self_metrics_targets.iter().all(|target| current_targets.contains(&target))
+    {
         return None;
     }
 
-    let targets = if relay.figures.is_empty() {
+    let targets = if relay.self_metrics_targets.is_empty() {
         // Prefer the route of carbon's own metrics.
         let carbon_steps = steps.iter().filter(|step| match step {
-            Step::Send { when: condition, .. } => condition.pattern().contains("carbon"),
-            Step::Change(..) => false,
+            RelayStep::Send { condition, .. } => condition.first_pattern().contains("carbon"),
+            RelayStep::Rename(..) => false,
         });
-        carbon_steps.chain(steps).map(Step::targets).find(|targets| !targets.is_empty())?.to_vec()
+        carbon_steps.chain(steps).map(RelayStep::targets).find(|targets| !targets.is_empty())?.to_vec()
     } else {
-        relay.figures.clone()
+        relay.self_metrics_targets.clone()
     };
-    Some(Step::Send { at: Place::default(), when: self_metrics, targets, stops: true })
+    Some(RelayStep::Send {
+        location: ConfigLocation::default(),
+        condition: self_metrics,
+        targets,
+        stops: true,
+    })
 }
 
 /// Converts `steps` to links. With `minimize_links`, a target gets as few links as possible.
-fn links(steps: &[Step], minimize_links: bool) -> Vec<Link<'_>> {
-    let (mut links, converted_count) = first_matches(steps, minimize_links);
+fn build_links(steps: &[RelayStep], minimize_links: bool) -> Vec<GeneratedLink<'_>> {
+    let (mut links, converted_count) = build_first_match_links(steps, minimize_links);
     let remaining_steps = &steps[converted_count..];
 
     // A `copy` link would also receive the names claimed by another link's `match`.
     let can_use_copy = converted_count == 0;
-    for LinkSteps { target, step_indices, .. } in sends(remaining_steps) {
-        let rules = rules(remaining_steps, &step_indices);
-        if can_use_copy && let Some(matches) = only_keeps(&rules) {
-            links.push(Link { target, matches, is_copy: true, rules: Vec::new() });
+    for LinkSteps { target, step_indices, .. } in group_steps_by_link(remaining_steps) {
+        let rules = build_link_rules(remaining_steps, &step_indices);
+        if can_use_copy && let Some(matches) = equivalent_match_conditions(&rules) {
+            links.push(GeneratedLink { target, matches, is_copy: true, rules: Vec::new() });
         } else {
-            links.push(Link { target, matches: Vec::new(), is_copy: false, rules });
+            links.push(GeneratedLink { target, matches: Vec::new(), is_copy: false, rules });
         }
     }
 
@@ -141,8 +148,8 @@ fn links(steps: &[Step], minimize_links: bool) -> Vec<Link<'_>> {
     if links.iter().all(|link| !link.matches.is_empty())
         && let Some(last) = links.last_mut()
     {
-        last.rules = last.matches.drain(..).map(Rule::Keep).collect();
-        last.rules.push(Rule::Drop(&ALWAYS));
+        last.rules = last.matches.drain(..).map(GeneratedRule::Keep).collect();
+        last.rules.push(GeneratedRule::Drop(&ALWAYS_TRUE));
         last.is_copy = false;
     }
     links
@@ -150,28 +157,28 @@ fn links(steps: &[Step], minimize_links: bool) -> Vec<Link<'_>> {
 
 /// Converts the leading steps that first-match routing can express. Returns the links and the number of steps
 /// converted.
-fn first_matches(steps: &[Step], minimize_links: bool) -> (Vec<Link<'_>>, usize) {
-    let mut links: Vec<Link<'_>> = Vec::new();
+fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<GeneratedLink<'_>>, usize) {
+    let mut links: Vec<GeneratedLink<'_>> = Vec::new();
     // The link index of each converted step.
     let mut step_links = Vec::new();
 
     for step in steps {
-        let Step::Send { when: condition, targets, stops: true, .. } = step else { break };
+        let RelayStep::Send { condition, targets, stops: true, .. } = step else { break };
         let [target] = targets.as_slice() else { break };
-        if !condition.is_simple() {
+        if !condition.is_single_pattern() {
             break;
         }
 
         // Adding the pattern to an existing link gives it priority over the patterns of all later links.
         let existing_link = links.iter().rposition(|link| *link.target == **target);
         let overlaps_later_link = existing_link.is_some_and(|index| {
-            links[index + 1..].iter().flat_map(|link| &link.matches).any(|other| other.may_meet(condition))
+            links[index + 1..].iter().flat_map(|link| &link.matches).any(|other| other.may_overlap(condition))
         });
         let link_index = match existing_link {
             Some(index) if !overlaps_later_link => index,
             Some(_) if minimize_links => break,
             _ => {
-                links.push(Link { target, matches: Vec::new(), is_copy: false, rules: Vec::new() });
+                links.push(GeneratedLink { target, matches: Vec::new(), is_copy: false, rules: Vec::new() });
                 links.len() - 1
             }
         };
@@ -183,7 +190,8 @@ fn first_matches(steps: &[Step], minimize_links: bool) -> (Vec<Link<'_>>, usize)
     if minimize_links {
         // Backtrack where the target of a later step would need a second link.
         for (step_index, step) in steps.iter().enumerate().rev() {
-            let has_target = |link: &Link<'_>| step.targets().iter().any(|target| **target == *link.target);
+            let has_target =
+                |link: &GeneratedLink<'_>| step.targets().iter().any(|target| **target == *link.target);
             while step_index >= step_links.len() && links.iter().any(has_target) {
                 let Some(link_index) = step_links.pop() else { break };
                 links[link_index].matches.pop();
@@ -198,12 +206,12 @@ fn first_matches(steps: &[Step], minimize_links: bool) -> (Vec<Link<'_>>, usize)
 /// Returns each link's target and the indices of the steps that send to it. A link accepts a metric only once, so a
 /// target gets a second link if a metric can reach it under two names, or after a condition that only the final rules
 /// of a link can express.
-fn sends(steps: &[Step]) -> Vec<LinkSteps<'_>> {
-    let step_stops = |&index: &usize| matches!(steps[index], Step::Send { stops: true, .. });
+fn group_steps_by_link(steps: &[RelayStep]) -> Vec<LinkSteps<'_>> {
+    let step_stops = |&index: &usize| matches!(steps[index], RelayStep::Send { stops: true, .. });
 
     let mut links: Vec<LinkSteps<'_>> = Vec::new();
     for (step_index, step) in steps.iter().enumerate() {
-        let Step::Send { when: condition, targets, .. } = step else {
+        let RelayStep::Send { condition, targets, .. } = step else {
             // After this rename, a metric that was sent without stopping can return under another name.
             for link in &mut links {
                 link.is_reusable = link.is_reusable && link.step_indices.iter().all(step_stops);
@@ -211,7 +219,7 @@ fn sends(steps: &[Step]) -> Vec<LinkSteps<'_>> {
             continue;
         };
 
-        let is_reusable = condition.all.len() <= 1;
+        let is_reusable = condition.required.len() <= 1;
         for target in targets {
             match links.iter_mut().find(|link| link.is_reusable && *link.target == **target) {
                 Some(link) => {
@@ -226,22 +234,22 @@ fn sends(steps: &[Step]) -> Vec<LinkSteps<'_>> {
 }
 
 /// Returns the rule that represents `step` in a link, or `None` if the step does not affect that link.
-fn rule(step: &Step, sends_to_link: bool) -> Option<Rule<'_>> {
+fn rule_for_step(step: &RelayStep, sends_to_link: bool) -> Option<GeneratedRule<'_>> {
     match step {
-        Step::Change(_, keys, _) => Some(Rule::Change(keys)),
-        Step::Send { when: condition, .. } if sends_to_link => Some(Rule::Keep(condition)),
-        Step::Send { when: condition, stops: true, .. } => Some(Rule::Drop(condition)),
-        Step::Send { stops: false, .. } => None,
+        RelayStep::Rename(_, keys, _) => Some(GeneratedRule::Rename(keys)),
+        RelayStep::Send { condition, .. } if sends_to_link => Some(GeneratedRule::Keep(condition)),
+        RelayStep::Send { condition, stops: true, .. } => Some(GeneratedRule::Drop(condition)),
+        RelayStep::Send { stops: false, .. } => None,
     }
 }
 
 /// Returns the rules of the link that the steps at `step_indices` send to. The last step sets the default for all
 /// remaining names. A rule with the same outcome as the default is kept only if a later rule could treat one of its
 /// names differently.
-fn rules<'r>(steps: &'r [Step], step_indices: &[usize]) -> Vec<Rule<'r>> {
-    let catch_all = step_indices
-        .iter()
-        .find(|&&index| matches!(&steps[index], Step::Send { when: condition, .. } if condition.is_always()));
+fn build_link_rules<'r>(steps: &'r [RelayStep], step_indices: &[usize]) -> Vec<GeneratedRule<'r>> {
+    let catch_all = step_indices.iter().find(
+        |&&index| matches!(&steps[index], RelayStep::Send { condition, .. } if condition.is_always_true()),
+    );
     let keeps_by_default = catch_all.is_some();
     let end = match catch_all {
         Some(&index) => index,
@@ -251,21 +259,21 @@ fn rules<'r>(steps: &'r [Step], step_indices: &[usize]) -> Vec<Rule<'r>> {
     // The rules are built from last to first.
     let mut rules = Vec::new();
     if !keeps_by_default {
-        rules.push(Rule::Drop(&ALWAYS));
+        rules.push(GeneratedRule::Drop(&ALWAYS_TRUE));
     }
 
     // The names that a later rule treats differently from the default.
-    let mut exceptions: Vec<&Condition> = Vec::new();
+    let mut exceptions: Vec<&NameCondition> = Vec::new();
     for (index, step) in steps[..end].iter().enumerate().rev() {
         let sends_to_link = step_indices.binary_search(&index).is_ok();
-        let Some(rule) = rule(step, sends_to_link) else { continue };
+        let Some(rule) = rule_for_step(step, sends_to_link) else { continue };
 
         match rule {
-            Rule::Change(_) => exceptions = vec![&ALWAYS],
-            Rule::Keep(condition) if !keeps_by_default => exceptions.push(condition),
-            Rule::Drop(condition) if keeps_by_default => exceptions.push(condition),
-            Rule::Keep(condition) | Rule::Drop(condition) => {
-                let is_redundant = !exceptions.iter().any(|exception| exception.may_meet(condition));
+            GeneratedRule::Rename(_) => exceptions = vec![&ALWAYS_TRUE],
+            GeneratedRule::Keep(condition) if !keeps_by_default => exceptions.push(condition),
+            GeneratedRule::Drop(condition) if keeps_by_default => exceptions.push(condition),
+            GeneratedRule::Keep(condition) | GeneratedRule::Drop(condition) => {
+                let is_redundant = !exceptions.iter().any(|exception| exception.may_overlap(condition));
                 if is_redundant {
                     continue;
                 }
@@ -279,16 +287,16 @@ fn rules<'r>(steps: &'r [Step], step_indices: &[usize]) -> Vec<Rule<'r>> {
 }
 
 /// Returns the kept conditions if `rules` only keep simple patterns and drop everything else.
-fn only_keeps<'r>(rules: &[Rule<'r>]) -> Option<Vec<&'r Condition>> {
-    let [earlier_rules @ .., Rule::Drop(last_condition)] = rules else { return None };
-    if !last_condition.is_always() {
+fn equivalent_match_conditions<'r>(rules: &[GeneratedRule<'r>]) -> Option<Vec<&'r NameCondition>> {
+    let [earlier_rules @ .., GeneratedRule::Drop(last_condition)] = rules else { return None };
+    if !last_condition.is_always_true() {
         return None;
     }
 
     let mut conditions = Vec::new();
     for rule in earlier_rules {
         match *rule {
-            Rule::Keep(condition) if condition.is_simple() => conditions.push(condition),
+            GeneratedRule::Keep(condition) if condition.is_single_pattern() => conditions.push(condition),
             _ => return None,
         }
     }
@@ -296,7 +304,7 @@ fn only_keeps<'r>(rules: &[Rule<'r>]) -> Option<Vec<&'r Condition>> {
 }
 
 /// Generates the `rules` key. Adjacent rules with the same action are merged into one entry.
-fn rules_text(rules: &[Rule<'_>], indent: &str) -> String {
+fn format_rules(rules: &[GeneratedRule<'_>], indent: &str) -> String {
     if rules.is_empty() {
         return String::new();
     }
@@ -304,22 +312,22 @@ fn rules_text(rules: &[Rule<'_>], indent: &str) -> String {
     let mut entries = Vec::new();
     for run in rules.chunk_by(can_merge_rules) {
         let (action, first) = match run[0] {
-            Rule::Keep(condition) => ("keep", condition),
-            Rule::Drop(condition) => ("drop", condition),
-            Rule::Change(keys) => {
+            GeneratedRule::Keep(condition) => ("keep", condition),
+            GeneratedRule::Drop(condition) => ("drop", condition),
+            GeneratedRule::Rename(keys) => {
                 entries.push(keys.to_owned());
                 continue;
             }
         };
 
         // A rule can require only one pattern, so first drop the names that miss any other required pattern.
-        for pattern in first.all.iter().skip(1) {
-            entries.push(format!("drop: \"**\", unless: {}", list([pattern])));
+        for pattern in first.required.iter().skip(1) {
+            entries.push(format!("drop: \"**\", unless: {}", format_yaml_list([pattern])));
         }
 
-        let conditions: Vec<_> = run.iter().filter_map(Rule::condition).collect();
-        let patterns = patterns(&conditions, &format!("{indent}    "));
-        entries.push(format!("{action}: {patterns}{}", first.unless()));
+        let conditions: Vec<_> = run.iter().filter_map(GeneratedRule::condition).collect();
+        let patterns = format_patterns(&conditions, &format!("{indent}    "));
+        entries.push(format!("{action}: {patterns}{}", first.format_unless_key()));
     }
 
     let mut text = format!("{indent}rules:\n");
@@ -329,21 +337,22 @@ fn rules_text(rules: &[Rule<'_>], indent: &str) -> String {
     text
 }
 
-fn can_merge_rules(one: &Rule<'_>, other: &Rule<'_>) -> bool {
+fn can_merge_rules(one: &GeneratedRule<'_>, other: &GeneratedRule<'_>) -> bool {
     match (one, other) {
-        (Rule::Keep(one), Rule::Keep(other)) | (Rule::Drop(one), Rule::Drop(other)) => {
-            one.is_simple() && other.is_simple()
+        (GeneratedRule::Keep(one), GeneratedRule::Keep(other))
+        | (GeneratedRule::Drop(one), GeneratedRule::Drop(other)) => {
+            one.is_single_pattern() && other.is_single_pattern()
         }
         _ => false,
     }
 }
 
-fn patterns(conditions: &[&Condition], indent: &str) -> String {
-    let patterns: Vec<_> = conditions.iter().map(|condition| quoted(condition.pattern())).collect();
+fn format_patterns(conditions: &[&NameCondition], indent: &str) -> String {
+    let patterns: Vec<_> = conditions.iter().map(|condition| quote_yaml(condition.first_pattern())).collect();
 
     if let [pattern] = patterns.as_slice() {
         pattern.clone()
-    } else if patterns.concat().len() <= LIST_BYTES_MAX {
+    } else if patterns.concat().len() <= MAX_INLINE_LIST_BYTES {
         format!("[{}]", patterns.join(", "))
     } else {
         format!("[\n{indent}  {}]", patterns.join(&format!(",\n{indent}  ")))
@@ -351,7 +360,7 @@ fn patterns(conditions: &[&Condition], indent: &str) -> String {
 }
 
 /// Derives a valid, unique name from `proposal` and adds it to `used_names`.
-pub(super) fn free_name(proposal: &str, used_names: &mut HashSet<String>) -> String {
+pub(super) fn reserve_unique_name(proposal: &str, used_names: &mut HashSet<String>) -> String {
     let valid_chars = proposal.replace(|char: char| !char.is_ascii_alphanumeric() && char != '_', "-");
     let mut base: String = valid_chars.trim_matches(['-', '_']).chars().take(MAX_BASE_NAME_CHARS).collect();
     if base.is_empty() {

@@ -2,38 +2,38 @@
 
 use std::rc::Rc;
 
-use topology::model::{Database, Endpoint, Link, Spread, is_loopback};
-use topology::names::plain;
+use topology::model::{Database, Endpoint, Link, LoadBalancing, is_loopback};
+use topology::names::escape_for_message;
 
-use super::{Draft, Place, list, quoted};
+use super::{ConfigLocation, ConversionDraft, format_yaml_list, quote_yaml};
 
 /// The destination of a link. Identical relay destinations share one target.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct RelayTarget {
     /// The proposed link name.
     pub(super) name: String,
     /// The YAML entries that define the link's destination.
-    pub(super) entries: Vec<String>,
+    pub(super) yaml_entries: Vec<String>,
     /// The parsed link. A ring has one link per shard.
     pub(super) links: Vec<Link>,
 }
 
-impl PartialEq for Target {
+impl PartialEq for RelayTarget {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-impl Target {
+impl RelayTarget {
     /// Whether the hash of a name selects among several servers.
     pub(super) fn hashes_names(&self) -> bool {
         let has_shards = self.links.len() > 1;
         let mut pools = self.databases().filter_map(Database::graphite);
-        has_shards || pools.any(|pool| pool.spread == Spread::ByName)
+        has_shards || pools.any(|pool| pool.spread == LoadBalancing::ByName)
     }
 
     /// Returns the target's loopback endpoints.
-    pub(super) fn near(&self) -> impl Iterator<Item = &Endpoint> {
+    pub(super) fn loopback_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.databases().flat_map(Database::endpoints).filter(|endpoint| is_loopback(&endpoint.host))
     }
 
@@ -42,61 +42,71 @@ impl Target {
     }
 }
 
-impl Draft {
-    fn target(&mut self, location: &Place, name: &str, entries: Vec<String>) -> Option<Rc<Target>> {
+impl ConversionDraft {
+    fn intern_target(
+        &mut self,
+        location: &ConfigLocation,
+        name: &str,
+        entries: Vec<String>,
+    ) -> Option<Rc<RelayTarget>> {
         let keys = format!("forward: {{ name: link, {} }}", entries.join(", "));
         if let Some(target) = self.targets.get(&keys) {
             return Some(Rc::clone(target));
         }
 
-        let agent = self.trial(location, &format!("`{}`", plain(name)), &keys)?;
-        let target = Rc::new(Target { name: name.to_owned(), entries, links: agent.forward });
-        self.taken_ports.extend(target.near().map(|endpoint| endpoint.port));
+        let agent = self.parse_trial_agent(location, &format!("`{}`", escape_for_message(name)), &keys)?;
+        let target =
+            Rc::new(RelayTarget { name: name.to_owned(), yaml_entries: entries, links: agent.forward });
+        self.used_ports.extend(target.loopback_endpoints().map(|endpoint| endpoint.port));
         self.targets.insert(keys, Rc::clone(&target));
         Some(target)
     }
 
     /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `member_count` is the number of
     /// destinations in the route `name`.
-    pub(super) fn graphite(
+    pub(super) fn add_graphite_target(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         name: &str,
         shard: &str,
         member_count: usize,
-    ) -> Option<Rc<Target>> {
+    ) -> Option<Rc<RelayTarget>> {
         let name = if member_count == 1 { name.to_owned() } else { format!("{name}-{shard}") };
-        self.target(location, &name, vec![format!("to: {}", quoted(&url(shard)))])
+        self.intern_target(location, &name, vec![format!("to: {}", quote_yaml(&graphite_url(shard)))])
     }
 
     /// Returns the target for a pool of interchangeable Graphite servers.
-    pub(super) fn spread(
+    pub(super) fn add_pool_target(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         name: &str,
         shards: &[String],
         spread: &str,
-    ) -> Option<Rc<Target>> {
-        let urls = list(shards.iter().map(|shard| url(shard)));
-        self.target(location, name, vec![format!("to: {urls}"), format!("spread: {spread}")])
+    ) -> Option<Rc<RelayTarget>> {
+        let urls = format_yaml_list(shards.iter().map(|shard| graphite_url(shard)));
+        self.intern_target(location, name, vec![format!("to: {urls}"), format!("spread: {spread}")])
     }
 
     /// Returns the target for a consistent hashing cluster. `keys` contains the additional ring settings.
-    pub(super) fn ring(
+    pub(super) fn add_ring_target(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         name: &str,
         shards: &[String],
         keys: &str,
-    ) -> Option<Rc<Target>> {
-        self.target(location, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(shards))])
+    ) -> Option<Rc<RelayTarget>> {
+        self.intern_target(
+            location,
+            name,
+            vec![format!("graphite: {{ ring: {}, {keys} }}", format_yaml_list(shards))],
+        )
     }
 
     /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` with the plaintext port: `known_port`, or else the pickle
     /// port minus one.
-    pub(super) fn line_port(
+    pub(super) fn replace_pickle_port(
         &mut self,
-        location: &Place,
+        location: &ConfigLocation,
         destination: &str,
         known_port: Option<u16>,
     ) -> String {
@@ -109,41 +119,41 @@ impl Draft {
         let pickle_address = format!("{host}:{pickle_port}");
         let plaintext_address = format!("{host}:{plaintext_port}");
 
-        if !self.line_ports.contains_key(&pickle_address) {
-            self.check(
+        if !self.plaintext_addresses.contains_key(&pickle_address) {
+            self.note_for_review(
                 location,
                 format!(
                     "{} is a pickle port, but Packetboat sends plaintext; make sure that {plaintext_port} \
                      is the LINE_RECEIVER_PORT there",
-                    plain(&pickle_address)
+                    escape_for_message(&pickle_address)
                 ),
             );
 
-            let has_conflict = self.line_ports.contains_key(&plaintext_address)
-                || self.line_ports.values().any(|other| *other == pickle_address);
+            let has_conflict = self.plaintext_addresses.contains_key(&plaintext_address)
+                || self.plaintext_addresses.values().any(|other| *other == pickle_address);
             if has_conflict {
-                self.missing(
+                self.note_untranslated(
                     location,
                     format!(
                         "the pickle ports on {} are consecutive, so the plaintext ports cannot be \
                          inferred; set them in the links",
-                        plain(host)
+                        escape_for_message(host)
                     ),
                 );
             }
         }
 
-        let address = self.line_ports.entry(pickle_address).or_insert(plaintext_address);
+        let address = self.plaintext_addresses.entry(pickle_address).or_insert(plaintext_address);
         format!("{address}{instance}")
     }
 }
 
-fn url(shard: &str) -> String {
-    format!("graphite://{}", address(shard))
+fn graphite_url(shard: &str) -> String {
+    format!("graphite://{}", shard_address(shard))
 }
 
 /// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
-pub(super) fn address(shard: &str) -> String {
+pub(super) fn shard_address(shard: &str) -> String {
     let (host, port, _) = split_destination(shard);
     let host = if matches!(host, "" | "0.0.0.0") { "127.0.0.1" } else { host };
     format!("{host}:{port}")

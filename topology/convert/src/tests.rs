@@ -3,47 +3,47 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::expression::Dialect::{Go, Posix, Python, PythonAnyCase};
+use super::expression::RegexDialect::{Go, Posix, Python, PythonIgnoreCase};
 use super::*;
 
-impl Host for &[(&str, &str)] {
-    fn read(&self, file: &Path) -> io::Result<String> {
+impl RelayHost for &[(&str, &str)] {
+    fn read_file(&self, file: &Path) -> io::Result<String> {
         match self.iter().find(|(name, _)| Path::new(name) == file) {
             Some(&(_, text)) => Ok(text.to_owned()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    fn list(&self, directory: &Path) -> Vec<String> {
+    fn list_directory(&self, directory: &Path) -> Vec<String> {
         let entries = self.iter().filter_map(|(name, _)| Path::new(name).strip_prefix(directory).ok());
         entries.map(|name| name.display().to_string()).collect()
     }
 
-    fn addresses(&self, name: &str) -> Vec<IpAddr> {
+    fn resolve_host(&self, name: &str) -> Vec<IpAddr> {
         if name == "pool" { vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()] } else { Vec::new() }
     }
 }
 
 /// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
-fn converted(files: &[(&str, &str)]) -> Result<Converted, String> {
-    let options = Choices { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
+fn convert_files(files: &[(&str, &str)]) -> Result<RelayConversion, String> {
+    let options = ConversionOptions { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
     let (main_file, _) = files[0];
 
-    let mut conversion = convert(Path::new(main_file), &files, options)?;
+    let mut conversion = convert_relay_config(Path::new(main_file), &files, options)?;
     for (_, relay) in &mut conversion.agents {
         relay.program = None;
     }
     Ok(conversion)
 }
 
-fn mesh(text: &str) -> topology::Mesh {
-    Topology::parse(&converted(&[("f", text)]).unwrap().text.unwrap()).unwrap()
+fn convert_to_mesh(text: &str) -> topology::Mesh {
+    Topology::parse(&convert_files(&[("f", text)]).unwrap().topology_yaml.unwrap()).unwrap()
 }
 
 /// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `untranslated_lines`
 /// are not translated.
-fn check(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
-    let Converted { text, notes, .. } = converted(files).unwrap();
+fn assert_conversion(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
+    let RelayConversion { topology_yaml: text, notes, .. } = convert_files(files).unwrap();
     let text = text.unwrap();
 
     let normalized_text = text.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
@@ -51,7 +51,8 @@ fn check(files: &[(&str, &str)], parts: &[&str], untranslated_lines: &[usize]) {
         assert!(normalized_text.contains(part), "`{part}` is not in\n{text}");
     }
 
-    let lines: Vec<usize> = notes.iter().filter(|note| note.is_missing).map(|note| note.at.line).collect();
+    let lines: Vec<usize> =
+        notes.iter().filter(|note| note.is_untranslated).map(|note| note.location.line).collect();
     assert_eq!(lines, untranslated_lines, "{text}");
 }
 
@@ -60,21 +61,26 @@ fn each_dialect_keeps_its_meaning() {
     for (source, dialect, expected) in [
         (r"^web\..*$", Posix, "web.**"),
         (r".*\.count$", Posix, "**.count"),
-        (r"^(.+)$", PythonAnyCase, "**"),
+        (r"^(.+)$", PythonIgnoreCase, "**"),
         (r"^a.b\d{,2}", Posix, "regex ^a.bd{0,2}"),
         (r"(?:a)\d", Posix, "regex (?:a)[0-9]"),
         (r"[^\.][][:digit:]&a-c-]", Posix, r"regex [^\\.][\][:digit:]\&a-c\-]"),
         (r"^web\.", Go, "web.**"),
         (r"[\d-.]{x}\Q+\E\<", Go, r"regex+tags [[0-9]\-.]\{x}\+<"),
         (r"count\Z", Python, "regex+tags count$"),
-        (r"^web\.", PythonAnyCase, r"regex (?i)^web\."),
+        (r"^web\.", PythonIgnoreCase, r"regex (?i)^web\."),
         (r"^a\.(?!b\.).*", Python, r#"a.**, unless: ["a.b.**"]"#),
         (r"^((?!b).)*$", Python, r#"**, unless: ["regex+tags b"]"#),
         (r"^(?!b)a|c", Python, ""),
         (r"(a)\1", Posix, ""),
     ] {
-        let condition = Draft::default().condition(&Place::new(Path::new("f"), 1), source, dialect);
-        let actual = condition.map(|condition| format!("{}{}", condition.pattern(), condition.unless()));
+        let condition = ConversionDraft::default().translate_condition(
+            &ConfigLocation::new(Path::new("f"), 1),
+            source,
+            dialect,
+        );
+        let actual = condition
+            .map(|condition| format!("{}{}", condition.first_pattern(), condition.format_unless_key()));
         assert_eq!(actual.unwrap_or_default(), expected);
     }
 }
@@ -89,7 +95,7 @@ fn a_rewrite_replaces_the_longest_match_or_has_a_note() {
         ),
         ("^(a)?(ab)? into x", "a shorter one in names such as `ab`"),
     ] {
-        check(
+        assert_conversion(
             &[("f", &format!("cluster c forward g; rewrite {rewrite}; match * send to c;"))],
             &[expected],
             &[],
@@ -100,7 +106,7 @@ fn a_rewrite_replaces_the_longest_match_or_has_a_note() {
 /// The conditions of a carbon-relay-ng route or destination, by key.
 type NgConditions = BTreeMap<&'static str, String>;
 
-fn conditions() -> impl Strategy<Value = NgConditions> {
+fn arbitrary_ng_conditions() -> impl Strategy<Value = NgConditions> {
     prop::collection::btree_map(select(vec!["prefix", "notPrefix", "sub", "notSub"]), "[ab]{1,2}", 0..3)
 }
 
@@ -125,9 +131,9 @@ proptest! {
         names in "([ab]{1,4}\n){40}",
     ) {
         let text = format!("cluster x forward x; cluster y forward y; cluster z forward z;{}", statements.concat());
-        let conversion = converted(&[("f", &text)]).unwrap();
+        let conversion = convert_files(&[("f", &text)]).unwrap();
 
-        if let Some(text) = &conversion.text {
+        if let Some(text) = &conversion.topology_yaml {
             let differences = conversion.verify(&Topology::parse(text).unwrap(), &names).unwrap().differences;
             prop_assert!(differences.is_empty(), "{differences:?}\n{text}");
         }
@@ -136,8 +142,8 @@ proptest! {
     #[test]
 #[ignore = "slow; tests/run includes it"]
     fn the_conditions_of_carbon_relay_ng_combine(
-        route_conditions in conditions(),
-        destinations in prop::collection::vec((1..4, conditions()), 1..5),
+        route_conditions in arbitrary_ng_conditions(),
+        destinations in prop::collection::vec((1..4, arbitrary_ng_conditions()), 1..5),
         (kind, max_receivers) in select(vec![("sendFirstMatch", 1), ("sendAllMatch", 9)]),
         names in prop::collection::vec("[ab]{1,5}", 30),
     ) {
@@ -147,11 +153,11 @@ proptest! {
         }
         let text = format!("listen_addr = ':9'\ninit = ['addRoute sendAllMatch all  h:8', '{route}']");
 
-        let conversion = converted(&[("f", &text)]).unwrap();
-        prop_assert!(conversion.verify(&mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
+        let conversion = convert_files(&[("f", &text)]).unwrap();
+        prop_assert!(conversion.verify(&convert_to_mesh(&text), &names.join("\n")).unwrap().differences.is_empty());
 
         // Every name differs in this mesh, so the report lists all the relay's destinations.
-        let other_mesh = mesh("cluster c forward elsewhere; match * send to c;");
+        let other_mesh = convert_to_mesh("cluster c forward elsewhere; match * send to c;");
         let differences = conversion.verify(&other_mesh, &names.join("\n")).unwrap().differences;
         for (name, line) in names.iter().zip(differences) {
             let mut ports = Vec::new();
@@ -177,7 +183,7 @@ proptest! {
             "listen_addr = '@'\ninit = ['addRewriter /@/ @ -1', 'addRoute sendAllMatch r regex=@  @']",
             "[a]\npattern = @\ndestinations = @\n[b]\ndefault = true\ndestinations = h:2",
         ] {
-            drop(converted(&[("f", &template.replace('@', &junk))]));
+            drop(convert_files(&[("f", &template.replace('@', &junk))]));
         }
     }
 }
@@ -186,7 +192,7 @@ proptest! {
 fn clusters_become_links() {
     let text = r"include d/[a-c]?.*; match ^copy\. send to one; match * send to ring; rewrite ^a into b; match * send to two;";
     let ring = r#"cluster ring fnv1a_ch replication 2 c:1=01 d:1 = "02" e:1=1;"#;
-    check(
+    assert_conversion(
         &[
             ("etc/f", text),
             ("etc/d/a1.conf", "cluster one failover a b; cluster two any_of useall pool:7;"),
@@ -211,8 +217,8 @@ match * validate ^[0-9.e+-]+\ [0-9]+$ else drop;
 match * send to c stop;
 match * validate ^[0-9]+\ 1 else drop send to log far;
 match (a)\1 send to c;";
-    check(&[("f", &format!("{text} aggregate a every 1 seconds;"))], &[], &[]);
-    check(&[("f", &text.replace(" stop", ""))], &[], &[1, 2, 5, 6]);
+    assert_conversion(&[("f", &format!("{text} aggregate a every 1 seconds;"))], &[], &[]);
+    assert_conversion(&[("f", &text.replace(" stop", ""))], &[], &[1, 2, 5, 6]);
 }
 
 #[test]
@@ -229,9 +235,9 @@ fn equal_destinations_share_a_link() {
         };
 
         let text: String = (0..600).map(route).collect();
-        let links = mesh(&text).agents.remove(0).forward;
+        let links = convert_to_mesh(&text).agents.remove(0).forward;
         let pattern_count: usize =
-            links.iter().map(|link| link.takes.patterns.len() + link.takes.rules.len()).sum();
+            links.iter().map(|link| link.filter.patterns.len() + link.filter.rules.len()).sum();
 
         // The last would need 55,000 patterns on 100 links.
         assert_eq!(links.len(), if shards == 100 { 600 } else { shards });
@@ -242,8 +248,8 @@ fn equal_destinations_share_a_link() {
 #[test]
 fn self_metrics_have_a_route() {
     let text = r"cluster c forward g; cluster s forward s; match ^web\. send to c;";
-    check(&[("f", text)], &["- { keep: [carbon.packetboat.**, web.**] } - { drop: ** }"], &[]);
-    check(
+    assert_conversion(&[("f", text)], &["- { keep: [carbon.packetboat.**, web.**] } - { drop: ** }"], &[]);
+    assert_conversion(
         &[("f", &format!("{text} send statistics to s;"))],
         &["graphite://s:2003 match: carbon.packetboat.**"],
         &[],
@@ -253,14 +259,14 @@ fn self_metrics_have_a_route() {
 #[test]
 fn each_listener_gets_an_agent_that_can_start() {
     let route = "cluster near forward 127.0.0.2 localhost:2013; match * send to near;";
-    check(&[("f", route)], &["graphite: 0.0.0.0:2023 http"], &[]);
-    check(
+    assert_conversion(&[("f", route)], &["graphite: 0.0.0.0:2023 http"], &[]);
+    assert_conversion(
         &[("f", &format!("{route}\nlisten type linemode 2003 proto tcp;"))],
         &["0.0.0.0:2023 udp: false"],
         &[2],
     );
     let listen = "listen type linemode 1 proto tcp [::]:1 proto tcp 1 proto udp 2 proto tcp /run/r proto unix; listen type linemode transport plain ssl /c.pem 3 proto tcp;";
-    check(
+    assert_conversion(
         &[("f", &format!("{route} {listen}"))],
         &[
             "tls: { cert: /c.pem, key: /c.pem } listen: graphite: [::]:1 graphite+tls: 0.0.0.0:3 unix: /run/r",
@@ -274,9 +280,9 @@ fn each_listener_gets_an_agent_that_can_start() {
 #[test]
 fn no_name_changes_the_form_of_the_file() {
     let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; aggregate a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
-    let topology = converted(&[("f", text)]).unwrap().text.unwrap();
+    let topology = convert_files(&[("f", text)]).unwrap().topology_yaml.unwrap();
     assert!(topology.contains("name: 'no'") && !topology.contains('\u{2028}'), "{topology}");
-    assert!(mesh(text).self_metrics);
+    assert!(convert_to_mesh(text).self_metrics);
 }
 
 #[test]
@@ -284,7 +290,7 @@ fn carbon_gets_the_line_ports_of_its_caches() {
     let settings = "[cache:b]\nLINE_RECEIVER_PORT = 2500\nPICKLE_RECEIVER_PORT = 2104\n[relay]\nLINE_RECEIVER_PORT = 2013\n\
         PICKLE_RECEIVER_PORT = 2014\nRELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = h:2004:a,\n  h:2104:b\n\
         TAG_RELAY_NORMALIZED = True\nUSE_WHITELIST = True";
-    check(
+    assert_conversion(
         &[("carbon.conf", settings), ("blacklist.conf", "# no\n^a\\.b"), ("whitelist.conf", "^a\\.")],
         &[
             "graphite: 0.0.0.0:2013 udp: false pickle: 0.0.0.0:2014",
@@ -304,7 +310,7 @@ fn carbon_reads_its_default_instance_and_its_own_rules_file() {
         "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 1\n[relay:a]\nLINE_RECEIVER_PORT = 2013",
         "[relay:b]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
     ] {
-        check(
+        assert_conversion(
             &[("carbon.conf", settings), ("relay-rules.conf", &rules("old")), ("own.conf", &rules("own"))],
             &["graphite: 0.0.0.0:2013", "graphite://own:2003"],
             &[],
@@ -322,7 +328,7 @@ fn each_instance_of_carbon_gets_an_agent() {
          LINE_RECEIVER_PORT = 2400\nPICKLE_RECEIVER_PORT = 2414\nRELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = {caches}"
     );
 
-    check(
+    assert_conversion(
         &[("f", &text)],
         &["to: graphite://127.0.0.1:2400 a-fan:", "h5:2703:47], hash: carbon_ch, replicas: 2"],
         &[],
@@ -332,8 +338,8 @@ fn each_instance_of_carbon_gets_an_agent() {
 #[test]
 fn ports_that_cannot_work_are_not_translated() {
     let relay = "[relay]\nRELAY_METHOD = consistent-hashing\nDESTINATIONS = h:2104:a";
-    check(&[("f", &format!("{relay}, h:2105:b"))], &[], &[3]);
-    check(
+    assert_conversion(&[("f", &format!("{relay}, h:2105:b"))], &[], &[3]);
+    assert_conversion(
         &[("f", &format!("{relay}\n[cache]\nLINE_RECEIVER_PORT = 0\nPICKLE_RECEIVER_PORT = 2104"))],
         &["`LINE_RECEIVER_PORT = 12104`", "[h:12104:a]"],
         &[5],
@@ -349,15 +355,19 @@ fn an_aggregator_stays_in_front() {
     };
     let rules = ("aggregation-rules.conf", "all (60) = sum a.*");
 
-    check(&[("f", &carbon("h:2104", "localhost:2004")), rules], &["to: graphite://h:2103"], &[]);
-    check(
+    assert_conversion(&[("f", &carbon("h:2104", "localhost:2004")), rules], &["to: graphite://h:2103"], &[]);
+    assert_conversion(
         &[("f", &carbon("localhost:2024", "h:2104")), rules],
         &["`DESTINATIONS = 127.0.0.1:12003`", "pickle: 127.0.0.1:12003", "[h:2103]"],
         &[4],
     );
 
     let ng = "[init]\ncmds = ['addBlock sub x', 'addAgg sum a b 1 2', 'addRoute sendAllMatch r  h:1']";
-    check(&[("f", ng)], &["remove the routes `r`", "graphite: 127.0.0.1:12003", "dir: /s/a forward:"], &[2]);
+    assert_conversion(
+        &[("f", ng)],
+        &["remove the routes `r`", "graphite: 127.0.0.1:12003", "dir: /s/a forward:"],
+        &[2],
+    );
 }
 
 #[test]
@@ -377,7 +387,7 @@ new = '${HOST}.${1}.${{host}}_a.${1}_b'
 not = 'keep'
 max = -1"#;
 
-    check(
+    assert_conversion(
         &[("f", text), ("/proc/sys/kernel/hostname", "here.example\n")],
         &[
             "- { drop: **, unless: [a**] } - { drop: regex+tags ^ab?, unless: [regex+tags ^([^a]|$)|^a([^b]|$)] }",
@@ -401,7 +411,7 @@ fn errors_include_their_location() {
         ("[relay]\n", "f:1: the relay routes by rules"),
         ("[a]\npattern = a\ndestinations = b:1", "f:1: no rule has `default = true`"),
     ] {
-        let error = converted(&[("f", text)]).unwrap_err();
+        let error = convert_files(&[("f", text)]).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -409,7 +419,7 @@ fn errors_include_their_location() {
 #[test]
 fn an_early_blacklist_of_ng_is_a_table() {
     let text = "listen_addr = ':2003'\n[[blacklist]]\npatt = 'junk'\n[[route]]\ntype = 'sendAllMatch'\ndestinations = ['p:2003']";
-    check(&[("f", text)], &["junk"], &[]);
+    assert_conversion(&[("f", text)], &["junk"], &[]);
 }
 
 #[test]
@@ -424,7 +434,7 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
         ("rewrite ^(.*) into \\1.x; match * send to f;", &[2]),
         (r"rewrite ^old into new; match ^web[0-9]\..* send to f; match * send to one;", &[]),
     ] {
-        check(
+        assert_conversion(
             &[("f", &format!("{clusters} rewrite ^(.*)$ into \"\\\\1;dc=eu\";\n{statements}"))],
             &[],
             untranslated_lines,
@@ -432,9 +442,9 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
     }
 
     let using = format!("{clusters} match (.*) route using \"\\\\1;a=b\" send to r;");
-    check(&[("f", &using)], &[], &[1]);
+    assert_conversion(&[("f", &using)], &[], &[1]);
 
-    let report = converted(&[("f", &using)]).unwrap().verify(&mesh(&using), "a.b").unwrap();
+    let report = convert_files(&[("f", &using)]).unwrap().verify(&convert_to_mesh(&using), "a.b").unwrap();
     assert!(report.failure.unwrap().contains("cannot simulate f:1"));
 }
 
@@ -442,12 +452,12 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
 fn verify_reports_what_it_did_not_test() {
     let text =
         "cluster c forward g;\nrewrite ^old into web;\nmatch ^web send to c stop;\nmatch ^db send to c;";
-    let conversion = converted(&[("f", text)]).unwrap();
+    let conversion = convert_files(&[("f", text)]).unwrap();
     let edited_text =
-        conversion.text.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
+        conversion.topology_yaml.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
     let verify = |names| conversion.verify(&Topology::parse(&edited_text).unwrap(), names).unwrap();
 
-    let Verified { notes, failure, .. } = verify("./web/a.wsp");
+    let VerificationReport { notes, failure, .. } = verify("./web/a.wsp");
     let locations: Vec<_> =
         notes.iter().filter_map(|note| Some(note.split_once(": not verified")?.0)).collect();
     assert_eq!(locations, ["f:2", "f:4", "agents.a"]);
@@ -456,14 +466,15 @@ fn verify_reports_what_it_did_not_test() {
     assert_eq!(verify("old.a\ndb.a\ntmp.a").notes, ["read 3 names, such as `old.a`"]);
     assert!(verify("other.a").failure.unwrap().starts_with("nothing was verified"));
 
-    let other_mesh = mesh("cluster c forward elsewhere; match ^web send to c;");
+    let other_mesh = convert_to_mesh("cluster c forward elsewhere; match ^web send to c;");
     assert!(conversion.verify(&other_mesh, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
 }
 
 #[test]
 fn paths_that_take_only_the_default_route_verify_nothing() {
     let text = "cluster w forward w; cluster c forward g; match ^web send to w stop; match * send to c;";
-    let failure = |names| converted(&[("f", text)]).unwrap().verify(&mesh(text), names).unwrap().failure;
+    let failure =
+        |names| convert_files(&[("f", text)]).unwrap().verify(&convert_to_mesh(text), names).unwrap().failure;
     assert!(failure("/mnt/whisper/data/web/a.wsp").unwrap().contains("wrong directory"));
     assert_eq!(failure("/mnt/whisper/web/a.wsp"), None);
 }

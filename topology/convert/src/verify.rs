@@ -4,36 +4,38 @@
 //! rules and links but not the parsing of the configuration.
 
 mod coverage;
+mod installed_relay;
 mod names;
-mod program;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use topology::model::{Agent, Database, Link, Pattern, QueueLink, Routes, Ruling, try_rules};
-use topology::names::plain;
+use topology::model::{
+    Agent, Database, Link, NamePattern, RoutableLink, RoutingTable, RuleOutcome, apply_rules_uncompiled,
+};
+use topology::names::escape_for_message;
 use topology::{Mesh, Topology};
 
-use super::condition::{Condition, Names};
-use super::relay::{Relay, Step};
-use super::target::address;
-use super::{Converted, Place};
+use super::condition::{ConditionPattern, NameCondition};
+use super::relay::{RelayModel, RelayStep};
+use super::target::shard_address;
+use super::{ConfigLocation, RelayConversion};
 
 /// Number of names per query to the installed relay, to bound its output.
-const NAMES_AT_ONCE: usize = 50_000;
-const DIFFERENT: &str =
+const MAX_NAMES_PER_QUERY: usize = 50_000;
+const MISMATCH_MESSAGE: &str =
     "the topology handles some names differently from the relay; fix it, then verify it with --against FILE";
-const WRONG_ROOT: &str = "no name matches a route, so the paths may start in the wrong directory; run `find \
+const WRONG_ROOT_MESSAGE: &str = "no name matches a route, so the paths may start in the wrong directory; run `find \
     . -name '*.wsp'` in Graphite's data directory, or add a name for each route";
-const ALL_DROPPED: &str =
+const ALL_DROPPED_MESSAGE: &str =
     "nothing was verified because the relay drops all these names; list the names as the senders write them";
 
 /// A metric's receivers, each with the name that it receives. This is a set because Graphite stores duplicates once.
-type Places = BTreeSet<(String, String)>;
+type MetricDestinations = BTreeSet<(String, String)>;
 
 /// The result of a comparison.
 #[derive(Debug, Default)]
-pub struct Verified {
+pub struct VerificationReport {
     /// A line for each name that the topology treats differently.
     pub differences: Vec<String>,
     /// One line per agent, with the number of names that agree and the source of the relay's results.
@@ -44,36 +46,36 @@ pub struct Verified {
     pub failure: Option<String>,
 }
 
-impl Converted {
+impl RelayConversion {
     /// Compares the relay with `mesh`, for a list of names, metric lines or Whisper files.
     ///
     /// # Errors
     ///
     /// Fails if `input` is empty or in an unknown format, or if a converted agent is missing from `mesh`.
-    pub fn verify(&self, mesh: &Mesh, input: &str) -> Result<Verified, String> {
+    pub fn verify(&self, mesh: &Mesh, input: &str) -> Result<VerificationReport, String> {
         let has_paths = input.contains(".wsp");
-        let names = names::read(input)?;
+        let names = names::parse_name_list(input)?;
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let generated_mesh = self.text.as_deref().and_then(|text| Topology::parse(text).ok());
+        let generated_mesh = self.topology_yaml.as_deref().and_then(|text| Topology::parse(text).ok());
 
-        let mut report = Verified::default();
-        report.notes.push(format!("read {} names, such as `{}`", names.len(), plain(names[0])));
+        let mut report = VerificationReport::default();
+        report.notes.push(format!("read {} names, such as `{}`", names.len(), escape_for_message(names[0])));
 
         let mut is_any_routed = false;
         for (agent_name, relay) in &self.agents {
             let agent = mesh.agent(agent_name).map_err(|error| error.to_string())?;
             is_any_routed |= self.compare_routing(relay, agent, &names, &mut report);
 
-            let unused_steps = coverage::unused_steps(relay, &names);
+            let unused_steps = coverage::find_unused_steps(relay, &names);
             if has_paths && coverage::misses_all_routes(relay, &unused_steps) {
-                report.failure.get_or_insert(WRONG_ROOT.to_owned());
+                report.failure.get_or_insert(WRONG_ROOT_MESSAGE.to_owned());
             }
-            report.notes.extend(coverage::of_relay(relay, unused_steps));
+            report.notes.extend(coverage::describe_unused_steps(relay, unused_steps));
 
             if let Some(generated_mesh) = &generated_mesh
                 && let Ok(generated_agent) = generated_mesh.agent(agent_name)
             {
-                report.notes.extend(coverage::of_edits(agent, generated_agent, &names));
+                report.notes.extend(coverage::describe_unused_edits(agent, generated_agent, &names));
             }
         }
 
@@ -82,42 +84,51 @@ impl Converted {
         report.notes.retain(|note| unique_notes.insert(note.clone()));
 
         if !report.differences.is_empty() {
-            report.failure.get_or_insert(DIFFERENT.to_owned());
+            report.failure.get_or_insert(MISMATCH_MESSAGE.to_owned());
         } else if !is_any_routed {
-            report.failure.get_or_insert(ALL_DROPPED.to_owned());
+            report.failure.get_or_insert(ALL_DROPPED_MESSAGE.to_owned());
         }
         Ok(report)
     }
 
     /// Adds the differences between `relay` and `agent`, and a summary, to `report`. Returns whether the relay routes
     /// any of the `names`.
-    fn compare_routing(&self, relay: &Relay, agent: &Agent, names: &[&str], report: &mut Verified) -> bool {
+    fn compare_routing(
+        &self,
+        relay: &RelayModel,
+        agent: &Agent,
+        names: &[&str],
+        report: &mut VerificationReport,
+    ) -> bool {
         let agent_name = &agent.name;
         let mut is_any_routed = false;
         let mut equal_count = 0_usize;
         let mut sources = BTreeSet::new();
 
-        for chunk in names.chunks(NAMES_AT_ONCE) {
-            let (relay_results, source) = match self.ask(relay, agent, chunk) {
+        for chunk in names.chunks(MAX_NAMES_PER_QUERY) {
+            let (relay_results, source) = match self.query_installed_relay(relay, agent, chunk) {
                 Ok(response) => response,
                 Err(reason) => {
-                    report.failure = self.misrouted.as_ref().map(|location| not_simulated(location, &reason));
+                    report.failure = self
+                        .first_routing_difference
+                        .as_ref()
+                        .map(|location| cannot_simulate_message(location, &reason));
                     let mut patterns = PatternCache::default();
                     let results =
-                        chunk.iter().map(|name| stepped(relay, name, &mut patterns, |_| {})).collect();
+                        chunk.iter().map(|name| simulate_relay(relay, name, &mut patterns, |_| {})).collect();
                     (results, format!("Packetboat's simulation of the translated statements; {reason}"))
                 }
             };
             is_any_routed |= relay_results.iter().any(|destinations| !destinations.is_empty());
             sources.insert(source);
 
-            let agent_results = routed(agent, chunk);
+            let agent_results = route_names(agent, chunk);
             for ((name, expected), actual) in chunk.iter().zip(relay_results).zip(agent_results) {
                 if expected == actual {
                     equal_count += 1;
                 } else {
-                    let expected = shown(&expected, name);
-                    let actual = shown(&actual, name);
+                    let expected = format_destinations(&expected, name);
+                    let actual = format_destinations(&actual, name);
                     report.differences.push(format!("{name}\trelay: {expected}\t{agent_name}: {actual}"));
                 }
             }
@@ -133,9 +144,14 @@ impl Converted {
     }
 
     /// Returns the installed relay's destinations for each name and the relay's name, or the reason why it cannot.
-    fn ask(&self, relay: &Relay, agent: &Agent, names: &[&str]) -> Result<(Vec<Places>, String), String> {
+    fn query_installed_relay(
+        &self,
+        relay: &RelayModel,
+        agent: &Agent,
+        names: &[&str],
+    ) -> Result<(Vec<MetricDestinations>, String), String> {
         let program = relay.program.as_ref().ok_or("the relay itself was not queried")?;
-        match program.ask(names, &agent.rules, &self.line_ports) {
+        match program.query_destinations(names, &agent.rules, &self.plaintext_addresses) {
             Ok(results) => Ok((results, program.name().to_owned())),
             Err(reason) => Err(format!("{} failed: {reason}", program.name())),
         }
@@ -144,41 +160,41 @@ impl Converted {
 
 /// The compiled patterns of a relay, keyed by their text. An invalid pattern is `None`, and matches nothing.
 #[derive(Default)]
-struct PatternCache<'r>(HashMap<&'r str, Option<Pattern>>);
+struct PatternCache<'r>(HashMap<&'r str, Option<NamePattern>>);
 
 impl<'r> PatternCache<'r> {
-    fn matches_condition(&mut self, condition: &'r Condition, name: &[u8]) -> bool {
-        condition.all.iter().all(|pattern| self.matches_pattern(pattern, name))
-            && !condition.none.iter().any(|pattern| self.matches_pattern(pattern, name))
+    fn matches_condition(&mut self, condition: &'r NameCondition, name: &[u8]) -> bool {
+        condition.required.iter().all(|pattern| self.matches_pattern(pattern, name))
+            && !condition.excluded.iter().any(|pattern| self.matches_pattern(pattern, name))
     }
 
-    fn matches_pattern(&mut self, pattern: &'r Names, name: &[u8]) -> bool {
-        let matcher = self.0.entry(pattern.as_ref()).or_insert_with_key(|text| Pattern::parse(text).ok());
+    fn matches_pattern(&mut self, pattern: &'r ConditionPattern, name: &[u8]) -> bool {
+        let matcher = self.0.entry(pattern.as_ref()).or_insert_with_key(|text| NamePattern::parse(text).ok());
         matcher.as_ref().is_some_and(|matcher| matcher.matches(name))
     }
 }
 
 /// Simulates the steps of `relay`, and calls `on_applied` with the index of each step that applies.
-fn stepped<'r>(
-    relay: &'r Relay,
+fn simulate_relay<'r>(
+    relay: &'r RelayModel,
     name: &str,
     patterns: &mut PatternCache<'r>,
     mut on_applied: impl FnMut(usize),
-) -> Places {
+) -> MetricDestinations {
     let mut name = name.as_bytes().to_vec();
-    let mut destinations = Places::new();
+    let mut destinations = MetricDestinations::new();
 
     for (index, step) in relay.steps.iter().enumerate() {
         match step {
-            Step::Change(_, _, rules) => {
-                if rules.iter().any(|rule| rule.takes(&name)) {
+            RelayStep::Rename(_, _, rules) => {
+                if rules.iter().any(|rule| rule.applies_to(&name)) {
                     on_applied(index);
                 }
-                if let (Ruling::Passed(new_name), _) = try_rules(rules, &name) {
+                if let (RuleOutcome::Passed(new_name), _) = apply_rules_uncompiled(rules, &name) {
                     name = new_name.into_owned();
                 }
             }
-            Step::Send { when: condition, targets, stops, .. } => {
+            RelayStep::Send { condition, targets, stops, .. } => {
                 if !patterns.matches_condition(condition, &name) {
                     continue;
                 }
@@ -186,7 +202,7 @@ fn stepped<'r>(
                 on_applied(index);
                 for link in targets.iter().flat_map(|target| &target.links) {
                     if hashes_to_link(&name, link) {
-                        destinations.insert(end_of(link, &name));
+                        destinations.insert(destination_on_link(link, &name));
                     }
                 }
                 if *stops {
@@ -201,23 +217,23 @@ fn stepped<'r>(
 /// Whether `name` belongs to the shard of `link`. A link without a ring receives every name.
 fn hashes_to_link(name: &[u8], link: &Link) -> bool {
     let Some(ring_shard) = &link.ring else { return true };
-    ring_shard.ring.shards_of(name) & (1 << ring_shard.shard) != 0
+    ring_shard.ring.shards_for_name(name) & (1 << ring_shard.shard) != 0
 }
 
 /// Returns the destinations to which `agent` routes each name.
-fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
+fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
     let mut links = Vec::new();
     for (index, link) in agent.forward.iter().enumerate() {
-        links.push(QueueLink { link: index, takes: link.takes.clone(), ring: link.ring.clone() });
+        links.push(RoutableLink { link: index, filter: link.filter.clone(), ring: link.ring.clone() });
     }
-    let routes = Routes::new(&links);
+    let routes = RoutingTable::new(&links);
 
     let mut results = Vec::new();
     for name in names {
-        let mut destinations = Places::new();
-        if let (Ruling::Passed(new_name), _) = try_rules(&agent.rules, name.as_bytes()) {
-            for (index, final_name) in routes.links_for(&new_name) {
-                destinations.insert(end_of(&agent.forward[index], &final_name));
+        let mut destinations = MetricDestinations::new();
+        if let (RuleOutcome::Passed(new_name), _) = apply_rules_uncompiled(&agent.rules, name.as_bytes()) {
+            for (index, final_name) in routes.links_for_name(&new_name) {
+                destinations.insert(destination_on_link(&agent.forward[index], &final_name));
             }
         }
         results.push(destinations);
@@ -226,33 +242,33 @@ fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
 }
 
 /// Returns a metric's destination on `link`, assuming that all receivers are up.
-fn end_of(link: &Link, name: &[u8]) -> (String, String) {
+fn destination_on_link(link: &Link, name: &[u8]) -> (String, String) {
     let receiver = match link.upstream.database() {
         Some(Database::Graphite(graphite)) => {
-            let index = graphite.spread.first_choice(name, graphite.endpoints.len());
+            let index = graphite.spread.preferred_endpoint_index(name, graphite.endpoints.len());
             graphite.endpoints[index].to_string()
         }
         _ => link.name.clone(),
     };
-    place(&receiver, &String::from_utf8_lossy(name))
+    normalize_destination(&receiver, &String::from_utf8_lossy(name))
 }
 
 /// Normalizes the receiver address for comparison.
-fn place(receiver: &str, name: &str) -> (String, String) {
+fn normalize_destination(receiver: &str, name: &str) -> (String, String) {
     let mut receiver =
-        if receiver.contains(':') { address(receiver).to_lowercase() } else { receiver.to_owned() };
+        if receiver.contains(':') { shard_address(receiver).to_lowercase() } else { receiver.to_owned() };
     if let Ok(socket) = receiver.parse::<SocketAddr>() {
         receiver = socket.to_string();
     }
     (receiver, name.to_owned())
 }
 
-fn not_simulated(location: &Place, reason: &str) -> String {
+fn cannot_simulate_message(location: &ConfigLocation, reason: &str) -> String {
     let fix = "rewrite that statement, or run this where the relay can be queried";
     format!("the topology is not verified because Packetboat cannot simulate {location}, and {reason}; {fix}")
 }
 
-fn shown(destinations: &Places, old_name: &str) -> String {
+fn format_destinations(destinations: &MetricDestinations, old_name: &str) -> String {
     if destinations.is_empty() {
         return "dropped".to_owned();
     }

@@ -5,18 +5,18 @@ mod ports;
 mod queues;
 mod spool_dirs;
 
-use super::read::drafts::Drafts;
-use super::read::section::Section;
+use super::read::drafts::MeshDraft;
+use super::read::section::ConfigSection;
 
 /// Reports port and spool directory conflicts, routing loops, metrics without a route, and limits that can never be
 /// reached.
-pub(super) fn check(top: &Section<'_>, drafts: &Drafts<'_>) {
-    ports::check(drafts);
-    spool_dirs::check(&drafts.agents.all);
-    cycles::check(drafts);
+pub(super) fn check_cross_node_constraints(top: &ConfigSection<'_>, drafts: &MeshDraft<'_>) {
+    ports::check_listener_conflicts(drafts);
+    spool_dirs::check_spool_dir_conflicts(&drafts.agents.all);
+    cycles::check_routing_loops(drafts);
 
     for agent in &drafts.agents.all {
-        queues::check_carried(agent, drafts);
+        queues::check_route_coverage(agent, drafts);
     }
-    queues::check_limits(top, drafts.queues, &drafts.agents.all);
+    queues::check_queue_limits(top, drafts.queues, &drafts.agents.all);
 }

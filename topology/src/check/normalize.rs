@@ -1,61 +1,61 @@
 //! Replaces the spellings that Ansible, PyYAML and Jinja produce with the canonical ones. The declared type of a key
 //! decides, so `no` is a boolean under `copy` and a string under `region`. Only values that would be errors change.
 
-use super::{Key, Shape};
-use crate::yaml::Node;
+use super::{KeySpec, ValueShape};
+use crate::yaml::YamlNode;
 
 /// Null selects the default for these keys, and for booleans, counts and keywords. Keys such as `users`, `match` and
 /// `client_ca` are excluded, because an undefined template variable must not grant access or widen a filter.
-const OPTIONAL: [&str; 8] =
+const NULLABLE_KEYS: [&str; 8] =
     ["rules", "poll", "queues", "every", "commit_interval", "max_size", "max_age", "max_rate"];
 /// Null also selects the default for these keys, but the word `None` is a valid value.
-const OPTIONAL_NAMES: [&str; 4] = ["region", "job", "vhost", "collect"];
+const NULLABLE_NAME_KEYS: [&str; 4] = ["region", "job", "vhost", "collect"];
 
 /// Normalizes `node` and everything in it.
-pub(super) fn value(node: &mut Node, shape: Shape) {
+pub(super) fn normalize_value(node: &mut YamlNode, shape: ValueShape) {
     match node {
-        Node::Map(entries) => entries.retain_mut(|(name, entry)| {
-            let key = shape.key(name);
+        YamlNode::Map(entries) => entries.retain_mut(|(name, entry)| {
+            let key = shape.find_key(name);
             let entry_shape = match key {
                 Some(key) => Some(key.shape),
-                None => shape.named(),
+                None => shape.map_value_shape(),
             };
             if let Some(entry_shape) = entry_shape {
-                value(&mut entry.node, entry_shape);
+                normalize_value(&mut entry.node, entry_shape);
             }
 
             // Remove an unset key, so that its default applies.
             !key.is_some_and(|key| is_unset(key, &entry.node))
         }),
-        Node::List(items) => {
-            let Some(item_shape) = shape.item() else { return };
+        YamlNode::List(items) => {
+            let Some(item_shape) = shape.item_shape() else { return };
             for item in items {
-                value(&mut item.node, item_shape);
+                normalize_value(&mut item.node, item_shape);
             }
         }
-        Node::Text(text) | Node::Number(text) => {
+        YamlNode::Text(text) | YamlNode::Number(text) => {
             // A block scalar ends with a line break.
             if !text.trim().is_empty() {
                 text.truncate(text.trim_end_matches('\n').len());
             }
 
-            if let Some(typed_node) = shape.find(&|alternative| typed(text, alternative)) {
+            if let Some(typed_node) = shape.find_map(&|alternative| coerce_scalar(text, alternative)) {
                 *node = typed_node;
             }
         }
-        Node::Null | Node::Flag(_) => {}
+        YamlNode::Null | YamlNode::Bool(_) => {}
     }
 }
 
 /// Converts `text` to the boolean or integer that `shape` requires, if it spells one.
-fn typed(text: &str, shape: Shape) -> Option<Node> {
+fn coerce_scalar(text: &str, shape: ValueShape) -> Option<YamlNode> {
     match shape {
-        Shape::Flag | Shape::Switch => match &*text.to_ascii_lowercase() {
-            "true" | "yes" | "on" => Some(Node::Flag(true)),
-            "false" | "no" | "off" => Some(Node::Flag(false)),
+        ValueShape::Flag | ValueShape::Switch => match &*text.to_ascii_lowercase() {
+            "true" | "yes" | "on" => Some(YamlNode::Bool(true)),
+            "false" | "no" | "off" => Some(YamlNode::Bool(false)),
             _ => None,
         },
-        Shape::Count(_) => {
+        ValueShape::Count(_) => {
             // Division in Jinja yields a float.
             let digits = text.strip_suffix(".0").unwrap_or(text);
             let canonical_digits = digits.parse::<u64>().ok()?.to_string();
@@ -64,31 +64,34 @@ fn typed(text: &str, shape: Shape) -> Option<Node> {
             if canonical_digits != digits {
                 return None;
             }
-            Some(Node::Number(canonical_digits))
+            Some(YamlNode::Number(canonical_digits))
         }
         _ => None,
     }
 }
 
-fn is_unset(key: &Key, node: &Node) -> bool {
-    let has_default = OPTIONAL.contains(&key.name)
-        || matches!(key.shape, Shape::Flag | Shape::Switch | Shape::Count(_) | Shape::Choice(_));
+fn is_unset(key: &KeySpec, node: &YamlNode) -> bool {
+    let has_default = NULLABLE_KEYS.contains(&key.name)
+        || matches!(
+            key.shape,
+            ValueShape::Flag | ValueShape::Switch | ValueShape::Count(_) | ValueShape::Choice(_)
+        );
 
     match node {
-        Node::Null => has_default || OPTIONAL_NAMES.contains(&key.name),
-        Node::Text(text) => has_default && text == "None",
+        YamlNode::Null => has_default || NULLABLE_NAME_KEYS.contains(&key.name),
+        YamlNode::Text(text) => has_default && text == "None",
         _ => false,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{agent, examples};
+    use crate::tests::{examples, parse_agent};
     use crate::{Topology, plan, yaml};
 
     #[test]
     fn generated_spellings_mean_the_same() {
-        let link = |keys| agent(&format!("forward: [eu, {{ name: g, to: graphite://g, {keys} }}]"));
+        let link = |keys| parse_agent(&format!("forward: [eu, {{ name: g, to: graphite://g, {keys} }}]"));
         for (generated, canonical) in [
             ("copy: True, fresh_first: FALSE", "copy: true, fresh_first: false"),
             ("copy: yes, fresh_first: Off", "copy: true, fresh_first: false"),
@@ -105,13 +108,13 @@ mod tests {
             assert_eq!(link(generated), link(canonical), "{generated}");
         }
 
-        assert_eq!(agent("region: None").region.as_deref(), Some("None"));
+        assert_eq!(parse_agent("region: None").region.as_deref(), Some("None"));
     }
 
     #[test]
     fn key_order_and_document_markers_do_not_matter() {
         for path in examples().values() {
-            let text = Topology::read(path).unwrap();
+            let text = Topology::read_text(path).unwrap();
             let mut tree = yaml::to_json(&text);
             tree.sort_all_objects();
             let sorted = format!("%YAML 1.1\n---\n{tree:#}\n...\n");
@@ -120,17 +123,17 @@ mod tests {
             let new = Topology::parse(&sorted).unwrap();
 
             // The model lists listeners and users in file order, which `plan` reports as a reload.
-            let changes = plan::plan(&old, &new);
+            let changes = plan::plan_changes(&old, &new);
             assert!(
-                changes.iter().all(|change| change.effect == plan::Effect::Reload),
+                changes.iter().all(|change| change.effect == plan::ChangeEffect::Reload),
                 "{path:?}: {changes:?}"
             );
         }
     }
 
-    fn fix(settings: &str) -> String {
+    fn suggested_fix(settings: &str) -> String {
         let text = format!("mesh: m\nagents: {{ a: {{ {settings} }} }}");
-        Topology::parse(&text).unwrap_err().faults()[0].fix.clone()
+        Topology::parse(&text).unwrap_err().errors()[0].fix.clone()
     }
 
     #[test]
@@ -140,7 +143,7 @@ mod tests {
             "rules: [{ drop: a, unless: null }]",
             "forward: { name: g, to: graphite://g, match: null }",
         ] {
-            assert!(fix(settings).contains("remove"), "{settings}");
+            assert!(suggested_fix(settings).contains("remove"), "{settings}");
         }
     }
 
@@ -155,12 +158,12 @@ mod tests {
             ("spool: { max_size: @ }", "false", "4GiB"),
             ("limits: { connections: @ }", "0x10", "16"),
         ] {
-            assert!(fix(&settings.replace('@', invalid_value)).contains(suggestion), "{settings}");
-            agent(&settings.replace('@', suggestion));
+            assert!(suggested_fix(&settings.replace('@', invalid_value)).contains(suggestion), "{settings}");
+            parse_agent(&settings.replace('@', suggestion));
         }
 
-        assert!(fix(r#"rules: [{ drop: "regex a\." }]"#).contains("single quotes"));
-        assert!(fix("host: {{ name }}").contains("render"));
-        assert!(fix("host: !vault abc").contains("decrypt"));
+        assert!(suggested_fix(r#"rules: [{ drop: "regex a\." }]"#).contains("single quotes"));
+        assert!(suggested_fix("host: {{ name }}").contains("render"));
+        assert!(suggested_fix("host: !vault abc").contains("decrypt"));
     }
 }

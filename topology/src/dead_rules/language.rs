@@ -9,24 +9,24 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::util::{start, syntax};
 use regex_syntax::hir::{HirKind, Look};
 
-use crate::model::Pattern;
+use crate::model::NamePattern;
 
 /// Maximum number of state pairs per search.
-const STATES_MAX: usize = 2000;
+const MAX_STATE_PAIRS: usize = 2000;
 
-pub(super) fn sees_tags(pattern: &Pattern) -> bool {
+pub(super) fn is_tag_aware(pattern: &NamePattern) -> bool {
     pattern.as_str().starts_with("regex+tags ")
 }
 
 /// Returns the regular expression of a pattern, or `None` for a glob.
-pub(super) fn expression(pattern: &Pattern) -> Option<&str> {
+pub(super) fn regex_source(pattern: &NamePattern) -> Option<&str> {
     let (_keyword, expression) = pattern.as_str().split_once(' ')?;
     Some(expression.trim_start())
 }
 
 /// Returns a prefix of all matching names, which may be empty.
-pub(super) fn prefix(pattern: &Pattern) -> String {
-    let Some(expression) = expression(pattern) else { return literal_start(pattern.as_str()) };
+pub(super) fn required_prefix(pattern: &NamePattern) -> String {
+    let Some(expression) = regex_source(pattern) else { return literal_prefix(pattern.as_str()) };
 
     // Look for `^` followed by literal text.
     if let Ok(tree) = regex_syntax::parse(expression)
@@ -34,30 +34,30 @@ pub(super) fn prefix(pattern: &Pattern) -> String {
         && let [first, second, ..] = &parts[..]
         && let (HirKind::Look(Look::Start), HirKind::Literal(text)) = (first.kind(), second.kind())
     {
-        return literal_start(&String::from_utf8_lossy(&text.0));
+        return literal_prefix(&String::from_utf8_lossy(&text.0));
     }
     String::new()
 }
 
 /// Returns the leading characters that are neither syntax nor percent-encoded in any view of a name.
-pub(super) fn literal_start(text: &str) -> String {
+pub(super) fn literal_prefix(text: &str) -> String {
     text.chars().take_while(|char| char.is_ascii_alphanumeric() || "._-".contains(*char)).collect()
 }
 
 /// Whether `wide` is proven to match every name that `narrow` matches.
-pub(super) fn covers(wide: &Pattern, narrow: &Pattern) -> bool {
-    has_name(narrow, wide, false) == Some(false)
+pub(super) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bool {
+    has_matching_name(narrow, wide, false) == Some(false)
 }
 
 /// Whether `pattern` is proven to match no name.
-pub(super) fn is_empty(pattern: &Pattern) -> bool {
-    has_name(pattern, pattern, true) == Some(false)
+pub(super) fn matches_nothing(pattern: &NamePattern) -> bool {
+    has_matching_name(pattern, pattern, true) == Some(false)
 }
 
 /// Whether some name matches `pattern` and gives `other_result` for `other_pattern`. `None` if that is unknown.
-fn has_name(pattern: &Pattern, other_pattern: &Pattern, other_result: bool) -> Option<bool> {
-    let (mut first, first_start) = Automaton::new(pattern)?;
-    let (mut second, second_start) = Automaton::new(other_pattern)?;
+fn has_matching_name(pattern: &NamePattern, other_pattern: &NamePattern, other_result: bool) -> Option<bool> {
+    let (mut first, first_start) = PatternAutomaton::new(pattern)?;
+    let (mut second, second_start) = PatternAutomaton::new(other_pattern)?;
 
     // One byte represents each range of bytes that both automata treat alike. `;` is special: it starts the tags.
     let mut alphabet: Vec<u8> = (0..=u8::MAX).collect();
@@ -73,10 +73,10 @@ fn has_name(pattern: &Pattern, other_pattern: &Pattern, other_result: bool) -> O
         }
 
         for &byte in &alphabet {
-            let first_next = first.next(first_state, byte)?;
-            let second_next = second.next(second_state, byte)?;
-            let is_dead_end =
-                first_next == State::Decided(false) || second_next == State::Decided(!other_result);
+            let first_next = first.next_state(first_state, byte)?;
+            let second_next = second.next_state(second_state, byte)?;
+            let is_dead_end = first_next == AutomatonState::Decided(false)
+                || second_next == AutomatonState::Decided(!other_result);
             if is_dead_end {
                 continue;
             }
@@ -86,7 +86,7 @@ fn has_name(pattern: &Pattern, other_pattern: &Pattern, other_result: bool) -> O
             }
         }
 
-        if seen_states.len() > STATES_MAX {
+        if seen_states.len() > MAX_STATE_PAIRS {
             return None;
         }
     }
@@ -94,23 +94,23 @@ fn has_name(pattern: &Pattern, other_pattern: &Pattern, other_result: bool) -> O
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum State {
+enum AutomatonState {
     Reading(LazyStateID),
     /// The rest of the name cannot change this result.
     Decided(bool),
 }
 
 /// A lazy DFA for one pattern. Its methods return `None` if the DFA cannot be built or gives up.
-struct Automaton {
+struct PatternAutomaton {
     dfa: DFA,
     cache: Cache,
-    sees_tags: bool,
+    is_tag_aware: bool,
 }
 
-impl Automaton {
+impl PatternAutomaton {
     /// Returns the automaton and its start state.
-    fn new(pattern: &Pattern) -> Option<(Self, State)> {
-        let regex = match expression(pattern) {
+    fn new(pattern: &NamePattern) -> Option<(Self, AutomatonState)> {
+        let regex = match regex_source(pattern) {
             Some(regex) => regex.to_owned(),
             None => glob_to_regex(pattern.as_str()),
         };
@@ -124,31 +124,33 @@ impl Automaton {
 
         let mut cache = dfa.create_cache();
         let start = dfa.start_state(&mut cache, &start::Config::new()).ok()?;
-        Some((Self { dfa, cache, sees_tags: sees_tags(pattern) }, State::Reading(start)))
+        Some((Self { dfa, cache, is_tag_aware: is_tag_aware(pattern) }, AutomatonState::Reading(start)))
     }
 
-    fn next(&mut self, state: State, byte: u8) -> Option<State> {
-        let State::Reading(id) = state else { return Some(state) };
+    fn next_state(&mut self, state: AutomatonState, byte: u8) -> Option<AutomatonState> {
+        let AutomatonState::Reading(id) = state else { return Some(state) };
 
         // For a pattern that ignores tags, the name ends at the first `;`.
-        if byte == b';' && !self.sees_tags {
-            return self.accepts(state).map(State::Decided);
+        if byte == b';' && !self.is_tag_aware {
+            return self.accepts(state).map(AutomatonState::Decided);
         }
 
         let id = self.dfa.next_state(&mut self.cache, id, byte).ok()?;
         if id.is_match() {
-            Some(State::Decided(true))
+            Some(AutomatonState::Decided(true))
         } else if id.is_dead() {
-            Some(State::Decided(false))
+            Some(AutomatonState::Decided(false))
         } else {
-            Some(State::Reading(id))
+            Some(AutomatonState::Reading(id))
         }
     }
 
-    fn accepts(&mut self, state: State) -> Option<bool> {
+    fn accepts(&mut self, state: AutomatonState) -> Option<bool> {
         match state {
-            State::Reading(id) => Some(self.dfa.next_eoi_state(&mut self.cache, id).ok()?.is_match()),
-            State::Decided(result) => Some(result),
+            AutomatonState::Reading(id) => {
+                Some(self.dfa.next_eoi_state(&mut self.cache, id).ok()?.is_match())
+            }
+            AutomatonState::Decided(result) => Some(result),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Recognizes valid patterns that were written in another syntax, or that match no name at all.
 
 use super::language;
-use crate::model::Pattern;
+use crate::model::NamePattern;
 
 /// The problem with a pattern, and its remedy.
 pub(super) struct PatternMistake {
@@ -9,20 +9,22 @@ pub(super) struct PatternMistake {
     pub(super) fix: &'static str,
 }
 
-const TAGS: PatternMistake = PatternMistake {
+const TAG_IN_NAME_PATTERN: PatternMistake = PatternMistake {
     problem: "looks for a tag but only sees the name before the tags",
     fix: "use a pattern such as 'regex+tags ;dc=eu'",
 };
 
 /// Returns the first likely mistake in `pattern`.
-pub(super) fn find(pattern: &Pattern) -> Option<PatternMistake> {
-    let Some(expression) = language::expression(pattern) else { return in_glob(pattern.as_str()) };
-    let sample = pattern.sample();
-    let ignores_tags = !language::sees_tags(pattern);
+pub(super) fn find_mistake(pattern: &NamePattern) -> Option<PatternMistake> {
+    let Some(expression) = language::regex_source(pattern) else {
+        return find_glob_mistake(pattern.as_str());
+    };
+    let sample = pattern.example_name();
+    let ignores_tags = !language::is_tag_aware(pattern);
 
-    if !pattern.matches(&sample) && language::is_empty(pattern) {
+    if !pattern.matches(&sample) && language::matches_nothing(pattern) {
         if ignores_tags && sample.contains(';') {
-            return Some(TAGS);
+            return Some(TAG_IN_NAME_PATTERN);
         }
         return Some(PatternMistake {
             problem: "matches no name",
@@ -41,13 +43,13 @@ pub(super) fn find(pattern: &Pattern) -> Option<PatternMistake> {
         });
     }
 
-    if ignores_tags && is_tag(&expression.replace(".*", "")) {
-        return Some(TAGS);
+    if ignores_tags && is_label_value_pair(&expression.replace(".*", "")) {
+        return Some(TAG_IN_NAME_PATTERN);
     }
     None
 }
 
-fn in_glob(glob: &str) -> Option<PatternMistake> {
+fn find_glob_mistake(glob: &str) -> Option<PatternMistake> {
     let lowercase = glob.to_ascii_lowercase();
     if matches!(lowercase.as_str(), "true" | "false" | "yes" | "no" | "on" | "off" | "none") {
         return Some(PatternMistake {
@@ -82,14 +84,14 @@ fn in_glob(glob: &str) -> Option<PatternMistake> {
         });
     }
 
-    if is_tag(glob.trim_matches('*')) {
-        return Some(TAGS);
+    if is_label_value_pair(glob.trim_matches('*')) {
+        return Some(TAG_IN_NAME_PATTERN);
     }
     None
 }
 
 /// Whether `text` is exactly `label=value`. A path such as `unit=B.what=used` is a valid name.
-fn is_tag(text: &str) -> bool {
+fn is_label_value_pair(text: &str) -> bool {
     let is_word = |word: &str| {
         !word.is_empty() && word.chars().all(|char| char.is_ascii_alphanumeric() || "_-".contains(char))
     };

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Topology;
-use crate::model::try_rules;
+use crate::model::apply_rules_uncompiled;
 
 /// Checks for one warning that contains `expected`, or for none if `expected` is empty.
 #[track_caller]
@@ -82,16 +82,16 @@ fn link_filters_are_checked() {
 
 #[test]
 fn agents_that_share_rules_share_the_proofs() {
-    let agent = crate::tests::agent("rules: [{ drop: [regex ^a, regex ^ab, regex c] }]");
+    let agent = crate::tests::parse_agent("rules: [{ drop: [regex ^a, regex ^ab, regex c] }]");
     let agents = vec![agent; 300];
 
-    let mut analysis = Analysis::default();
+    let mut analysis = DeadRuleAnalysis::default();
     for agent in &agents {
-        analysis.agent(agent);
+        analysis.check_agent(agent);
     }
 
-    assert_eq!(analysis.facts.len(), 3);
-    assert_eq!(analysis.proofs.len(), 1);
+    assert_eq!(analysis.facts_cache.len(), 3);
+    assert_eq!(analysis.proof_cache.len(), 1);
     assert_eq!(analysis.warnings.len(), 300);
 }
 
@@ -105,16 +105,16 @@ proptest! {
         names in prop::collection::vec("[ab.]{1,3}(;[ab])?", 100),
     ) {
         let yaml: String = rules.iter().map(|(action, pattern)| format!("{{ {action}: '{pattern}' }},")).collect();
-        let rules = crate::tests::agent(&format!("rules: [{yaml}]")).rules;
+        let rules = crate::tests::parse_agent(&format!("rules: [{yaml}]")).rules;
         let count_warnings = |end: usize| {
-            let mut analysis = Analysis::default();
-            analysis.rules("", &rules[..end]);
+            let mut analysis = DeadRuleAnalysis::default();
+            analysis.check_rules("", &rules[..end]);
             analysis.warnings.len()
         };
 
         for dead_rule in (0..rules.len()).filter(|&index| count_warnings(index + 1) > count_warnings(index)) {
             for name in &names {
-                let (_, matching_rules) = try_rules(&rules, name.as_bytes());
+                let (_, matching_rules) = apply_rules_uncompiled(&rules, name.as_bytes());
                 prop_assert!(!matching_rules.contains(&dead_rule));
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::sample::split_value_tag;
-use super::{Tag, decoded, is_verbatim};
+use super::{StoredTag, is_verbatim_tag, percent_decode};
 
 /// The bytes that are reserved for new tags in an edited name.
 const NEW_TAGS_CAPACITY: usize = 32;
@@ -43,25 +43,25 @@ impl TagEdits {
     }
 
     /// The new tags as `name=value`.
-    pub(crate) fn tags(&self) -> &[String] {
+    pub(crate) fn new_tags(&self) -> &[String] {
         &self.tags
     }
 
     /// Whether the existing value of `label` is removed.
     #[inline]
-    pub fn replaces(&self, label: &[u8]) -> bool {
+    pub fn replaces_label(&self, label: &[u8]) -> bool {
         self.labels.iter().any(|(edited_label, _)| edited_label.as_bytes() == label)
     }
 
     /// Returns the edited form of a stored `name`.
-    pub fn of(&self, name: &[u8]) -> Vec<u8> {
+    pub fn apply(&self, name: &[u8]) -> Vec<u8> {
         let mut new_name = Vec::with_capacity(name.len() + NEW_TAGS_CAPACITY);
-        self.write(name, &mut new_name);
+        self.apply_into(name, &mut new_name);
         new_name
     }
 
     /// Appends the edited form of a stored `name`. Sorted tags stay sorted.
-    pub fn write(&self, name: &[u8], out: &mut Vec<u8>) {
+    pub fn apply_into(&self, name: &[u8], out: &mut Vec<u8>) {
         if self.is_empty() {
             out.extend_from_slice(name);
             return;
@@ -93,8 +93,8 @@ impl TagEdits {
         let mut new_tags = self.tags.iter().map(String::as_str).peekable();
         let mut is_percent_encoded = false;
 
-        for tag in Tag::all(old_tags.split(';').skip(1)) {
-            if is_verbatim(tag.text) {
+        for tag in StoredTag::parse_all(old_tags.split(';').skip(1)) {
+            if is_verbatim_tag(tag.text) {
                 is_percent_encoded = true;
                 append_tag(tag.text, out);
                 continue;
@@ -104,9 +104,9 @@ impl TagEdits {
                 append_tag(new_tag, out);
             }
 
-            let stored_label = tag.label().map_or(tag.text, |(label, _)| label);
-            let label = if is_percent_encoded { decoded(stored_label) } else { stored_label.into() };
-            if self.replaces(label.as_bytes()) {
+            let stored_label = tag.original_label().map_or(tag.text, |(label, _)| label);
+            let label = if is_percent_encoded { percent_decode(stored_label) } else { stored_label.into() };
+            if self.replaces_label(label.as_bytes()) {
                 continue;
             }
 

@@ -3,35 +3,35 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use super::sample::{VERBATIM, decoded_path, encoded, split_value_tag};
-use super::{Tag, decoded, exported, is_verbatim, tag_value, write_tag};
+use super::sample::{VERBATIM_TAG, decode_verbatim_path, percent_encode_name, split_value_tag};
+use super::{StoredTag, add_exported_prefix, is_verbatim_tag, percent_decode, sanitize_tag_value, write_tag};
 
 /// A `;` inside a name or value is shown as this, so that `[^;]*` always matches a whole value.
-const SEMICOLON: &str = "%3B";
+const ESCAPED_SEMICOLON: &str = "%3B";
 
 /// A spelling of a series name that has no internal tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum View {
+pub(crate) enum SeriesNameView {
     /// The name and labels as they were sent: `a/b;name=my disk`.
-    Sent,
+    Original,
     /// The name in Graphite: `a%2Fb;exported_name=my_disk`.
     Graphite,
 }
 
-impl View {
+impl SeriesNameView {
     /// In the order in which patterns try them.
-    pub(crate) const ALL: [Self; 2] = [Self::Sent, Self::Graphite];
+    pub(crate) const ALL: [Self; 2] = [Self::Original, Self::Graphite];
 }
 
 /// A stored name that has internal tags.
-pub(crate) struct EncodedName<'a> {
+pub(crate) struct EncodedSeriesName<'a> {
     path: &'a str,
     is_verbatim: bool,
-    tags: Vec<Tag<'a>>,
+    tags: Vec<StoredTag<'a>>,
     value_tag: &'a str,
 }
 
-impl<'a> EncodedName<'a> {
+impl<'a> EncodedSeriesName<'a> {
     /// Returns `None` if `name` has no internal tags, and is therefore the same in every view.
     pub(crate) fn parse(name: &'a [u8]) -> Option<Self> {
         // Every internal tag contains this byte.
@@ -40,8 +40,8 @@ impl<'a> EncodedName<'a> {
         let (series, value_tag) = split_value_tag(str::from_utf8(name).ok()?);
         let mut parts = series.split(';');
         let path = parts.next()?;
-        let tags: Vec<_> = Tag::all(parts.clone().filter(|tag| !is_verbatim(tag))).collect();
-        let is_verbatim = parts.any(is_verbatim);
+        let tags: Vec<_> = StoredTag::parse_all(parts.clone().filter(|tag| !is_verbatim_tag(tag))).collect();
+        let is_verbatim = parts.any(is_verbatim_tag);
 
         let has_internal_tags =
             is_verbatim || !value_tag.is_empty() || tags.iter().any(|tag| tag.original.is_some());
@@ -52,54 +52,55 @@ impl<'a> EncodedName<'a> {
     }
 
     /// The name as it appears in `view`.
-    pub(crate) fn shown(&self, view: View) -> String {
-        let mut name = if view == View::Sent && self.is_verbatim {
-            decoded_path(self.path).replace(';', SEMICOLON)
+    pub(crate) fn render(&self, view: SeriesNameView) -> String {
+        let mut name = if view == SeriesNameView::Original && self.is_verbatim {
+            decode_verbatim_path(self.path).replace(';', ESCAPED_SEMICOLON)
         } else {
             self.path.to_owned()
         };
 
         for &tag in &self.tags {
-            name.extend([";", &self.shown_tag(tag, view)]);
+            name.extend([";", &self.render_tag(tag, view)]);
         }
         name
     }
 
-    fn shown_tag(&self, tag: Tag<'a>, view: View) -> Cow<'a, str> {
-        if view == View::Graphite {
+    fn render_tag(&self, tag: StoredTag<'a>, view: SeriesNameView) -> Cow<'a, str> {
+        if view == SeriesNameView::Graphite {
             return tag.text.into();
         }
-        let Some((label, value)) = tag.label() else { return tag.text.into() };
+        let Some((label, value)) = tag.original_label() else { return tag.text.into() };
 
-        let label = if self.is_verbatim { decoded(label) } else { label.into() };
-        format!("{label}={value}").replace(';', SEMICOLON).into()
+        let label = if self.is_verbatim { percent_decode(label) } else { label.into() };
+        format!("{label}={value}").replace(';', ESCAPED_SEMICOLON).into()
     }
 
     /// Applies `edit` to the name in `view`, and encodes the result. Tags that it does not change keep their encoding.
-    pub(crate) fn edited(&self, view: View, edit: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
-        let edited_bytes = edit(self.shown(view).as_bytes());
+    pub(crate) fn apply_edit(&self, view: SeriesNameView, edit: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
+        let edited_bytes = edit(self.render(view).as_bytes());
         let edited_name = String::from_utf8_lossy(&edited_bytes);
-        let old_tags: HashMap<_, _> = self.tags.iter().map(|&tag| (self.shown_tag(tag, view), tag)).collect();
+        let old_tags: HashMap<_, _> =
+            self.tags.iter().map(|&tag| (self.render_tag(tag, view), tag)).collect();
 
         let mut parts = edited_name.split(';');
-        let mut name = self.encode(parts.next().unwrap_or_default(), view);
+        let mut name = self.encode_name(parts.next().unwrap_or_default(), view);
         if self.is_verbatim {
-            name.extend([";", VERBATIM]);
+            name.extend([";", VERBATIM_TAG]);
         }
 
         for part in parts {
             if let Some(unchanged_tag) = old_tags.get(part) {
-                unchanged_tag.write(&mut name);
-            } else if view == View::Sent
+                unchanged_tag.append_to(&mut name);
+            } else if view == SeriesNameView::Original
                 && let Some((label, value)) = part.split_once('=')
             {
-                let label = self.encode(label, view);
+                let label = self.encode_name(label, view);
                 // Graphite reserves the tag `name`.
                 let is_taken = |tag: &str| edited_name.contains(&format!(";{tag}="));
-                let tag = if label == "name" { exported(&label, is_taken) } else { label.clone() };
-                write_tag(&tag, (&label, &self.with_semicolons(value)), true, &mut name);
+                let tag = if label == "name" { add_exported_prefix(&label, is_taken) } else { label.clone() };
+                write_tag(&tag, (&label, &self.unescape_semicolons(value)), true, &mut name);
             } else {
-                name.extend([";", &tag_value(part)]);
+                name.extend([";", &sanitize_tag_value(part)]);
             }
         }
 
@@ -108,29 +109,31 @@ impl<'a> EncodedName<'a> {
     }
 
     /// Encodes a metric or label name. It may contain text that a rule has copied from a label value.
-    fn encode(&self, name: &str, view: View) -> String {
+    fn encode_name(&self, name: &str, view: SeriesNameView) -> String {
         match view {
-            View::Sent if self.is_verbatim => encoded(&self.with_semicolons(name)).into(),
-            View::Sent => tag_value(name).into(),
-            View::Graphite => name.into(),
+            SeriesNameView::Original if self.is_verbatim => {
+                percent_encode_name(&self.unescape_semicolons(name)).into()
+            }
+            SeriesNameView::Original => sanitize_tag_value(name).into(),
+            SeriesNameView::Graphite => name.into(),
         }
     }
 
-    /// Reverses [`SEMICOLON`], unless the sender wrote that text itself.
-    fn with_semicolons(&self, text: &str) -> String {
+    /// Reverses [`ESCAPED_SEMICOLON`], unless the sender wrote that text itself.
+    fn unescape_semicolons(&self, text: &str) -> String {
         let is_original_value =
-            self.tags.iter().filter_map(|tag| tag.label()).any(|(_, value)| value == text);
+            self.tags.iter().filter_map(|tag| tag.original_label()).any(|(_, value)| value == text);
         if !is_original_value && self.has_escaped_semicolon() {
-            text.replace(SEMICOLON, ";")
+            text.replace(ESCAPED_SEMICOLON, ";")
         } else {
             text.into()
         }
     }
 
     fn has_escaped_semicolon(&self) -> bool {
-        if self.is_verbatim && self.path.contains(SEMICOLON) {
+        if self.is_verbatim && self.path.contains(ESCAPED_SEMICOLON) {
             return true;
         }
-        self.tags.iter().filter_map(|tag| tag.original).any(|original| original.contains(SEMICOLON))
+        self.tags.iter().filter_map(|tag| tag.original).any(|original| original.contains(ESCAPED_SEMICOLON))
     }
 }

@@ -6,35 +6,35 @@
 /// The vertical spacing between boxes.
 const ROW_GAP: f64 = 18.0;
 /// The number of sweeps over the columns. More make no visible difference.
-const ROUNDS: usize = 12;
+const SWEEP_COUNT: usize = 12;
 /// The number of sweeps that may reorder a column. The later sweeps only straighten the arrows.
-const REORDERING_SWEEPS: usize = ROUNDS / 2;
+const REORDERING_SWEEPS: usize = SWEEP_COUNT / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Size {
+pub(super) struct PixelSize {
     pub(super) width: f64,
     pub(super) height: f64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Point {
+pub(super) struct DiagramPoint {
     pub(super) x: f64,
     pub(super) y: f64,
 }
 
 /// The positions of all boxes and arrows.
-pub(super) struct Layout {
-    pub(super) centers: Vec<Point>,
+pub(super) struct DiagramLayout {
+    pub(super) centers: Vec<DiagramPoint>,
     /// The points of each arrow, from the right edge of a box to the left edge of another one.
-    pub(super) routes: Vec<Vec<Point>>,
-    pub(super) size: Size,
+    pub(super) routes: Vec<Vec<DiagramPoint>>,
+    pub(super) size: PixelSize,
 }
 
 /// A box, or a dummy vertex where an arrow crosses a column.
-struct Item {
+struct LayoutVertex {
     column: usize,
     /// Zero for a dummy vertex.
-    size: Size,
+    size: PixelSize,
     /// The vertical position of its centre.
     y: f64,
     /// The adjacent vertices in the previous column.
@@ -43,18 +43,22 @@ struct Item {
     successors: Vec<usize>,
 }
 
-impl Item {
-    fn new(column: usize, size: Size) -> Self {
+impl LayoutVertex {
+    fn new(column: usize, size: PixelSize) -> Self {
         Self { column, size, y: 0.0, predecessors: Vec::new(), successors: Vec::new() }
     }
 }
 
 /// Lays out boxes of the given sizes. `arrows` are pairs of box indices and must be acyclic.
-pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], column_gap: f64) -> Layout {
+pub(super) fn compute_layout(
+    boxes: &[PixelSize],
+    arrows: &[(usize, usize)],
+    column_gap: f64,
+) -> DiagramLayout {
     // The boxes come first, so that a box index is also a vertex index.
-    let box_columns = columns(boxes.len(), arrows);
+    let box_columns = assign_columns(boxes.len(), arrows);
     let mut vertices: Vec<_> =
-        box_columns.iter().zip(boxes).map(|(&column, &size)| Item::new(column, size)).collect();
+        box_columns.iter().zip(boxes).map(|(&column, &size)| LayoutVertex::new(column, size)).collect();
     let mut paths = Vec::new();
     for &(from, to) in arrows {
         paths.push(connect_boxes(&mut vertices, from, to));
@@ -66,7 +70,7 @@ pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], column_gap: f64
     for (index, vertex) in vertices.iter().enumerate() {
         vertices_by_column[vertex.column].push(index);
     }
-    arrange(&mut vertices, &mut vertices_by_column);
+    arrange_vertically(&mut vertices, &mut vertices_by_column);
 
     // Assign horizontal positions. A column is as wide as its widest box.
     let mut column_centers = Vec::new();
@@ -77,22 +81,24 @@ pub(super) fn lay_out(boxes: &[Size], arrows: &[(usize, usize)], column_gap: f64
         next_column_x += width + column_gap;
     }
 
-    let mut centers: Vec<_> =
-        vertices.iter().map(|vertex| Point { x: column_centers[vertex.column], y: vertex.y }).collect();
+    let mut centers: Vec<_> = vertices
+        .iter()
+        .map(|vertex| DiagramPoint { x: column_centers[vertex.column], y: vertex.y })
+        .collect();
     let routes = paths.iter().map(|path| arrow_points(path, &vertices, &centers)).collect();
     centers.truncate(boxes.len());
 
     let width = (next_column_x - column_gap).max(0.0);
     let height = vertices.iter().map(|vertex| vertex.y + vertex.size.height / 2.0).fold(0.0, f64::max);
-    Layout { centers, routes, size: Size { width, height } }
+    DiagramLayout { centers, routes, size: PixelSize { width, height } }
 }
 
 /// Connects two boxes through a dummy vertex in each column between them. Returns the vertices of that path.
-fn connect_boxes(vertices: &mut Vec<Item>, from: usize, to: usize) -> Vec<usize> {
+fn connect_boxes(vertices: &mut Vec<LayoutVertex>, from: usize, to: usize) -> Vec<usize> {
     let mut path = vec![from];
     for column in vertices[from].column + 1..vertices[to].column {
         path.push(vertices.len());
-        vertices.push(Item::new(column, Size { width: 0.0, height: 0.0 }));
+        vertices.push(LayoutVertex::new(column, PixelSize { width: 0.0, height: 0.0 }));
     }
     path.push(to);
 
@@ -104,21 +110,21 @@ fn connect_boxes(vertices: &mut Vec<Item>, from: usize, to: usize) -> Vec<usize>
 }
 
 /// The points of an arrow, from the right edge of the first vertex in `path` to the left edge of the last one.
-fn arrow_points(path: &[usize], vertices: &[Item], centers: &[Point]) -> Vec<Point> {
+fn arrow_points(path: &[usize], vertices: &[LayoutVertex], centers: &[DiagramPoint]) -> Vec<DiagramPoint> {
     let mut points = Vec::new();
     for (position, &index) in path.iter().enumerate() {
         let center = centers[index];
         let half_width = vertices[index].size.width / 2.0;
         let is_last = position == path.len() - 1;
         let x = if is_last { center.x - half_width } else { center.x + half_width };
-        points.push(Point { x, y: center.y });
+        points.push(DiagramPoint { x, y: center.y });
     }
     points
 }
 
 /// Assigns columns by longest-path layering: each box follows its rightmost predecessor. A box without predecessors is
 /// placed directly before its leftmost successor.
-fn columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
+fn assign_columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     let mut in_degrees = vec![0; box_count];
     let mut successors = vec![Vec::new(); box_count];
     for &(from, to) in arrows {
@@ -148,14 +154,14 @@ fn columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
 
 /// Applies the barycenter heuristic: sorts each column by the mean position of adjacent vertices, and moves the vertices
 /// towards that position. Sweeps alternate between forwards and backwards.
-fn arrange(vertices: &mut [Item], columns: &mut [Vec<usize>]) {
+fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>]) {
     for column in columns.iter() {
-        place(vertices, column, |vertices, index| vertices[index].y);
+        position_column(vertices, column, |vertices, index| vertices[index].y);
     }
 
-    for sweep in 0..ROUNDS {
+    for sweep in 0..SWEEP_COUNT {
         let is_forward = sweep % 2 == 0;
-        let barycenter = |vertices: &[Item], index: usize| {
+        let barycenter = |vertices: &[LayoutVertex], index: usize| {
             let vertex = &vertices[index];
             let adjacent = if is_forward { &vertex.predecessors } else { &vertex.successors };
             if adjacent.is_empty() {
@@ -171,7 +177,7 @@ fn arrange(vertices: &mut [Item], columns: &mut [Vec<usize>]) {
             if sweep < REORDERING_SWEEPS {
                 column.sort_by(|&a, &b| barycenter(vertices, a).total_cmp(&barycenter(vertices, b)));
             }
-            place(vertices, column, barycenter);
+            position_column(vertices, column, barycenter);
         }
     }
 
@@ -197,7 +203,11 @@ impl VertexBlock {
 
 /// Places a column's vertices as close as possible to their `target_y`, in order and without overlap. Overlapping
 /// vertices are merged into a block at their mean position (the pool adjacent violators algorithm).
-fn place(vertices: &mut [Item], column: &[usize], target_y: impl Fn(&[Item], usize) -> f64) {
+fn position_column(
+    vertices: &mut [LayoutVertex],
+    column: &[usize],
+    target_y: impl Fn(&[LayoutVertex], usize) -> f64,
+) {
     // Stack the vertices as tightly as possible.
     let mut offset = 0.0;
     let mut offsets = vec![offset];
@@ -230,16 +240,16 @@ mod tests {
 
     use super::*;
 
-    const SIZE: Size = Size { width: 100.0, height: 40.0 };
+    const SIZE: PixelSize = PixelSize { width: 100.0, height: 40.0 };
 
     #[test]
     fn a_line_of_boxes_is_straight() {
-        let Layout { centers, routes, size } = lay_out(&[SIZE; 3], &[(0, 1), (1, 2)], 50.0);
+        let DiagramLayout { centers, routes, size } = compute_layout(&[SIZE; 3], &[(0, 1), (1, 2)], 50.0);
 
-        let point = |x| Point { x, y: 20.0 };
+        let point = |x| DiagramPoint { x, y: 20.0 };
         assert_eq!(centers, [50.0, 200.0, 350.0].map(point));
         assert_eq!(routes[0], [100.0, 150.0].map(point));
-        assert_eq!(size, Size { width: 400.0, height: 40.0 });
+        assert_eq!(size, PixelSize { width: 400.0, height: 40.0 });
     }
 
     proptest! {
@@ -248,13 +258,13 @@ mod tests {
             arrows in prop::collection::vec((0..30_usize, 0..30_usize), 0..60),
         ) {
             let arrows: Vec<_> = arrows.into_iter().filter(|(from, to)| from < to).collect();
-            let Layout { centers, routes, size } = lay_out(&[SIZE; 30], &arrows, 50.0);
+            let DiagramLayout { centers, routes, size } = compute_layout(&[SIZE; 30], &arrows, 50.0);
 
-            for (index, &Point { x, y }) in centers.iter().enumerate() {
+            for (index, &DiagramPoint { x, y }) in centers.iter().enumerate() {
                 prop_assert!(x >= 50.0 && x <= size.width - 49.9);
                 prop_assert!(y >= 19.9 && y <= size.height - 19.9);
 
-                let is_apart = |other: &Point| (x - other.x).abs() >= 100.0 || (y - other.y).abs() >= 40.0;
+                let is_apart = |other: &DiagramPoint| (x - other.x).abs() >= 100.0 || (y - other.y).abs() >= 40.0;
                 prop_assert!(centers[..index].iter().all(is_apart));
             }
 

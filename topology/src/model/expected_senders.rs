@@ -39,7 +39,7 @@ impl ClientSet {
 
         self.0.iter().any(|selector| match (selector, address) {
             (ClientSelector::Network(network, prefix_len), Some(address)) => {
-                common_bits(address, *network).is_some_and(|common_len| common_len >= *prefix_len)
+                common_prefix_bits(address, *network).is_some_and(|common_len| common_len >= *prefix_len)
             }
             (ClientSelector::Network(..), None) => false,
             (ClientSelector::Name(name), _) => name == client,
@@ -48,7 +48,7 @@ impl ClientSet {
 }
 
 /// The length of the common prefix. `None` if the addresses are of different families.
-fn common_bits(one: IpAddr, other: IpAddr) -> Option<u32> {
+fn common_prefix_bits(one: IpAddr, other: IpAddr) -> Option<u32> {
     match (one, other) {
         (IpAddr::V4(one), IpAddr::V4(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),
         (IpAddr::V6(one), IpAddr::V6(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Acks, Agent, Database, Entry, Link, ListedDatabase, Mesh, Node};
+use super::{Agent, BrokerAckMode, Database, Link, Mesh, NodeDefinition, NodeRef, RosterDatabase};
 
 /// Replaces the link name in the name of a subscriber backlog.
-const SUBSCRIBERS: &str = "subscribers";
+const SUBSCRIBERS_LINK_NAME: &str = "subscribers";
 
 /// A backlog on another agent that delivers metrics to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Feed {
+pub struct InboundFeed {
     /// The sending agent.
     pub sender: String,
     /// The backlog name on the sender.
@@ -22,24 +22,24 @@ pub struct Feed {
     /// The broker that the metrics pass through.
     pub broker: Option<String>,
     /// Whether the sender expects end-to-end acknowledgements through that broker.
-    pub is_acknowledged: bool,
+    pub has_end_to_end_acks: bool,
     /// The competing consumers at that broker, sorted.
-    pub competitors: Vec<String>,
+    pub competing_consumers: Vec<String>,
 }
 
 /// A queue on a node, as (node name, queue name).
-type Place<'m> = (&'m str, &'m str);
+type NodeQueue<'m> = (&'m str, &'m str);
 
-impl Feed {
+impl InboundFeed {
     /// The sender's link for this backlog. `None` for a subscriber backlog.
-    pub fn link(&self) -> Option<&str> {
-        self.backlog.split(':').next().filter(|link| *link != SUBSCRIBERS)
+    pub fn link_name(&self) -> Option<&str> {
+        self.backlog.split(':').next().filter(|link| *link != SUBSCRIBERS_LINK_NAME)
     }
 }
 
 /// A backlog: its agent, its link, and its queue at that agent.
 #[derive(Debug, Clone, Copy)]
-struct Backlog<'m> {
+struct FeedBacklog<'m> {
     sender: &'m Agent,
     /// `None` if subscribers fetch it.
     link: Option<&'m Link>,
@@ -48,15 +48,15 @@ struct Backlog<'m> {
 
 /// The inbound routes of every queue on every node.
 #[derive(Debug)]
-pub(crate) struct Feeds<'m> {
+pub(crate) struct FeedGraph<'m> {
     mesh: &'m Mesh,
     agents: HashMap<&'m str, &'m Agent>,
     /// The backlogs that links forward to each queue.
-    brought: HashMap<Place<'m>, Vec<Backlog<'m>>>,
+    forwarded_backlogs: HashMap<NodeQueue<'m>, Vec<FeedBacklog<'m>>>,
     /// The nodes that a queue is fetched from.
-    fetched: HashMap<Place<'m>, Vec<&'m str>>,
+    subscribed_servers: HashMap<NodeQueue<'m>, Vec<&'m str>>,
     /// The nodes that fetch a queue.
-    fetchers: HashMap<Place<'m>, Vec<&'m str>>,
+    subscribers: HashMap<NodeQueue<'m>, Vec<&'m str>>,
 }
 
 /// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
@@ -66,39 +66,43 @@ pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
 }
 
 /// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
-fn place<'m>(node: &'m str, queue: &'m str) -> Place<'m> {
+fn normalize_node_queue<'m>(node: &'m str, queue: &'m str) -> NodeQueue<'m> {
     match queue.strip_prefix("/amq") {
         Some(short_name) if short_name.starts_with("/queue/") => (node, short_name),
         _ => (node, queue),
     }
 }
 
-impl<'m> Feeds<'m> {
-    pub(crate) fn of(mesh: &'m Mesh) -> Self {
+impl<'m> FeedGraph<'m> {
+    pub(crate) fn from_mesh(mesh: &'m Mesh) -> Self {
         let mut feeds = Self {
             mesh,
             agents: mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect(),
-            brought: HashMap::new(),
-            fetched: HashMap::new(),
-            fetchers: HashMap::new(),
+            forwarded_backlogs: HashMap::new(),
+            subscribed_servers: HashMap::new(),
+            subscribers: HashMap::new(),
         };
 
         for sender in &mesh.agents {
             for link in &sender.forward {
                 for next_hop in &link.to {
                     for link_queue in link.queues.iter() {
-                        let backlog = Backlog { sender, link: Some(link), queue: &link_queue.queue };
-                        let destination = place(next_hop, &link_queue.destination);
-                        feeds.brought.entry(destination).or_default().push(backlog);
+                        let backlog = FeedBacklog { sender, link: Some(link), queue: &link_queue.queue };
+                        let destination = normalize_node_queue(next_hop, &link_queue.destination);
+                        feeds.forwarded_backlogs.entry(destination).or_default().push(backlog);
                     }
                 }
             }
         }
 
         for node in mesh.nodes() {
-            for (from, queue) in fetches(node) {
-                feeds.fetched.entry(place(node.name, queue)).or_default().push(from);
-                feeds.fetchers.entry(place(from, queue)).or_default().push(node.name);
+            for (from, queue) in subscribed_queues(node) {
+                feeds
+                    .subscribed_servers
+                    .entry(normalize_node_queue(node.name, queue))
+                    .or_default()
+                    .push(from);
+                feeds.subscribers.entry(normalize_node_queue(from, queue)).or_default().push(node.name);
             }
         }
 
@@ -106,16 +110,16 @@ impl<'m> Feeds<'m> {
     }
 
     /// The feeds of `node`.
-    pub(crate) fn leading_to(&self, node: Node<'m>) -> Vec<Feed> {
+    pub(crate) fn inbound_feeds(&self, node: NodeRef<'m>) -> Vec<InboundFeed> {
         let mut queues: BTreeSet<&str> = self.mesh.queues.iter().map(|queue| &*queue.name).collect();
-        for (_, queue) in fetches(node) {
+        for (_, queue) in subscribed_queues(node) {
             queues.insert(queue);
         }
 
         // The map sorts the feeds and removes duplicates.
         let mut feeds = BTreeMap::new();
         for queue in queues {
-            for backlog in self.backlogs_into(node.name, queue) {
+            for backlog in self.inbound_backlogs(node.name, queue) {
                 let feed = self.build_feed(backlog, node.name, queue);
                 feeds.insert((&backlog.sender.name, feed.backlog.clone()), feed);
             }
@@ -124,41 +128,43 @@ impl<'m> Feeds<'m> {
     }
 
     /// Describes how `backlog` delivers metrics to `queue` on the node `receiver`.
-    fn build_feed(&self, backlog: Backlog<'m>, receiver: &str, queue: &'m str) -> Feed {
+    fn build_feed(&self, backlog: FeedBacklog<'m>, receiver: &str, queue: &'m str) -> InboundFeed {
         let name = match backlog.link {
             Some(link) => backlog_name(&link.name, backlog.queue, &self.mesh.queue),
-            None => format!("{SUBSCRIBERS}:{}", backlog.queue),
+            None => format!("{SUBSCRIBERS_LINK_NAME}:{}", backlog.queue),
         };
         let origins = self.origins(&backlog.sender.name, backlog.queue);
-        let mut feed = Feed {
+        let mut feed = InboundFeed {
             sender: backlog.sender.name.clone(),
             backlog: name,
             queue: queue.to_owned(),
             origins: origins.into_iter().map(str::to_owned).collect(),
             broker: None,
-            is_acknowledged: false,
-            competitors: Vec::new(),
+            has_end_to_end_acks: false,
+            competing_consumers: Vec::new(),
         };
 
         if let Some(link) = backlog.link
             && link.upstream.is_broker()
         {
             feed.broker = link.to.first().cloned();
-            feed.is_acknowledged = self.acknowledging(link, queue).is_some();
-            feed.competitors = self.competitors(link, queue);
-            feed.competitors.retain(|competitor| competitor != receiver);
+            feed.has_end_to_end_acks = self.acknowledging_readers(link, queue).is_some();
+            feed.competing_consumers = self.competing_consumers(link, queue);
+            feed.competing_consumers.retain(|competitor| competitor != receiver);
         }
         feed
     }
 
     /// The backlogs of `agent` that reach another node, directly or through a broker.
-    pub(crate) fn out_of(&self, agent: &'m Agent) -> BTreeSet<String> {
+    pub(crate) fn outbound_backlogs(&self, agent: &'m Agent) -> BTreeSet<String> {
         let mut backlogs = BTreeSet::new();
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
                 let reaches_node = link.to.iter().any(|next_hop| {
                     self.agents.contains_key(next_hop.as_str())
-                        || self.fetchers.contains_key(&place(next_hop, &link_queue.destination))
+                        || self
+                            .subscribers
+                            .contains_key(&normalize_node_queue(next_hop, &link_queue.destination))
                 });
                 if reaches_node {
                     backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue));
@@ -167,19 +173,19 @@ impl<'m> Feeds<'m> {
         }
 
         for queue in &self.mesh.queues {
-            if self.fetchers.contains_key(&place(&agent.name, &queue.name)) {
-                backlogs.insert(format!("{SUBSCRIBERS}:{}", queue.name));
+            if self.subscribers.contains_key(&normalize_node_queue(&agent.name, &queue.name)) {
+                backlogs.insert(format!("{SUBSCRIBERS_LINK_NAME}:{}", queue.name));
             }
         }
         backlogs
     }
 
     /// The backlogs of `agent` that use end-to-end acknowledgements, each with the nodes that send them.
-    pub(crate) fn acknowledged(&self, agent: &'m Agent) -> BTreeMap<String, Vec<String>> {
+    pub(crate) fn end_to_end_backlogs(&self, agent: &'m Agent) -> BTreeMap<String, Vec<String>> {
         let mut backlogs = BTreeMap::new();
         for link in &agent.forward {
             for link_queue in link.queues.iter() {
-                if let Some(readers) = self.acknowledging(link, &link_queue.destination) {
+                if let Some(readers) = self.acknowledging_readers(link, &link_queue.destination) {
                     backlogs.insert(backlog_name(&link.name, &link_queue.queue, &self.mesh.queue), readers);
                 }
             }
@@ -189,14 +195,13 @@ impl<'m> Feeds<'m> {
 
     /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no acknowledgements.
     /// It keeps expecting them while its broker has no readers at all, so that the last consumer can be replaced.
-    fn acknowledging(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
-        let broker = self
-            .mesh
-            .brokers
-            .iter()
-            .find(|broker| broker.acks == Some(Acks::EndToEnd) && link.to.contains(&broker.name))?;
+    fn acknowledging_readers(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
+        let broker =
+            self.mesh.brokers.iter().find(|broker| {
+                broker.acks == Some(BrokerAckMode::EndToEnd) && link.to.contains(&broker.name)
+            })?;
 
-        let readers = self.competitors(link, queue);
+        let readers = self.competing_consumers(link, queue);
         if !readers.is_empty() {
             return Some(readers);
         }
@@ -207,15 +212,15 @@ impl<'m> Feeds<'m> {
 
     /// Whether `broker` has a queue that agents send to and that nodes could acknowledge.
     pub(crate) fn can_acknowledge(&self, broker: &str) -> bool {
-        self.fetchers.keys().any(|&(node, queue)| {
-            node == broker && !is_broadcast(queue) && self.brought.contains_key(&(node, queue))
+        self.subscribers.keys().any(|&(node, queue)| {
+            node == broker && !is_broadcast(queue) && self.forwarded_backlogs.contains_key(&(node, queue))
         })
     }
 
-    /// See [`super::Member::consumer_group`].
-    pub(crate) fn consumer_group(&self, node: Node<'m>) -> Option<String> {
-        let Entry::Consumer(consumer) = node.entry else { return None };
-        let (broker, queue) = place(&consumer.from, &consumer.queue);
+    /// See [`super::RosterMember::consumer_group`].
+    pub(crate) fn consumer_group(&self, node: NodeRef<'m>) -> Option<String> {
+        let NodeDefinition::Consumer(consumer) = node.definition else { return None };
+        let (broker, queue) = normalize_node_queue(&consumer.from, &consumer.queue);
 
         let stores_nothing = matches!(consumer.database, Database::Graphite(_));
         let reads_broker_queue = !self.agents.contains_key(broker) && !is_broadcast(queue);
@@ -223,19 +228,22 @@ impl<'m> Feeds<'m> {
     }
 
     /// The origins whose metrics `node` writes, keyed by database name.
-    pub(crate) fn written_by(&self, node: Node<'m>) -> BTreeMap<String, BTreeSet<String>> {
+    pub(crate) fn origins_by_database(&self, node: NodeRef<'m>) -> BTreeMap<String, BTreeSet<String>> {
         let mut queues = BTreeSet::new();
-        match node.entry {
-            Entry::Agent(agent) => {
+        match node.definition {
+            NodeDefinition::Agent(agent) => {
                 for link in &agent.forward {
-                    let Some(database) = ListedDatabase::of_link(link, node.host) else { continue };
+                    let Some(database) = RosterDatabase::from_link(link, node.host) else { continue };
                     for link_queue in link.queues.iter() {
                         queues.insert((database.name.clone(), &link_queue.queue));
                     }
                 }
             }
-            Entry::Consumer(consumer) => {
-                queues.insert((ListedDatabase::of(&consumer.database, node.host).name, &consumer.queue));
+            NodeDefinition::Consumer(consumer) => {
+                queues.insert((
+                    RosterDatabase::from_database(&consumer.database, node.host).name,
+                    &consumer.queue,
+                ));
             }
         }
 
@@ -249,13 +257,14 @@ impl<'m> Feeds<'m> {
 
     /// Finds the queues that are fed by agents and have competing consumers. Returns the hosting agent or broker and
     /// the consumers of each.
-    pub(crate) fn competing(&self) -> Vec<(&'m str, Vec<Node<'m>>)> {
+    pub(crate) fn competing_consumer_groups(&self) -> Vec<(&'m str, Vec<NodeRef<'m>>)> {
         let nodes: HashMap<_, _> = self.mesh.nodes().map(|node| (node.name, node)).collect();
-        let sorted_queues: BTreeMap<_, _> = self.fetchers.iter().collect();
+        let sorted_queues: BTreeMap<_, _> = self.subscribers.iter().collect();
 
         let mut groups = Vec::new();
         for (&(server, queue), subscribers) in sorted_queues {
-            let is_fed = self.brought.contains_key(&(server, queue)) || self.agents.contains_key(server);
+            let is_fed =
+                self.forwarded_backlogs.contains_key(&(server, queue)) || self.agents.contains_key(server);
             if subscribers.len() > 1 && is_fed && !is_broadcast(queue) {
                 groups.push((server, subscribers.iter().map(|name| nodes[name]).collect()));
             }
@@ -264,13 +273,15 @@ impl<'m> Feeds<'m> {
     }
 
     /// The backlogs that deliver to `queue` on `node`, directly or through a broker.
-    fn backlogs_into(&self, node: &'m str, queue: &'m str) -> Vec<Backlog<'m>> {
+    fn inbound_backlogs(&self, node: &'m str, queue: &'m str) -> Vec<FeedBacklog<'m>> {
         let mut backlogs = self.backlogs_forwarded_to(node, queue).to_vec();
-        let Some(servers) = self.fetched.get(&place(node, queue)) else { return backlogs };
+        let Some(servers) = self.subscribed_servers.get(&normalize_node_queue(node, queue)) else {
+            return backlogs;
+        };
 
         for &server in servers {
             match self.agents.get(server) {
-                Some(sender) => backlogs.push(Backlog { sender, link: None, queue }),
+                Some(sender) => backlogs.push(FeedBacklog { sender, link: None, queue }),
                 // The server is a broker.
                 None => backlogs.extend(self.backlogs_forwarded_to(server, queue)),
             }
@@ -278,8 +289,8 @@ impl<'m> Feeds<'m> {
         backlogs
     }
 
-    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[Backlog<'m>] {
-        self.brought.get(&place(node, queue)).map(Vec::as_slice).unwrap_or_default()
+    fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[FeedBacklog<'m>] {
+        self.forwarded_backlogs.get(&normalize_node_queue(node, queue)).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// The origins whose metrics reach `queue` on `node`. Consumers have no inputs, so they are never origins.
@@ -290,7 +301,7 @@ impl<'m> Feeds<'m> {
             if !visited.insert((node, queue)) {
                 continue;
             }
-            for backlog in self.backlogs_into(node, queue) {
+            for backlog in self.inbound_backlogs(node, queue) {
                 stack.push((&backlog.sender.name, backlog.queue));
             }
         }
@@ -303,14 +314,14 @@ impl<'m> Feeds<'m> {
     }
 
     /// The nodes that compete for the messages that `link` sends to `queue`.
-    fn competitors(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
+    fn competing_consumers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
         if is_broadcast(queue) {
             return Vec::new();
         }
 
         let mut names = BTreeSet::<&str>::new();
         for next_hop in &link.to {
-            if let Some(subscribers) = self.fetchers.get(&place(next_hop, queue)) {
+            if let Some(subscribers) = self.subscribers.get(&normalize_node_queue(next_hop, queue)) {
                 names.extend(subscribers);
             }
         }
@@ -324,10 +335,12 @@ fn is_broadcast(queue: &str) -> bool {
 }
 
 /// The (agent or broker, queue) pairs that `node` subscribes to.
-fn fetches(node: Node<'_>) -> Vec<Place<'_>> {
-    match node.entry {
-        Entry::Agent(agent) => agent.collect.iter().map(|link| (&*link.from, &*link.queue)).collect(),
-        Entry::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
+fn subscribed_queues(node: NodeRef<'_>) -> Vec<NodeQueue<'_>> {
+    match node.definition {
+        NodeDefinition::Agent(agent) => {
+            agent.collect.iter().map(|link| (&*link.from, &*link.queue)).collect()
+        }
+        NodeDefinition::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
     }
 }
 
@@ -335,7 +348,7 @@ fn fetches(node: Node<'_>) -> Vec<Place<'_>> {
 mod tests {
     use crate::Topology;
 
-    const TEXT: &str = "mesh: m
+    const TOPOLOGY_YAML: &str = "mesh: m
 queues: [/queue/billing]
 brokers: { mq: { urls: [stomp://mq] }, foreign: { urls: [stomp://foreign] } }
 agents:
@@ -348,15 +361,16 @@ consumers:
   c2: { host: c2, from: mq, graphite: [g] }
   bills: { host: bills, from: mq, queue: /queue/billing, graphite: [b] }";
 
-    fn feeds(node: &str) -> Vec<String> {
-        let view = Topology::parse(TEXT).unwrap_or_else(|errors| panic!("{errors}")).view(node);
-        let format_feed = |feed: &super::Feed| {
+    fn describe_feeds(node: &str) -> Vec<String> {
+        let view =
+            Topology::parse(TOPOLOGY_YAML).unwrap_or_else(|errors| panic!("{errors}")).view_for_node(node);
+        let format_feed = |feed: &super::InboundFeed| {
             format!(
                 "{} {}: {} | {}",
                 feed.sender,
                 feed.backlog,
                 feed.origins.join(" "),
-                feed.competitors.join(" ")
+                feed.competing_consumers.join(" ")
             )
         };
         view.feeds.iter().map(format_feed).collect()
@@ -369,23 +383,32 @@ consumers:
             "asia hubs:/queue/billing: asia | ",
             "dmz subscribers:/queue/graphite: dmz | ",
         ];
-        assert_eq!(feeds("us"), at_us);
-        assert_eq!(feeds("c1"), ["us out: asia dmz us | c2"]);
-        assert_eq!(feeds("bills"), ["us out:/queue/billing: asia us | "]);
+        assert_eq!(describe_feeds("us"), at_us);
+        assert_eq!(describe_feeds("c1"), ["us out: asia dmz us | c2"]);
+        assert_eq!(describe_feeds("bills"), ["us out:/queue/billing: asia us | "]);
     }
 
     #[test]
     fn a_broker_that_no_node_fetches_from_gets_no_watermarks() {
-        let mesh = Topology::parse(TEXT).unwrap();
-        assert_eq!(Vec::from_iter(mesh.view("asia").watermarked), ["hubs", "hubs:/queue/billing"]);
-        assert_eq!(Vec::from_iter(mesh.view("dmz").watermarked), ["subscribers:/queue/graphite"]);
+        let mesh = Topology::parse(TOPOLOGY_YAML).unwrap();
+        assert_eq!(
+            Vec::from_iter(mesh.view_for_node("asia").watermarked_backlogs),
+            ["hubs", "hubs:/queue/billing"]
+        );
+        assert_eq!(
+            Vec::from_iter(mesh.view_for_node("dmz").watermarked_backlogs),
+            ["subscribers:/queue/graphite"]
+        );
     }
 
     #[test]
     fn the_roster_knows_whose_metrics_each_node_writes() {
-        let roster = Topology::parse(TEXT).unwrap().roster();
+        let roster = Topology::parse(TOPOLOGY_YAML).unwrap().roster();
         let writers = roster.members.iter().flat_map(|member| {
-            member.written.iter().map(|(database, origins)| format!("{} {database} {origins:?}", member.name))
+            member
+                .origins_by_database
+                .iter()
+                .map(|(database, origins)| format!("{} {database} {origins:?}", member.name))
         });
 
         let expected = [

@@ -3,13 +3,13 @@
 /// A template for Graphite names. `check` ensures that it contains exactly one `{name}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelTemplate {
-    pub(crate) before_name: Vec<LabelPart>,
-    pub(crate) after_name: Vec<LabelPart>,
+    pub(crate) before_name: Vec<LabelTemplateSegment>,
+    pub(crate) after_name: Vec<LabelTemplateSegment>,
 }
 
 /// A dot-separated segment of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum LabelPart {
+pub(crate) enum LabelTemplateSegment {
     Text(String),
     /// This segment of the name becomes a label value.
     Label(String),
@@ -17,7 +17,7 @@ pub(crate) enum LabelPart {
 
 /// A name and labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Series<'a> {
+pub struct LabeledSeries<'a> {
     /// The metric name, restricted to characters that every Prometheus version accepts.
     pub name: String,
     /// Labels with their values, in the order of the template.
@@ -32,7 +32,7 @@ impl LabelTemplate {
 
     /// Parses a dotted name. `{name}` captures one or more segments, joined by `_`, and each label captures one.
     /// Returns `None` if the name does not match.
-    pub fn read<'a>(&'a self, dotted_name: &'a str) -> Option<Series<'a>> {
+    pub fn extract_series<'a>(&'a self, dotted_name: &'a str) -> Option<LabeledSeries<'a>> {
         let segments: Vec<&str> = dotted_name.split('.').collect();
         let name_start = self.before_name.len();
         let name_end = segments.len().checked_sub(self.after_name.len())?;
@@ -45,9 +45,9 @@ impl LabelTemplate {
         let outer_segments = segments[..name_start].iter().chain(&segments[name_end..]);
         for (part, &segment) in template.zip(outer_segments) {
             match part {
-                LabelPart::Text(text) if text == segment => {}
-                LabelPart::Text(_) => return None,
-                LabelPart::Label(label) => labels.push((label.as_str(), segment)),
+                LabelTemplateSegment::Text(text) if text == segment => {}
+                LabelTemplateSegment::Text(_) => return None,
+                LabelTemplateSegment::Label(label) => labels.push((label.as_str(), segment)),
             }
         }
 
@@ -57,6 +57,6 @@ impl LabelTemplate {
         if name.starts_with(|char: char| char.is_ascii_digit()) {
             name.insert(0, '_');
         }
-        Some(Series { name, labels })
+        Some(LabeledSeries { name, labels })
     }
 }

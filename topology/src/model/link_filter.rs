@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use md5::{Digest as _, Md5};
 
-use super::{Pattern, Rule};
+use super::{NamePattern, Rule};
 
 /// The number of segments that stand in for a long match of `**`.
 const LONG_PROBE_SEGMENTS: usize = 64;
@@ -14,7 +14,7 @@ const LONG_PROBE_SEGMENTS: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkFilter {
     /// Its `match`. Empty if it has none.
-    pub patterns: Arc<[Pattern]>,
+    pub patterns: Arc<[NamePattern]>,
     /// Whether the link receives copies, without affecting routing to other links.
     pub is_copy: bool,
     /// The rules applied to the selected metrics.
@@ -23,17 +23,17 @@ pub struct LinkFilter {
 
 impl LinkFilter {
     /// Selects all metrics, including those routed to other links.
-    pub fn everything() -> Self {
+    pub fn copy_all() -> Self {
         Self { is_copy: true, ..Self::default() }
     }
 
     /// The filter of a link that has only this `match`.
-    pub fn matching(patterns: impl IntoIterator<Item = Pattern>) -> Self {
+    pub fn from_patterns(patterns: impl IntoIterator<Item = NamePattern>) -> Self {
         Self { patterns: patterns.into_iter().collect(), ..Self::default() }
     }
 
     /// Whether it has a `match` or rules.
-    pub fn reads_names(&self) -> bool {
+    pub fn depends_on_names(&self) -> bool {
         !self.patterns.is_empty() || !self.rules.is_empty()
     }
 
@@ -48,9 +48,9 @@ impl LinkFilter {
 
     /// The representation stored in the spool: space-separated patterns, or a hash in braces if the filter uses `copy`,
     /// rules or a regular expression.
-    pub fn stored(&self) -> String {
-        let patterns = self.patterns.iter().map(Pattern::as_str).collect::<Vec<_>>().join(" ");
-        let has_regex = self.patterns.iter().any(Pattern::is_expression);
+    pub fn stored_form(&self) -> String {
+        let patterns = self.patterns.iter().map(NamePattern::as_str).collect::<Vec<_>>().join(" ");
+        let has_regex = self.patterns.iter().any(NamePattern::is_regex);
         if !self.is_copy && self.rules.is_empty() && !has_regex {
             return patterns;
         }
@@ -60,21 +60,21 @@ impl LinkFilter {
         format!("{{{:032x}}}", u128::from_be_bytes(hash.into()))
     }
 
-    /// Reads the [stored](Self::stored) form. `None` if that is a hash.
-    pub fn from_stored(text: &str) -> Option<Self> {
-        let patterns = text.split_whitespace().map(|text| Pattern::parse(text).ok());
-        patterns.collect::<Option<Vec<_>>>().map(Self::matching)
+    /// Reads the [stored](Self::stored_form) form. `None` if that is a hash.
+    pub fn from_stored_form(text: &str) -> Option<Self> {
+        let patterns = text.split_whitespace().map(|text| NamePattern::parse(text).ok());
+        patterns.collect::<Option<Vec<_>>>().map(Self::from_patterns)
     }
 }
 
 /// Whether a link would receive the metrics of a removed link, and can therefore inherit its backlog. `links` lists the
 /// queue's links in order, and `heir_index` is the candidate's index. `removed_filter` is the
-/// [stored](LinkFilter::stored) filter of the removed link.
-pub fn takes_metrics_of(links: &[LinkFilter], heir_index: usize, removed_filter: &str) -> bool {
+/// [stored](LinkFilter::stored_form) filter of the removed link.
+pub fn can_inherit_backlog(links: &[LinkFilter], heir_index: usize, removed_filter: &str) -> bool {
     let heir = &links[heir_index];
-    let is_hash = LinkFilter::from_stored(removed_filter).is_none();
+    let is_hash = LinkFilter::from_stored_form(removed_filter).is_none();
     if is_hash || heir.is_copy || !heir.rules.is_empty() {
-        return heir.stored() == removed_filter;
+        return heir.stored_form() == removed_filter;
     }
 
     // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long

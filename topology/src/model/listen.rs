@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// Maximum length of a Unix socket path, in bytes.
-pub const UNIX_PATH_BYTES_MAX: usize = 107;
+pub const MAX_UNIX_PATH_BYTES: usize = 107;
 
 /// The protocol of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Protocol {
+pub enum ListenProtocol {
     /// STOMP, for producers, subscribers and nodes.
     Stomp,
     /// Graphite plaintext.
@@ -29,33 +29,33 @@ pub enum Protocol {
     /// Graphite plaintext on a Unix socket.
     Unix,
     /// `/metrics`, `/status.json`, `/healthz`, `/readyz` and the other HTTP endpoints.
-    Pages,
+    Status,
 }
 
-/// The properties of a [`Protocol`].
+/// The properties of a [`ListenProtocol`].
 #[derive(Debug)]
-pub struct ProtocolRow {
+pub struct ProtocolSpec {
     /// The protocol.
-    pub protocol: Protocol,
+    pub protocol: ListenProtocol,
     /// The display name used in messages.
-    pub title: &'static str,
+    pub display_name: &'static str,
     /// Its key under `listen`, and the help text of that key.
-    pub plain: (&'static str, &'static str),
+    pub plain_key: (&'static str, &'static str),
     /// The key and help text of the TLS listener. `None` if TLS is not supported.
-    pub tls: Option<(&'static str, &'static str)>,
+    pub tls_key: Option<(&'static str, &'static str)>,
     /// The socket types of the plaintext listener.
-    pub transport: Transport,
+    pub transport: ListenTransport,
     /// The loopback port used if an agent omits `listen`. `None` if the listener is disabled by default.
     pub default_port: Option<u16>,
     /// Whether it supports logins, so that `users` protects it.
-    pub has_logins: bool,
+    pub supports_logins: bool,
     /// Whether it ingests metrics. Consumers only support protocols that do not.
-    pub takes_metrics: bool,
+    pub accepts_metrics: bool,
 }
 
 /// The sockets of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub enum ListenTransport {
     /// A TCP port.
     Tcp,
     /// One TCP port or several.
@@ -66,90 +66,93 @@ pub enum Transport {
     Unix,
 }
 
-/// All protocols, in the order of [`Protocol`].
-pub const PROTOCOLS: &[ProtocolRow] = &[
-    ProtocolRow {
-        protocol: Protocol::Stomp,
-        title: "STOMP",
-        plain: ("stomp", "The address for STOMP, such as 127.0.0.1:61613."),
-        tls: Some(("stomp+tls", "The address for STOMP over TLS, such as 0.0.0.0:61614.")),
-        transport: Transport::Tcp,
+/// All protocols, in the order of [`ListenProtocol`].
+pub const PROTOCOLS: &[ProtocolSpec] = &[
+    ProtocolSpec {
+        protocol: ListenProtocol::Stomp,
+        display_name: "STOMP",
+        plain_key: ("stomp", "The address for STOMP, such as 127.0.0.1:61613."),
+        tls_key: Some(("stomp+tls", "The address for STOMP over TLS, such as 0.0.0.0:61614.")),
+        transport: ListenTransport::Tcp,
         default_port: Some(STOMP_PORT),
-        has_logins: true,
-        takes_metrics: true,
+        supports_logins: true,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Graphite,
-        title: "Graphite plaintext",
-        plain: ("graphite", "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003."),
-        tls: Some(("graphite+tls", "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.")),
-        transport: Transport::TcpAndUdp,
+    ProtocolSpec {
+        protocol: ListenProtocol::Graphite,
+        display_name: "Graphite plaintext",
+        plain_key: (
+            "graphite",
+            "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003.",
+        ),
+        tls_key: Some(("graphite+tls", "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.")),
+        transport: ListenTransport::TcpAndUdp,
         default_port: Some(GRAPHITE_PORT),
-        has_logins: false,
-        takes_metrics: true,
+        supports_logins: false,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Post,
-        title: "POST",
-        plain: ("post", "The address for metric lines over HTTP POST, such as 127.0.0.1:2005."),
-        tls: Some(("post+tls", "The same over TLS.")),
-        transport: Transport::Tcp,
+    ProtocolSpec {
+        protocol: ListenProtocol::Post,
+        display_name: "POST",
+        plain_key: ("post", "The address for metric lines over HTTP POST, such as 127.0.0.1:2005."),
+        tls_key: Some(("post+tls", "The same over TLS.")),
+        transport: ListenTransport::Tcp,
         default_port: None,
-        has_logins: true,
-        takes_metrics: true,
+        supports_logins: true,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::RemoteWrite,
-        title: "remote write",
-        plain: ("remote_write", "The address for Prometheus remote write, such as 127.0.0.1:9201."),
-        tls: Some(("remote_write+tls", "The same over TLS.")),
-        transport: Transport::Tcp,
+    ProtocolSpec {
+        protocol: ListenProtocol::RemoteWrite,
+        display_name: "remote write",
+        plain_key: ("remote_write", "The address for Prometheus remote write, such as 127.0.0.1:9201."),
+        tls_key: Some(("remote_write+tls", "The same over TLS.")),
+        transport: ListenTransport::Tcp,
         default_port: None,
-        has_logins: true,
-        takes_metrics: true,
+        supports_logins: true,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Otlp,
-        title: "OTLP",
-        plain: ("otlp", "The addresses for OpenTelemetry, such as [127.0.0.1:4317, 127.0.0.1:4318]."),
-        tls: Some(("otlp+tls", "The same over TLS.")),
-        transport: Transport::TcpPorts,
+    ProtocolSpec {
+        protocol: ListenProtocol::Otlp,
+        display_name: "OTLP",
+        plain_key: ("otlp", "The addresses for OpenTelemetry, such as [127.0.0.1:4317, 127.0.0.1:4318]."),
+        tls_key: Some(("otlp+tls", "The same over TLS.")),
+        transport: ListenTransport::TcpPorts,
         default_port: None,
-        has_logins: true,
-        takes_metrics: true,
+        supports_logins: true,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Pickle,
-        title: "pickle",
-        plain: ("pickle", "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
-        tls: None,
-        transport: Transport::Tcp,
+    ProtocolSpec {
+        protocol: ListenProtocol::Pickle,
+        display_name: "pickle",
+        plain_key: ("pickle", "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
+        tls_key: None,
+        transport: ListenTransport::Tcp,
         default_port: None,
-        has_logins: false,
-        takes_metrics: true,
+        supports_logins: false,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Unix,
-        title: "the Unix socket",
-        plain: (
+    ProtocolSpec {
+        protocol: ListenProtocol::Unix,
+        display_name: "the Unix socket",
+        plain_key: (
             "unix",
             "The path of a Unix socket for Graphite plaintext, such as /run/packetboat/edge.sock.",
         ),
-        tls: None,
-        transport: Transport::Unix,
+        tls_key: None,
+        transport: ListenTransport::Unix,
         default_port: None,
-        has_logins: false,
-        takes_metrics: true,
+        supports_logins: false,
+        accepts_metrics: true,
     },
-    ProtocolRow {
-        protocol: Protocol::Pages,
-        title: "the status endpoints",
-        plain: ("http", "The address for metrics and status, such as 127.0.0.1:9613."),
-        tls: Some(("https", "The same over TLS.")),
-        transport: Transport::Tcp,
+    ProtocolSpec {
+        protocol: ListenProtocol::Status,
+        display_name: "the status endpoints",
+        plain_key: ("http", "The address for metrics and status, such as 127.0.0.1:9613."),
+        tls_key: Some(("https", "The same over TLS.")),
+        transport: ListenTransport::Tcp,
         default_port: Some(HTTP_PORT),
-        has_logins: false,
-        takes_metrics: false,
+        supports_logins: false,
+        accepts_metrics: false,
     },
 ];
 
@@ -160,25 +163,26 @@ pub const GRAPHITE_PORT: u16 = 2003;
 /// The default port for the status endpoints.
 pub const HTTP_PORT: u16 = 9613;
 
-impl Protocol {
+impl ListenProtocol {
     /// Its properties.
-    pub fn row(self) -> &'static ProtocolRow {
+    pub fn spec(self) -> &'static ProtocolSpec {
         &PROTOCOLS[self as usize]
     }
 
     /// Its listener without TLS.
-    pub const fn plain(self) -> ListenKey {
+    pub const fn plain_key(self) -> ListenKey {
         ListenKey { protocol: self, is_tls: false }
     }
 
     /// Its listener with TLS. No node has this listener if the protocol lacks TLS.
-    pub const fn tls(self) -> ListenKey {
+    pub const fn tls_key(self) -> ListenKey {
         ListenKey { protocol: self, is_tls: true }
     }
 
     /// Lists the protocols that `users` protects, for use in a message.
-    pub(crate) fn with_logins() -> String {
-        let titles: Vec<_> = PROTOCOLS.iter().filter(|spec| spec.has_logins).map(|spec| spec.title).collect();
+    pub(crate) fn list_login_protocols() -> String {
+        let titles: Vec<_> =
+            PROTOCOLS.iter().filter(|spec| spec.supports_logins).map(|spec| spec.display_name).collect();
         let (others, last) = titles.split_at(titles.len() - 1);
         format!("{} and {}", others.join(", "), last[0])
     }
@@ -188,7 +192,7 @@ impl Protocol {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ListenKey {
     /// The protocol.
-    pub protocol: Protocol,
+    pub protocol: ListenProtocol,
     /// Whether clients connect with TLS.
     pub is_tls: bool,
 }
@@ -198,16 +202,16 @@ impl ListenKey {
     pub fn all() -> impl Iterator<Item = ListenKey> {
         PROTOCOLS
             .iter()
-            .flat_map(|spec| [spec.protocol.plain(), spec.protocol.tls()])
-            .filter(|key| !key.is_tls || key.protocol.row().tls.is_some())
+            .flat_map(|spec| [spec.protocol.plain_key(), spec.protocol.tls_key()])
+            .filter(|key| !key.is_tls || key.protocol.spec().tls_key.is_some())
     }
 
     /// The key as written in the file.
     pub fn name(self) -> &'static str {
-        let spec = self.protocol.row();
-        let (name, _help) = match spec.tls {
+        let spec = self.protocol.spec();
+        let (name, _help) = match spec.tls_key {
             Some(tls_key) if self.is_tls => tls_key,
-            _ => spec.plain,
+            _ => spec.plain_key,
         };
         name
     }
@@ -221,45 +225,45 @@ impl fmt::Display for ListenKey {
 
 /// The listeners of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Listen {
+pub struct ListenSettings {
     /// The listeners with a port.
     pub ports: BTreeSet<(ListenKey, SocketAddr)>,
-    /// The path of the listener for [`Protocol::Unix`].
+    /// The path of the listener for [`ListenProtocol::Unix`].
     pub unix: Option<PathBuf>,
     /// Whether UDP is disabled, leaving the UDP port free for other programs.
-    pub lacks_udp: bool,
+    pub is_udp_disabled: bool,
 }
 
-impl Listen {
+impl ListenSettings {
     /// Whether the listener `key` also accepts UDP.
     pub fn has_udp(&self, key: ListenKey) -> bool {
-        key.protocol.row().transport == Transport::TcpAndUdp && !key.is_tls && !self.lacks_udp
+        key.protocol.spec().transport == ListenTransport::TcpAndUdp && !key.is_tls && !self.is_udp_disabled
     }
 
     /// The addresses of the listener `key`.
-    pub fn at(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
+    pub fn addresses_for_key(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
         self.ports.iter().filter(move |(port_key, _)| *port_key == key).map(|&(_, address)| address)
     }
 
     /// The address of the listener for `protocol` without TLS.
-    pub fn plain(&self, protocol: Protocol) -> Option<SocketAddr> {
-        self.at(protocol.plain()).next()
+    pub fn plain_address(&self, protocol: ListenProtocol) -> Option<SocketAddr> {
+        self.addresses_for_key(protocol.plain_key()).next()
     }
 
     /// The address of the listener for `protocol` with TLS.
-    pub fn tls(&self, protocol: Protocol) -> Option<SocketAddr> {
-        self.at(protocol.tls()).next()
+    pub fn tls_address(&self, protocol: ListenProtocol) -> Option<SocketAddr> {
+        self.addresses_for_key(protocol.tls_key()).next()
     }
 
     /// The addresses of both listeners for `protocol`. The one without TLS comes first.
-    pub fn addresses(&self, protocol: Protocol) -> impl Iterator<Item = SocketAddr> + use<> {
-        self.plain(protocol).into_iter().chain(self.tls(protocol))
+    pub fn addresses(&self, protocol: ListenProtocol) -> impl Iterator<Item = SocketAddr> + use<> {
+        self.plain_address(protocol).into_iter().chain(self.tls_address(protocol))
     }
 
     /// Whether the node listens for `protocol`.
-    pub fn has(&self, protocol: Protocol) -> bool {
+    pub fn has_protocol(&self, protocol: ListenProtocol) -> bool {
         let has_port = self.addresses(protocol).next().is_some();
-        has_port || (protocol == Protocol::Unix && self.unix.is_some())
+        has_port || (protocol == ListenProtocol::Unix && self.unix.is_some())
     }
 }
 
@@ -268,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rows_have_the_order_of_the_protocols() {
+    fn the_specs_are_in_protocol_order() {
         assert!(PROTOCOLS.iter().enumerate().all(|(index, spec)| spec.protocol as usize == index));
     }
 }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 
 use super::{Agent, Consumer, Mesh};
-use crate::names::{closest, plain};
+use crate::names::{closest_match, escape_for_message};
 
 impl Mesh {
     /// The agent of that name.
@@ -13,16 +13,16 @@ impl Mesh {
     ///
     /// The error suggests a similar name, or lists the known ones. If `name` is a consumer, the error shows
     /// the command that runs it.
-    pub fn agent(&self, name: &str) -> Result<&Agent, NoSuchNode> {
+    pub fn agent(&self, name: &str) -> Result<&Agent, UnknownNodeError> {
         if let Some(agent) = self.agents.iter().find(|agent| agent.name == name) {
             return Ok(agent);
         }
         if self.consumers.iter().any(|consumer| consumer.name == name) {
-            return Err(NoSuchNode::of_other_kind(name, "a", "consumer"));
+            return Err(UnknownNodeError::wrong_kind(name, "a", "consumer"));
         }
 
         let known_names = self.agents.iter().map(|agent| &*agent.name).collect();
-        Err(NoSuchNode::new("agent", name, known_names))
+        Err(UnknownNodeError::new("agent", name, known_names))
     }
 
     /// The consumer of that name.
@@ -30,22 +30,22 @@ impl Mesh {
     /// # Errors
     ///
     /// The same as for [`Mesh::agent`].
-    pub fn consumer(&self, name: &str) -> Result<&Consumer, NoSuchNode> {
+    pub fn consumer(&self, name: &str) -> Result<&Consumer, UnknownNodeError> {
         if let Some(consumer) = self.consumers.iter().find(|consumer| consumer.name == name) {
             return Ok(consumer);
         }
 
         let error = match self.agents.iter().find(|agent| agent.name == name) {
-            Some(agent) if agent.is_consumer => NoSuchNode {
-                text: format!(
+            Some(agent) if agent.is_consumer => UnknownNodeError {
+                message: format!(
                     "the consumer `{name}` now uses a ring and needs a restart: systemctl restart {}",
-                    agent.unit()
+                    agent.systemd_unit()
                 ),
             },
-            Some(_) => NoSuchNode::of_other_kind(name, "an", "agent"),
+            Some(_) => UnknownNodeError::wrong_kind(name, "an", "agent"),
             None => {
                 let known_names = self.consumers.iter().map(|consumer| &*consumer.name).collect();
-                NoSuchNode::new("consumer", name, known_names)
+                UnknownNodeError::new("consumer", name, known_names)
             }
         };
         Err(error)
@@ -54,33 +54,37 @@ impl Mesh {
 
 /// The topology has no node of that kind and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NoSuchNode {
-    text: String,
+pub struct UnknownNodeError {
+    message: String,
 }
 
-impl NoSuchNode {
-    fn new(kind: &str, name: &str, known_names: Vec<&str>) -> NoSuchNode {
-        let fix = match closest(name, known_names.iter().copied()) {
+impl UnknownNodeError {
+    fn new(kind: &str, name: &str, known_names: Vec<&str>) -> UnknownNodeError {
+        let fix = match closest_match(name, known_names.iter().copied()) {
             Some(suggestion) => format!("did you mean `{suggestion}`?"),
             None if known_names.is_empty() => format!("it defines no {kind}s"),
             None => format!("it defines `{}`", known_names.join("`, `")),
         };
-        NoSuchNode { text: format!("the topology has no {kind} called `{}`; {fix}", plain(name)) }
+        UnknownNodeError {
+            message: format!("the topology has no {kind} called `{}`; {fix}", escape_for_message(name)),
+        }
     }
 
     /// `name` exists, but is of the kind `kind`, which has its own command.
-    fn of_other_kind(name: &str, article: &str, kind: &str) -> NoSuchNode {
-        NoSuchNode { text: format!("the node `{name}` is {article} {kind}; run `packetboat {kind} {name}`") }
+    fn wrong_kind(name: &str, article: &str, kind: &str) -> UnknownNodeError {
+        UnknownNodeError {
+            message: format!("the node `{name}` is {article} {kind}; run `packetboat {kind} {name}`"),
+        }
     }
 }
 
-impl fmt::Display for NoSuchNode {
+impl fmt::Display for UnknownNodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&self.message)
     }
 }
 
-impl Error for NoSuchNode {}
+impl Error for UnknownNodeError {}
 
 #[cfg(test)]
 mod tests {

@@ -16,7 +16,7 @@ pub(crate) enum Machine {
 
 impl Machine {
     /// The machine that a node with this `host` runs on.
-    pub(crate) fn of(host: Option<&str>) -> Machine {
+    pub(crate) fn from_host(host: Option<&str>) -> Machine {
         match host {
             Some(host) if !is_loopback(host) => {
                 Machine::Named(host.trim_end_matches('.').to_ascii_lowercase())
@@ -33,11 +33,16 @@ pub fn is_loopback(host: &str) -> bool {
 }
 
 /// Whether a connection from `client_host` to `target` reaches a listener bound to `bound_ip` on `server_host`.
-fn leads_to(target: &str, client_host: Option<&str>, bound_ip: IpAddr, server_host: Option<&str>) -> bool {
+fn reaches_listener(
+    target: &str,
+    client_host: Option<&str>,
+    bound_ip: IpAddr,
+    server_host: Option<&str>,
+) -> bool {
     let target_ip = target.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
 
     if is_loopback(target) {
-        let is_same_machine = Machine::of(client_host) == Machine::of(server_host);
+        let is_same_machine = Machine::from_host(client_host) == Machine::from_host(server_host);
         let is_same_address = match target_ip {
             Some(ip) => ip == bound_ip,
             None => bound_ip.is_loopback(),
@@ -48,12 +53,12 @@ fn leads_to(target: &str, client_host: Option<&str>, bound_ip: IpAddr, server_ho
     if target_ip == Some(bound_ip) {
         return true;
     }
-    !bound_ip.is_loopback() && Machine::of(Some(target)) == Machine::of(server_host)
+    !bound_ip.is_loopback() && Machine::from_host(Some(target)) == Machine::from_host(server_host)
 }
 
 /// Looks up listeners by address without a linear search. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
-    all: Vec<IndexedListener<'h, T>>,
+    listeners: Vec<IndexedListener<'h, T>>,
     by_machine: HashMap<(Machine, u16), Vec<usize>>,
     by_address: HashMap<(IpAddr, u16), Vec<usize>>,
 }
@@ -67,24 +72,25 @@ struct IndexedListener<'h, T> {
 
 impl<'h, T> ListenerIndex<'h, T> {
     /// Builds the index from (listener, address, node host) tuples.
-    pub(crate) fn of(listeners: impl IntoIterator<Item = (T, SocketAddr, Option<&'h str>)>) -> Self {
-        let mut index = Self { all: Vec::new(), by_machine: HashMap::new(), by_address: HashMap::new() };
+    pub(crate) fn new(listeners: impl IntoIterator<Item = (T, SocketAddr, Option<&'h str>)>) -> Self {
+        let mut index =
+            Self { listeners: Vec::new(), by_machine: HashMap::new(), by_address: HashMap::new() };
         for (position, (description, address, host)) in listeners.into_iter().enumerate() {
             let ip = address.ip().to_canonical();
-            index.by_machine.entry((Machine::of(host), address.port())).or_default().push(position);
+            index.by_machine.entry((Machine::from_host(host), address.port())).or_default().push(position);
             index.by_address.entry((ip, address.port())).or_default().push(position);
-            index.all.push(IndexedListener { description, ip, host });
+            index.listeners.push(IndexedListener { description, ip, host });
         }
         index
     }
 
     /// The listeners that `client_host` reaches through any of `endpoints`, in insertion order.
-    pub(crate) fn behind(&self, endpoints: &[Endpoint], client_host: Option<&str>) -> Vec<&T> {
+    pub(crate) fn find_reachable(&self, endpoints: &[Endpoint], client_host: Option<&str>) -> Vec<&T> {
         let mut positions = Vec::new();
         for endpoint in endpoints {
             for position in self.candidate_positions(endpoint, client_host) {
-                let listener = &self.all[position];
-                if leads_to(&endpoint.host, client_host, listener.ip, listener.host) {
+                let listener = &self.listeners[position];
+                if reaches_listener(&endpoint.host, client_host, listener.ip, listener.host) {
                     positions.push(position);
                 }
             }
@@ -92,14 +98,14 @@ impl<'h, T> ListenerIndex<'h, T> {
 
         positions.sort_unstable();
         positions.dedup();
-        positions.into_iter().map(|position| &self.all[position].description).collect()
+        positions.into_iter().map(|position| &self.listeners[position].description).collect()
     }
 
     /// The positions of the listeners that have the port of `endpoint`, and its machine or IP address.
     fn candidate_positions(&self, endpoint: &Endpoint, client_host: Option<&str>) -> Vec<usize> {
         let Endpoint { host, port } = endpoint;
         let is_local = is_loopback(host);
-        let machine = if is_local { Machine::of(client_host) } else { Machine::of(Some(host)) };
+        let machine = if is_local { Machine::from_host(client_host) } else { Machine::from_host(Some(host)) };
 
         let mut candidates = self.by_machine.get(&(machine, *port)).cloned().unwrap_or_default();
         if !is_local
@@ -127,18 +133,20 @@ mod tests {
         let listeners: Vec<_> =
             hosts.iter().flat_map(|&host| addresses.map(|address| (address, host))).collect();
         let index =
-            ListenerIndex::of(listeners.iter().map(|&(address, host)| ((address, host), address, host)));
+            ListenerIndex::new(listeners.iter().map(|&(address, host)| ((address, host), address, host)));
 
         for name in names {
             for &client_host in &hosts {
                 let expected: Vec<_> = listeners
                     .iter()
                     .filter(|(address, host)| {
-                        address.port() == 1 && leads_to(name, client_host, address.ip().to_canonical(), *host)
+                        address.port() == 1
+                            && reaches_listener(name, client_host, address.ip().to_canonical(), *host)
                     })
                     .collect();
 
-                let actual = index.behind(&[Endpoint { host: name.to_owned(), port: 1 }], client_host);
+                let actual =
+                    index.find_reachable(&[Endpoint { host: name.to_owned(), port: 1 }], client_host);
                 assert_eq!(actual, expected, "{name} from {client_host:?}");
             }
         }

@@ -1,10 +1,10 @@
 //! A common view of agents and consumers.
 
-use super::{Agent, Consumer, Listen, Mesh, Rule, TlsClient, TlsServer};
+use super::{Agent, Consumer, ListenSettings, Mesh, Rule, TlsClientSettings, TlsServerSettings};
 
 /// The settings that agents and consumers share.
 #[derive(Debug, Clone, Copy)]
-pub struct Node<'m> {
+pub struct NodeRef<'m> {
     /// Its name.
     pub name: &'m str,
     /// The region of an agent.
@@ -12,18 +12,18 @@ pub struct Node<'m> {
     /// The name or address of its machine.
     pub host: Option<&'m str>,
     /// The addresses that it listens on.
-    pub listen: &'m Listen,
+    pub listen: &'m ListenSettings,
     /// The certificate for its TLS listeners.
-    pub tls: Option<&'m TlsServer>,
+    pub tls: Option<&'m TlsServerSettings>,
     /// Its rules, in order.
     pub rules: &'m [Rule],
     /// All its settings.
-    pub entry: Entry<'m>,
+    pub definition: NodeDefinition<'m>,
 }
 
 /// The full configuration of a node.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Entry<'m> {
+pub enum NodeDefinition<'m> {
     /// An agent, or a consumer with a ring.
     Agent(&'m Agent),
     /// A consumer without a ring.
@@ -32,14 +32,14 @@ pub enum Entry<'m> {
 
 impl Mesh {
     /// The agents, then the consumers.
-    pub fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
-        let agents = self.agents.iter().map(Node::from_agent);
-        let consumers = self.consumers.iter().map(Node::from_consumer);
+    pub fn nodes(&self) -> impl Iterator<Item = NodeRef<'_>> {
+        let agents = self.agents.iter().map(NodeRef::from_agent);
+        let consumers = self.consumers.iter().map(NodeRef::from_consumer);
         agents.chain(consumers)
     }
 }
 
-impl<'m> Node<'m> {
+impl<'m> NodeRef<'m> {
     fn from_agent(agent: &'m Agent) -> Self {
         Self {
             name: &agent.name,
@@ -48,7 +48,7 @@ impl<'m> Node<'m> {
             listen: &agent.listen,
             tls: agent.tls.as_ref(),
             rules: &agent.rules,
-            entry: Entry::Agent(agent),
+            definition: NodeDefinition::Agent(agent),
         }
     }
 
@@ -60,32 +60,32 @@ impl<'m> Node<'m> {
             listen: &consumer.listen,
             tls: consumer.tls.as_ref(),
             rules: &consumer.rules,
-            entry: Entry::Consumer(consumer),
+            definition: NodeDefinition::Consumer(consumer),
         }
     }
 
     /// The TLS settings for querying other nodes.
-    pub fn client_tls(&self) -> &'m TlsClient {
-        match self.entry {
-            Entry::Agent(agent) => &agent.client_tls,
-            Entry::Consumer(consumer) => &consumer.client_tls,
+    pub fn client_tls(&self) -> &'m TlsClientSettings {
+        match self.definition {
+            NodeDefinition::Agent(agent) => &agent.client_tls,
+            NodeDefinition::Consumer(consumer) => &consumer.client_tls,
         }
     }
 
     /// Its key in the topology file.
-    pub(crate) fn path(&self) -> String {
-        let section = match self.entry {
-            Entry::Agent(agent) if !agent.is_consumer => "agents",
+    pub(crate) fn key_path(&self) -> String {
+        let section = match self.definition {
+            NodeDefinition::Agent(agent) if !agent.is_consumer => "agents",
             _ => "consumers",
         };
         format!("{section}.{}", self.name)
     }
 
     /// Its systemd unit.
-    pub fn unit(&self) -> String {
-        match self.entry {
-            Entry::Agent(agent) => agent.unit(),
-            Entry::Consumer(_) => format!("packetboat-consumer@{}", self.name),
+    pub fn systemd_unit(&self) -> String {
+        match self.definition {
+            NodeDefinition::Agent(agent) => agent.systemd_unit(),
+            NodeDefinition::Consumer(_) => format!("packetboat-consumer@{}", self.name),
         }
     }
 }

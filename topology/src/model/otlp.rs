@@ -4,18 +4,18 @@ use super::NameTemplate;
 
 /// How an agent converts OpenTelemetry metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Otlp {
+pub struct OtlpSettings {
     /// The naming scheme.
-    pub names: OtlpNames,
+    pub names: OtlpNamingScheme,
     /// The resource attributes that become labels of every series.
     pub promoted: Vec<String>,
     /// Whether points with delta temporality are forwarded unchanged. Otherwise they are rejected.
-    pub passes_deltas: bool,
+    pub forwards_deltas: bool,
 }
 
 /// The naming scheme for OpenTelemetry metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum OtlpNames {
+pub enum OtlpNamingScheme {
     /// The default translation of Prometheus 3.
     #[default]
     Prometheus,

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use smallvec::{SmallVec, smallvec};
 
-use super::expression::Expression;
-use crate::exporter_label::{EncodedName, View};
+use super::name_regex::NameRegex;
+use crate::exporter_label::{EncodedSeriesName, SeriesNameView};
 
 /// The byte ranges captured by a pattern's wildcards or groups.
-pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
+pub(super) type CaptureRanges = SmallVec<[Range<usize>; 4]>;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
@@ -19,29 +19,29 @@ pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
 /// With the prefix `regex` and a space, the pattern is a regular expression that may match anywhere before the tags.
 /// With `regex+tags`, it may also match within the tags.
 #[derive(Debug, Clone)]
-pub struct Pattern {
+pub struct NamePattern {
     text: String,
     /// The position of each `*` and `**` in the text. Empty for a regular expression.
-    stars: Box<[Range<usize>]>,
-    expression: Option<Arc<Expression>>,
+    wildcards: Box<[Range<usize>]>,
+    regex: Option<Arc<NameRegex>>,
 }
 
-impl PartialEq for Pattern {
+impl PartialEq for NamePattern {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
     }
 }
 
-impl Eq for Pattern {}
+impl Eq for NamePattern {}
 
-impl Pattern {
+impl NamePattern {
     /// Parses a pattern.
     ///
     /// # Errors
     ///
     /// Rejects patterns that no metric name can match, regular expressions without `regex`, and the other wildcards of
     /// Graphite (`?`, `[a-z]`, `{a,b}`).
-    pub fn parse(text: &str) -> Result<Pattern, PatternError> {
+    pub fn parse(text: &str) -> Result<NamePattern, PatternError> {
         match text.split_once(' ') {
             Some(("regex", source)) => Self::parse_regex(text, source, false),
             Some(("regex+tags", source)) => Self::parse_regex(text, source, true),
@@ -50,21 +50,21 @@ impl Pattern {
     }
 
     /// Parses the pattern `text`, in which `source` follows the keyword.
-    fn parse_regex(text: &str, source: &str, includes_tags: bool) -> Result<Pattern, PatternError> {
+    fn parse_regex(text: &str, source: &str, includes_tags: bool) -> Result<NamePattern, PatternError> {
         let expression =
-            Expression::parse(source.trim_start(), includes_tags).map_err(|cause| PatternError {
+            NameRegex::parse(source.trim_start(), includes_tags).map_err(|cause| PatternError {
                 reason: format!("is not a valid regular expression: {cause}"),
                 fix: "see docs/rules.md for the syntax",
             })?;
-        Ok(Pattern { text: text.to_owned(), stars: Box::default(), expression: Some(expression.into()) })
+        Ok(NamePattern { text: text.to_owned(), wildcards: Box::default(), regex: Some(expression.into()) })
     }
 
-    fn parse_glob(text: &str) -> Result<Pattern, PatternError> {
+    fn parse_glob(text: &str) -> Result<NamePattern, PatternError> {
         let error = |reason: &str, fix| Err(PatternError { reason: reason.to_owned(), fix });
 
         if text.is_empty() {
             error("is empty and would match nothing", "use `**` to match every metric")
-        } else if is_regular_expression(text) {
+        } else if looks_like_regex(text) {
             error("looks like a regular expression and would match nothing", REGULAR_EXPRESSION_FIX)
         } else if text.contains("***") {
             error("contains `***`", "use `*` within a segment or `**` across dots")
@@ -78,7 +78,7 @@ impl Pattern {
                 "use one pattern per list item",
             )
         } else {
-            Ok(Pattern { text: text.to_owned(), stars: find_wildcards(text), expression: None })
+            Ok(NamePattern { text: text.to_owned(), wildcards: find_wildcards(text), regex: None })
         }
     }
 
@@ -97,65 +97,66 @@ impl Pattern {
         let name = name.as_ref();
 
         // A path without escapes is the same in every view.
-        let may_differ = memchr::memchr2(b'|', b'%', self.seen(name)).is_some();
-        if may_differ && let Some(encoded_name) = EncodedName::parse(name) {
+        let may_differ = memchr::memchr2(b'|', b'%', self.searched_part(name)).is_some();
+        if may_differ && let Some(encoded_name) = EncodedSeriesName::parse(name) {
             return self.matching_view(&encoded_name).is_some();
         }
         self.matches_text(name)
     }
 
     /// The first view of `name` that matches.
-    pub(super) fn matching_view(&self, name: &EncodedName<'_>) -> Option<View> {
-        View::ALL.into_iter().find(|&view| self.matches_text(name.shown(view).as_bytes()))
+    pub(super) fn matching_view(&self, name: &EncodedSeriesName<'_>) -> Option<SeriesNameView> {
+        SeriesNameView::ALL.into_iter().find(|&view| self.matches_text(name.render(view).as_bytes()))
     }
 
     fn matches_text(&self, name: &[u8]) -> bool {
-        let haystack = self.seen(name);
-        match &self.expression {
-            Some(expression) => expression.is_in(haystack),
-            None => self.catch(haystack).is_some(),
+        let haystack = self.searched_part(name);
+        match &self.regex {
+            Some(expression) => expression.is_match(haystack),
+            None => self.capture_wildcards(haystack).is_some(),
         }
     }
 
     /// Whether it is a regular expression.
-    pub fn is_expression(&self) -> bool {
-        self.expression.is_some()
+    pub fn is_regex(&self) -> bool {
+        self.regex.is_some()
     }
 
     /// The part of `name` to match against.
-    fn seen<'n>(&self, name: &'n [u8]) -> &'n [u8] {
-        match &self.expression {
-            Some(expression) if expression.sees_tags => name,
-            _ => without_tags(name),
+    fn searched_part<'n>(&self, name: &'n [u8]) -> &'n [u8] {
+        match &self.regex {
+            Some(expression) if expression.includes_tags => name,
+            _ => strip_tags(name),
         }
     }
 
     /// Returns the wildcard captures if `path` matches. Wildcards are greedy from left to right.
-    fn catch(&self, path: &[u8]) -> Option<Caught> {
+    fn capture_wildcards(&self, path: &[u8]) -> Option<CaptureRanges> {
         let text = self.text.as_bytes();
-        let (Some(first), Some(last)) = (self.stars.first(), self.stars.last()) else {
-            return if path == text { Some(Caught::new()) } else { None };
+        let (Some(first), Some(last)) = (self.wildcards.first(), self.wildcards.last()) else {
+            return if path == text { Some(CaptureRanges::new()) } else { None };
         };
 
         // Every wildcard starts out with all the text between the literal prefix and suffix.
         let middle = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
-        let mut captures: Caught = smallvec![first.start..first.start + middle.len(); self.stars.len()];
+        let mut captures: CaptureRanges =
+            smallvec![first.start..first.start + middle.len(); self.wildcards.len()];
 
         // Working from the last wildcard to the first, place each literal at its rightmost remaining position. If a `*`
         // then spans a dot, end it at the dot and reposition the following literal. Literals only move left, so no
         // position is tried twice.
-        let last_index = self.stars.len() - 1;
+        let last_index = self.wildcards.len() - 1;
         let mut index = last_index;
         loop {
             if let Some(previous) = index.checked_sub(1) {
-                let literal = &text[self.stars[previous].end..self.stars[index].start];
+                let literal = &text[self.wildcards[previous].end..self.wildcards[index].start];
                 let search_end = captures[index].end.min(captures[previous].end + literal.len());
-                let literal_start = first.start + rightmost(literal, &path[first.start..search_end])?;
+                let literal_start = first.start + rfind_bytes(literal, &path[first.start..search_end])?;
                 captures[previous].end = literal_start;
                 captures[index].start = literal_start + literal.len();
             }
 
-            let is_single_star = self.stars[index].len() == 1;
+            let is_single_star = self.wildcards[index].len() == 1;
             let forbidden_dot = if is_single_star {
                 path[captures[index].clone()].iter().position(|&byte| byte == b'.')
             } else {
@@ -174,42 +175,42 @@ impl Pattern {
     }
 
     /// The capture groups of the first `times` matches in `name`. Group 0 is the whole match.
-    pub(super) fn groups_in(&self, name: &[u8], times: usize) -> Vec<Caught> {
-        let haystack = self.seen(name);
-        if let Some(expression) = &self.expression {
+    pub(super) fn find_captures(&self, name: &[u8], times: usize) -> Vec<CaptureRanges> {
+        let haystack = self.searched_part(name);
+        if let Some(expression) = &self.regex {
             return expression
-                .matches_in(haystack)
+                .captures_iter(haystack)
                 .take(times)
                 .map(|captures| captures.iter().map(|group| group.map_or(0..0, Range::from)).collect())
                 .collect();
         }
 
         // A glob matches the whole path, and therefore at most once.
-        let Some(captures) = self.catch(haystack) else { return Vec::new() };
+        let Some(captures) = self.capture_wildcards(haystack) else { return Vec::new() };
         vec![std::iter::once(0..haystack.len()).chain(captures).collect()]
     }
 
     /// An example of a matching name.
-    pub(crate) fn sample(&self) -> String {
-        match &self.expression {
-            Some(expression) => expression.sample.clone(),
+    pub(crate) fn example_name(&self) -> String {
+        match &self.regex {
+            Some(expression) => expression.example_name.clone(),
             None => self.text.replace("**", "any.metric").replace('*', "any"),
         }
     }
 
     /// The number of capture groups. Each `*` and `**` counts as one.
-    pub(super) fn groups(&self) -> usize {
-        match &self.expression {
-            Some(expression) => expression.groups(),
-            None => self.stars.len(),
+    pub(super) fn group_count(&self) -> usize {
+        match &self.regex {
+            Some(expression) => expression.group_count(),
+            None => self.wildcards.len(),
         }
     }
 
     /// Resolves a group number or group name to its index.
-    pub(super) fn group(&self, name: &str) -> Option<usize> {
+    pub(super) fn group_index(&self, name: &str) -> Option<usize> {
         match name.parse() {
-            Ok(index) if index <= self.groups() => Some(index),
-            _ => self.expression.as_ref()?.group(name),
+            Ok(index) if index <= self.group_count() => Some(index),
+            _ => self.regex.as_ref()?.group_index(name),
         }
     }
 }
@@ -227,12 +228,12 @@ fn find_wildcards(glob: &str) -> Box<[Range<usize>]> {
 }
 
 /// A name up to its first tag.
-pub(super) fn without_tags(name: &[u8]) -> &[u8] {
+pub(super) fn strip_tags(name: &[u8]) -> &[u8] {
     &name[..memchr::memchr(b';', name).unwrap_or(name.len())]
 }
 
 /// Finds the last occurrence of the non-empty `literal` in `path`.
-fn rightmost(literal: &[u8], path: &[u8]) -> Option<usize> {
+fn rfind_bytes(literal: &[u8], path: &[u8]) -> Option<usize> {
     path.windows(literal.len()).rposition(|window| window[0] == literal[0] && window == literal)
 }
 
@@ -241,7 +242,7 @@ const REGULAR_EXPRESSION_FIX: &str = "prefix it with `regex `, or match the whol
 
 /// Whether the text contains characters that regular expressions often have and metric names never have.
 /// `web.*` could be either, and counts as a pattern.
-fn is_regular_expression(text: &str) -> bool {
+fn looks_like_regex(text: &str) -> bool {
     let is_anchored = text.starts_with('^') || text.ends_with('$');
     is_anchored
         || (text.starts_with(".*") && !text.starts_with(".**"))
@@ -249,13 +250,13 @@ fn is_regular_expression(text: &str) -> bool {
         || text.contains(['\\', '|'])
 }
 
-impl fmt::Display for Pattern {
+impl fmt::Display for NamePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-/// The error for an invalid [`Pattern`].
+/// The error for an invalid [`NamePattern`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PatternError {
     /// The reason why the pattern is invalid.
@@ -277,43 +278,43 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn check(pattern: &str, name: &str, expected: bool) {
-        assert_eq!(Pattern::parse(pattern).unwrap().matches(name), expected, "{pattern} {name}");
+    fn assert_match_result(pattern: &str, name: &str, expected: bool) {
+        assert_eq!(NamePattern::parse(pattern).unwrap().matches(name), expected, "{pattern} {name}");
     }
 
     #[test]
     fn a_star_stays_within_a_segment() {
-        check("cpu.*.load", "cpu.a.load", true);
-        check("cpu.*.load", "cpu..load", true);
-        check("cpu.*.load", "cpu.a.b.load", false);
-        check("cpu.*", "cpu", false);
-        check("cpu.*", "cpu.a.b", false);
-        check("*", "cpu", true);
-        check("*", "cpu.a", false);
-        check("c*u*x.l", "cpuaxx.l", true);
+        assert_match_result("cpu.*.load", "cpu.a.load", true);
+        assert_match_result("cpu.*.load", "cpu..load", true);
+        assert_match_result("cpu.*.load", "cpu.a.b.load", false);
+        assert_match_result("cpu.*", "cpu", false);
+        assert_match_result("cpu.*", "cpu.a.b", false);
+        assert_match_result("*", "cpu", true);
+        assert_match_result("*", "cpu.a", false);
+        assert_match_result("c*u*x.l", "cpuaxx.l", true);
     }
 
     #[test]
     fn two_stars_cross_dots() {
-        check("**", "", true);
-        check("cpu.**", "cpu.a.b.c", true);
-        check("cpu.**", "cpu", false);
-        check("**.load", "a.b.load", true);
-        check("**.load", "a.b.load1", false);
-        check("a.**.z*", "a.b.c.z.z1", true);
-        check("a.**.z*", "a.b.c.z.y", false);
+        assert_match_result("**", "", true);
+        assert_match_result("cpu.**", "cpu.a.b.c", true);
+        assert_match_result("cpu.**", "cpu", false);
+        assert_match_result("**.load", "a.b.load", true);
+        assert_match_result("**.load", "a.b.load1", false);
+        assert_match_result("a.**.z*", "a.b.c.z.z1", true);
+        assert_match_result("a.**.z*", "a.b.c.z.y", false);
     }
 
     #[test]
     fn tags_are_not_matched() {
-        check("disk.*", "disk.used;datacenter=dc1.eu", true);
-        check("disk.used", "disk.used;a=b", true);
-        check("disk", "disk.used;a=b", false);
+        assert_match_result("disk.*", "disk.used;datacenter=dc1.eu", true);
+        assert_match_result("disk.used", "disk.used;a=b", true);
+        assert_match_result("disk", "disk.used;a=b", false);
     }
 
     #[test]
     fn patterns_that_can_never_match_are_rejected() {
-        let error = |text| Pattern::parse(text).unwrap_err().to_string();
+        let error = |text| NamePattern::parse(text).unwrap_err().to_string();
         assert_eq!(error(""), "is empty and would match nothing; use `**` to match every metric");
         assert_eq!(error("a.***"), "contains `***`; use `*` within a segment or `**` across dots");
         assert_eq!(
@@ -336,13 +337,13 @@ mod tests {
         for text in
             ["^web.*cpu$", "^web", "cpu$", ".*", ".*cpu", "web\\..*", r"web\d", "(a|b)", "web.+", "^[a-z]+"]
         {
-            let error = Pattern::parse(text).unwrap_err();
+            let error = NamePattern::parse(text).unwrap_err();
             assert_eq!(error.reason, "looks like a regular expression and would match nothing", "{text}");
         }
 
-        check("web.*", "web.cpu", true);
-        check(".**", ".web.cpu", true);
-        check("disk.(C)*", "disk.(C)used", true);
+        assert_match_result("web.*", "web.cpu", true);
+        assert_match_result(".**", ".web.cpu", true);
+        assert_match_result("disk.(C)*", "disk.(C)used", true);
     }
 
     #[test]
@@ -350,21 +351,21 @@ mod tests {
         for text in
             [r"regex ^web[0-9]{2}\.(cpu|disk)\.[^.]+$", r"regex+tags (?i);dc=\w+\b", r"regex (?-u:\d)x?"]
         {
-            check(text, &Pattern::parse(text).unwrap().sample(), true);
+            assert_match_result(text, &NamePattern::parse(text).unwrap().example_name(), true);
         }
     }
 
     /// A simple but slow reference implementation of matching and capturing.
-    fn defined<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
+    fn reference_captures<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
         let (rest, max_len) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
             (Some(rest), _) => (rest, name.len()),
             (_, Some(rest)) => (rest, name.find('.').unwrap_or(name.len())),
             _ if pattern.is_empty() => return name.is_empty().then(Vec::new),
-            _ => return defined(&pattern[1..], name.strip_prefix(&pattern[..1])?),
+            _ => return reference_captures(&pattern[1..], name.strip_prefix(&pattern[..1])?),
         };
 
         for len in (0..=max_len).rev() {
-            if let Some(mut captures) = defined(rest, &name[len..]) {
+            if let Some(mut captures) = reference_captures(rest, &name[len..]) {
                 captures.insert(0, &name[..len]);
                 return Some(captures);
             }
@@ -376,23 +377,27 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(20_000)))]
         #[test]
         fn matching_agrees_with_its_definition(pattern in "a?(\\*{1,2}[a.]{1,2}){0,4}\\*{0,2}", name in "[aab.]{0,14}") {
-            let Ok(glob) = Pattern::parse(&pattern) else { return Ok(()) };
-            let ranges = glob.catch(name.as_bytes());
+            let Ok(glob) = NamePattern::parse(&pattern) else { return Ok(()) };
+            let ranges = glob.capture_wildcards(name.as_bytes());
             let captures = ranges.map(|ranges| ranges.into_iter().map(|range| &name[range]).collect());
-            prop_assert_eq!(captures, defined(&pattern, &name));
+            prop_assert_eq!(captures, reference_captures(&pattern, &name));
         }
     }
 
     /// A backtracking matcher would take exponential time.
     #[test]
     fn many_wildcards_match_quickly() {
-        check("regex (a*)*b", &"a".repeat(4000), false);
+        assert_match_result("regex (a*)*b", &"a".repeat(4000), false);
         for chunk in ["a*", "a**", "a*.**", "a**a*"] {
             for name in ["a", "a.", "aaaaaaa."] {
-                check(&format!("*b{}", chunk.repeat(100)), &name.repeat(4000 / name.len()), false);
+                assert_match_result(
+                    &format!("*b{}", chunk.repeat(100)),
+                    &name.repeat(4000 / name.len()),
+                    false,
+                );
             }
             let text = chunk.repeat(300);
-            check(&text, &text, true);
+            assert_match_result(&text, &text, true);
         }
     }
 }

@@ -7,49 +7,52 @@ use regex_automata::nfa::thompson;
 use regex_automata::util::{start, syntax};
 use regex_automata::{Anchored, MatchKind};
 
-use super::Pattern;
-use super::pattern::without_tags;
-use crate::exporter_label::{EncodedName, View};
+use super::NamePattern;
+use super::pattern::strip_tags;
+use crate::exporter_label::{EncodedSeriesName, SeriesNameView};
 
 /// Each DFA state lists all patterns that can still match, so memory grows quadratically with the group size.
-const GROUP_PATTERNS_MAX: usize = 64;
+const MAX_PATTERNS_PER_GROUP: usize = 64;
 /// The lazy DFA builds states on demand, and clears its cache at this size.
-const STATES_BYTES_MAX: usize = 1 << 20;
+const MAX_DFA_CACHE_BYTES: usize = 1 << 20;
 
 /// Patterns in order.
 #[derive(Debug)]
 pub struct PatternList {
-    groups: Vec<Group>,
+    glob_groups: Vec<GlobGroup>,
     /// The regular expressions and their indices. Each has its own automaton.
-    expressions: Vec<(usize, Pattern)>,
+    regexes: Vec<(usize, NamePattern)>,
 }
 
 impl PatternList {
     /// Compiles `patterns`, which takes about 15 µs per pattern.
-    pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
+    pub fn new<'p>(patterns: impl Iterator<Item = &'p NamePattern>) -> Self {
         let (expressions, globs): (Vec<_>, Vec<_>) =
-            patterns.cloned().enumerate().partition(|(_, pattern)| pattern.is_expression());
-        Self { groups: globs.chunks(GROUP_PATTERNS_MAX).map(Group::new).collect(), expressions }
+            patterns.cloned().enumerate().partition(|(_, pattern)| pattern.is_regex());
+        Self {
+            glob_groups: globs.chunks(MAX_PATTERNS_PER_GROUP).map(GlobGroup::new).collect(),
+            regexes: expressions,
+        }
     }
 
     /// The index of the first pattern at or after `min_index` that matches `name`.
-    pub fn first(&mut self, min_index: usize, name: &[u8]) -> Option<usize> {
-        let path = without_tags(name);
+    pub fn first_match(&mut self, min_index: usize, name: &[u8]) -> Option<usize> {
+        let path = strip_tags(name);
         let mut first_glob = self.first_matching_glob(min_index, path);
 
         // A path with escapes may also match in the form in which it was sent.
         if path.contains(&b'%')
-            && let Some(encoded_name) = EncodedName::parse(name)
+            && let Some(encoded_name) = EncodedSeriesName::parse(name)
         {
-            let sent_name = encoded_name.shown(View::Sent);
-            if let Some(index) = self.first_matching_glob(min_index, without_tags(sent_name.as_bytes())) {
+            let sent_name = encoded_name.render(SeriesNameView::Original);
+            if let Some(index) = self.first_matching_glob(min_index, strip_tags(sent_name.as_bytes())) {
                 keep_lowest(&mut first_glob, index);
             }
         }
 
         // Only a regular expression that precedes the glob can change the result.
         let candidates = min_index..first_glob.unwrap_or(usize::MAX);
-        for (index, pattern) in &self.expressions {
+        for (index, pattern) in &self.regexes {
             if candidates.contains(index) && pattern.matches(name) {
                 return Some(*index);
             }
@@ -58,31 +61,31 @@ impl PatternList {
     }
 
     fn first_matching_glob(&mut self, min_index: usize, path: &[u8]) -> Option<usize> {
-        self.groups
+        self.glob_groups
             .iter_mut()
-            .filter(|group| group.numbers.last().is_some_and(|&last| last >= min_index))
-            .find_map(|group| group.first(min_index, path))
+            .filter(|group| group.pattern_indices.last().is_some_and(|&last| last >= min_index))
+            .find_map(|group| group.first_match(min_index, path))
     }
 }
 
 /// Globs that share one automaton.
 #[derive(Debug)]
-struct Group {
+struct GlobGroup {
     /// The indices of its patterns in the list.
-    numbers: Vec<usize>,
+    pattern_indices: Vec<usize>,
     automaton: DFA,
-    states: Cache,
+    cache: Cache,
 }
 
-impl Group {
+impl GlobGroup {
     #[expect(clippy::expect_used, reason = "the generated syntax is always valid, and no limit is set")]
-    fn new(patterns: &[(usize, Pattern)]) -> Self {
+    fn new(patterns: &[(usize, NamePattern)]) -> Self {
         let indices = patterns.iter().map(|(index, _)| *index).collect();
-        let expressions: Vec<_> = patterns.iter().map(|(_, pattern)| expression(pattern)).collect();
+        let expressions: Vec<_> = patterns.iter().map(|(_, pattern)| glob_to_regex(pattern)).collect();
 
         let config = DFA::config()
             .match_kind(MatchKind::All)
-            .cache_capacity(STATES_BYTES_MAX)
+            .cache_capacity(MAX_DFA_CACHE_BYTES)
             .skip_cache_capacity_check(true);
         let automaton = DFA::builder()
             .configure(config)
@@ -91,20 +94,20 @@ impl Group {
             .build_many(&expressions)
             .expect("patterns compile");
 
-        Self { numbers: indices, states: automaton.create_cache(), automaton }
+        Self { pattern_indices: indices, cache: automaton.create_cache(), automaton }
     }
 
     /// Reads `path` until no further pattern can match.
     #[expect(clippy::expect_used, reason = "the lazy DFA only fails if configured to give up")]
-    fn first(&mut self, min_index: usize, path: &[u8]) -> Option<usize> {
+    fn first_match(&mut self, min_index: usize, path: &[u8]) -> Option<usize> {
         const NO_ERROR: &str = "the automaton never gives up";
 
         let start_config = start::Config::new().anchored(Anchored::Yes);
-        let mut state = self.automaton.start_state(&mut self.states, &start_config).expect(NO_ERROR);
+        let mut state = self.automaton.start_state(&mut self.cache, &start_config).expect(NO_ERROR);
         let mut first_match = None;
 
         for &byte in path {
-            state = self.automaton.next_state(&mut self.states, state, byte).expect(NO_ERROR);
+            state = self.automaton.next_state(&mut self.cache, state, byte).expect(NO_ERROR);
             if state.is_dead() {
                 return first_match;
             }
@@ -113,7 +116,7 @@ impl Group {
             }
         }
 
-        state = self.automaton.next_eoi_state(&mut self.states, state).expect(NO_ERROR);
+        state = self.automaton.next_eoi_state(&mut self.cache, state).expect(NO_ERROR);
         if state.is_match() {
             self.record_matches(state, min_index, &mut first_match);
         }
@@ -122,9 +125,9 @@ impl Group {
 
     /// Lowers `first_match` to the first pattern at or after `min_index` that matches in `state`.
     fn record_matches(&self, state: LazyStateID, min_index: usize, first_match: &mut Option<usize>) {
-        for match_index in 0..self.automaton.match_len(&self.states, state) {
-            let pattern_id = self.automaton.match_pattern(&self.states, state, match_index);
-            let index = self.numbers[pattern_id.as_usize()];
+        for match_index in 0..self.automaton.match_len(&self.cache, state) {
+            let pattern_id = self.automaton.match_pattern(&self.cache, state, match_index);
+            let index = self.pattern_indices[pattern_id.as_usize()];
             if index >= min_index {
                 keep_lowest(first_match, index);
             }
@@ -139,7 +142,7 @@ fn keep_lowest(lowest: &mut Option<usize>, index: usize) {
 }
 
 /// Translates a pattern into a regular expression over bytes.
-fn expression(pattern: &Pattern) -> String {
+fn glob_to_regex(pattern: &NamePattern) -> String {
     // With a trailing `**`, the rest of the name need not be scanned.
     let (glob, end_anchor) = match pattern.as_str().strip_suffix("**") {
         Some(prefix) => (prefix, ""),
@@ -173,14 +176,14 @@ mod tests {
             min_index in 0..8usize,
         ) {
             // These patterns straddle the end of a group.
-            let padding = vec!["x".to_owned(); GROUP_PATTERNS_MAX - 4];
-            let patterns: Vec<_> = padding.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
+            let padding = vec!["x".to_owned(); MAX_PATTERNS_PER_GROUP - 4];
+            let patterns: Vec<_> = padding.iter().chain(&texts).flat_map(|text| NamePattern::parse(text)).collect();
             let min_index = min_index + padding.len();
             let mut list = PatternList::new(patterns.iter());
 
             for name in names {
                 let expected = (min_index..patterns.len()).find(|&index| patterns[index].matches(&name));
-                prop_assert_eq!(list.first(min_index, name.as_bytes()), expected, "{}", name);
+                prop_assert_eq!(list.first_match(min_index, name.as_bytes()), expected, "{}", name);
             }
         }
     }
@@ -188,8 +191,8 @@ mod tests {
     #[test]
     fn the_most_patterns_and_very_long_ones_compile() {
         let texts = (0..10_000).map(|number| format!("**.n{number}.*")).chain(["a*".repeat(20_000)]);
-        let patterns: Vec<_> = texts.map(|text| Pattern::parse(&text).unwrap()).collect();
-        assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load"), Some(9999));
+        let patterns: Vec<_> = texts.map(|text| NamePattern::parse(&text).unwrap()).collect();
+        assert_eq!(PatternList::new(patterns.iter()).first_match(0, b"web.n9999.load"), Some(9999));
     }
 
     #[test]
@@ -198,12 +201,12 @@ mod tests {
             .map(|number| format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
             .collect();
         let patterns: Vec<_> =
-            words.iter().map(|word| Pattern::parse(&format!("**.{word}.**")).unwrap()).collect();
+            words.iter().map(|word| NamePattern::parse(&format!("**.{word}.**")).unwrap()).collect();
         let mut list = PatternList::new(patterns.iter());
 
         for (number, word) in words.iter().enumerate() {
-            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
+            assert_eq!(list.first_match(0, format!("web.{word}.load").as_bytes()), Some(number));
         }
-        assert!(list.groups.iter().all(|group| group.states.clear_count() == 0));
+        assert!(list.glob_groups.iter().all(|group| group.cache.clear_count() == 0));
     }
 }

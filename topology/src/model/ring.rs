@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use md5::{Digest as _, Md5};
 
-use super::pattern::without_tags;
-use super::{Endpoint, Rule, Ruling, try_rules};
+use super::pattern::strip_tags;
+use super::{Endpoint, Rule, RuleOutcome, apply_rules_uncompiled};
 
 /// The number of points (virtual nodes) per shard. It is not configurable in carbon.
-const POINTS_EACH: usize = 100;
+const POINTS_PER_SHARD: usize = 100;
 /// Ring positions have 16 bits.
 const POSITION_MASK: u32 = 0xffff;
 
@@ -23,19 +23,19 @@ const FNV64_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV64_PRIME: u64 = 0x100_0000_01b3;
 
 /// A bit set of shards. Bit 0 is the first shard.
-pub type Shards = u64;
+pub type ShardMask = u64;
 
 /// The shards of a Graphite cluster, and the hashing scheme that selects among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ring {
+pub struct HashRing {
     shards: Vec<Shard>,
     replicas: usize,
-    hash: RingHash,
-    relay: Relay,
+    hash: RingHashFunction,
+    relay: RelayFlavor,
     /// Rules that rewrite a name for hashing only.
     hash_as: Vec<Rule>,
     /// Sorted ring positions, each with the shards for names that hash up to that position. Empty for the jump hash.
-    points: Vec<(u32, Shards)>,
+    points: Vec<(u32, ShardMask)>,
     /// The shard indices in jump hash bucket order.
     buckets: Vec<usize>,
 }
@@ -51,7 +51,7 @@ pub struct Shard {
 
 /// The hash function, named as in the relays' configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RingHash {
+pub enum RingHashFunction {
     /// `carbon_ch`, the default of carbon.
     Carbon,
     /// `fnv1a_ch`.
@@ -62,13 +62,13 @@ pub enum RingHash {
 
 /// The relay whose placement the ring reproduces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Relay {
+pub(crate) enum RelayFlavor {
     /// carbon-relay. A colliding point moves to the next free position, so the shard order matters.
     Carbon,
     /// carbon-relay 0.9. Colliding points share the position, sorted by host.
     OldCarbon,
     /// carbon-c-relay. The host that sorts first wins a collision. Tags are not hashed.
-    C,
+    CarbonCRelay,
     /// carbon-relay-ng with `consistentHashing`. The host that sorts first wins a collision.
     Ng,
     /// carbon-relay-ng with `consistentHashing-v2`. A point moves as in carbon, but only if it collides with an earlier
@@ -78,24 +78,24 @@ pub(crate) enum Relay {
 
 /// One shard of a ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RingPlace {
+pub struct RingShard {
     /// The ring.
-    pub ring: Arc<Ring>,
+    pub ring: Arc<HashRing>,
     /// The shard index.
     pub shard: usize,
 }
 
-impl Ring {
+impl HashRing {
     /// Maximum number of shards per ring.
-    pub(crate) const SHARDS_MAX: usize = Shards::BITS as usize;
+    pub(crate) const MAX_SHARDS: usize = ShardMask::BITS as usize;
 
     /// Creates a ring that assigns each name to `replicas` shards, on different hosts if `is_diverse` is set. The
     /// caller must ensure that there are enough shards and hosts.
     pub(crate) fn new(
         shards: Vec<Shard>,
         replicas: usize,
-        hash: RingHash,
-        relay: Relay,
+        hash: RingHashFunction,
+        relay: RelayFlavor,
         is_diverse: bool,
     ) -> Self {
         let mut ring = Self {
@@ -107,12 +107,12 @@ impl Ring {
             points: Vec::new(),
             buckets: Vec::new(),
         };
-        if hash == RingHash::JumpFnv1a {
-            ring.buckets = buckets(&ring.shards);
+        if hash == RingHashFunction::JumpFnv1a {
+            ring.buckets = jump_bucket_order(&ring.shards);
             return ring;
         }
 
-        let owners = circle(&ring.shards, hash, relay);
+        let owners = build_ring_points(&ring.shards, hash, relay);
         ring.points = owners
             .iter()
             .enumerate()
@@ -123,7 +123,7 @@ impl Ring {
 
     /// Walks around the ring from the point `start` until it has enough distinct shards. `owners` lists each point as
     /// (position, shard index).
-    fn choose_replicas(&self, owners: &[(u32, usize)], start: usize, is_diverse: bool) -> Shards {
+    fn choose_replicas(&self, owners: &[(u32, usize)], start: usize, is_diverse: bool) -> ShardMask {
         let mut replicas: Vec<usize> = Vec::new();
         for &(_, shard) in owners[start..].iter().chain(&owners[..start]) {
             let host = &self.shards[shard].endpoint.host;
@@ -142,7 +142,7 @@ impl Ring {
     }
 
     /// Sets the rules that rewrite names before hashing.
-    pub(crate) fn hashing_as(self, hash_as: Vec<Rule>) -> Self {
+    pub(crate) fn with_hash_rules(self, hash_as: Vec<Rule>) -> Self {
         Self { hash_as, ..self }
     }
 
@@ -157,7 +157,7 @@ impl Ring {
     }
 
     /// Whether every name maps to the same shards as in the `other` ring, ignoring ports.
-    pub(crate) fn places_names_as(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_placement(&self, other: &Self) -> bool {
         self.without_ports() == other.without_ports()
     }
 
@@ -170,21 +170,21 @@ impl Ring {
     }
 
     /// The shards that store the metric `name`, which includes its tags.
-    pub fn shards_of(&self, name: &[u8]) -> Shards {
-        let (outcome, _) = try_rules(&self.hash_as, name);
+    pub fn shards_for_name(&self, name: &[u8]) -> ShardMask {
+        let (outcome, _) = apply_rules_uncompiled(&self.hash_as, name);
         let mut key: &[u8] = match &outcome {
-            Ruling::Passed(new_name) => new_name,
-            Ruling::Dropped => name,
+            RuleOutcome::Passed(new_name) => new_name,
+            RuleOutcome::Dropped => name,
         };
-        if self.relay == Relay::C {
-            key = without_tags(key);
+        if self.relay == RelayFlavor::CarbonCRelay {
+            key = strip_tags(key);
         }
 
-        if self.hash == RingHash::JumpFnv1a {
-            return self.jump(key);
+        if self.hash == RingHashFunction::JumpFnv1a {
+            return self.jump_hash_shards(key);
         }
 
-        let key_position = self.hash.position(key, self.relay);
+        let key_position = self.hash.ring_position(key, self.relay);
         let next_point = self.points.partition_point(|&(position, _)| position < key_position);
         let (_, shards) = self.points[next_point % self.points.len()];
         shards
@@ -192,7 +192,7 @@ impl Ring {
 
     /// Each additional replica is chosen from the remaining shards by rehashing the hash. Bytes are signed, as in C on
     /// x86.
-    fn jump(&self, name: &[u8]) -> Shards {
+    fn jump_hash_shards(&self, name: &[u8]) -> ShardMask {
         let mut hash = FNV64_OFFSET_BASIS;
         for byte in name {
             hash ^= i64::from(byte.cast_signed()).cast_unsigned();
@@ -202,7 +202,7 @@ impl Ring {
         let mut candidates = self.buckets.clone();
         let mut shards = 0;
         for _ in 0..self.replicas {
-            let shard = candidates.swap_remove(jump_bucket(hash, candidates.len()));
+            let shard = candidates.swap_remove(jump_hash_bucket(hash, candidates.len()));
             shards |= 1 << shard;
             hash = xorshift64_star(hash);
         }
@@ -219,18 +219,18 @@ fn xorshift64_star(mut state: u64) -> u64 {
 }
 
 /// The points of all shards, as (position, shard index).
-fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
+fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavor) -> Vec<(u32, usize)> {
     let mut points = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
-        for point in 0..POINTS_EACH {
-            let key = shard.key(hash, relay, point);
-            points.push((hash.position(key.as_bytes(), relay), index));
+        for point in 0..POINTS_PER_SHARD {
+            let key = shard.point_hash_key(hash, relay, point);
+            points.push((hash.ring_position(key.as_bytes(), relay), index));
         }
     }
 
     // Each relay resolves collisions in its own way.
     let rank = |index: usize| shards[index].collision_rank(hash, relay);
-    if relay == Relay::OldCarbon {
+    if relay == RelayFlavor::OldCarbon {
         points.sort_by_key(|&(position, shard)| (position, rank(shard)));
         return points;
     }
@@ -239,8 +239,8 @@ fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
     for (mut position, shard) in points {
         while let Some(&owner) = owners.get(&position) {
             position = match relay {
-                Relay::Carbon => position + 1,
-                Relay::NgV2 if owner != shard => (position + 1) & POSITION_MASK,
+                RelayFlavor::Carbon => position + 1,
+                RelayFlavor::NgV2 if owner != shard => (position + 1) & POSITION_MASK,
                 _ => break,
             };
         }
@@ -254,7 +254,7 @@ fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
 }
 
 /// The shard indices, sorted by instance. Shards without an instance come last, in their original order.
-fn buckets(shards: &[Shard]) -> Vec<usize> {
+fn jump_bucket_order(shards: &[Shard]) -> Vec<usize> {
     // Use insertion sort, because `sort_by` requires a total order and this is not one: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
@@ -279,7 +279,7 @@ fn compare_instances(one: &Shard, other: &Shard) -> Ordering {
 
 /// The jump consistent hash of Lamping and Veach.
 #[expect(clippy::cast_possible_truncation, reason = "the algorithm rounds down")]
-fn jump_bucket(mut key: u64, bucket_count: usize) -> usize {
+fn jump_hash_bucket(mut key: u64, bucket_count: usize) -> usize {
     const LCG_MULTIPLIER: u64 = 2_862_933_555_777_941_757;
 
     let mut bucket = 0;
@@ -294,9 +294,9 @@ fn jump_bucket(mut key: u64, bucket_count: usize) -> usize {
     bucket
 }
 
-impl RingHash {
+impl RingHashFunction {
     /// The 16-bit ring position of a key.
-    fn position(self, key: &[u8], relay: Relay) -> u32 {
+    fn ring_position(self, key: &[u8], relay: RelayFlavor) -> u32 {
         if self == Self::Carbon {
             let digest = Md5::digest(key);
             return u16::from_be_bytes([digest[0], digest[1]]).into();
@@ -308,11 +308,11 @@ impl RingHash {
 }
 
 /// 32-bit FNV-1a. carbon-c-relay treats bytes as signed.
-pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
+pub(super) fn fnv1a(text: &[u8], relay: RelayFlavor) -> u32 {
     let mut hash = FNV32_OFFSET_BASIS;
     for &byte in text {
         hash ^= match relay {
-            Relay::C => i32::from(byte.cast_signed()).cast_unsigned(),
+            RelayFlavor::CarbonCRelay => i32::from(byte.cast_signed()).cast_unsigned(),
             _ => u32::from(byte),
         };
         hash = hash.wrapping_mul(FNV32_PRIME);
@@ -322,22 +322,22 @@ pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
 
 impl Shard {
     /// The hash key for one of the shard's points. carbon hashes the Python string representation of a tuple.
-    pub(crate) fn key(&self, hash: RingHash, relay: Relay, point: usize) -> String {
+    pub(crate) fn point_hash_key(&self, hash: RingHashFunction, relay: RelayFlavor, point: usize) -> String {
         let Endpoint { host, port } = &self.endpoint;
         match (hash, &self.instance) {
-            (RingHash::Carbon, Some(instance)) => format!("('{host}', '{instance}'):{point}"),
-            (RingHash::Carbon, None) => format!("('{host}', None):{point}"),
+            (RingHashFunction::Carbon, Some(instance)) => format!("('{host}', '{instance}'):{point}"),
+            (RingHashFunction::Carbon, None) => format!("('{host}', None):{point}"),
             (_, Some(instance)) => format!("{point}-{instance}"),
-            (_, None) if relay == Relay::C => format!("{point}-{host}:{port}"),
+            (_, None) if relay == RelayFlavor::CarbonCRelay => format!("{point}-{host}:{port}"),
             (_, None) => format!("{point}-None"),
         }
     }
 
     /// The sort key among shards whose points collide. The lowest key wins.
-    fn collision_rank(&self, hash: RingHash, relay: Relay) -> impl Ord {
-        let port = if hash == RingHash::Fnv1a { Some(self.endpoint.port) } else { None };
+    fn collision_rank(&self, hash: RingHashFunction, relay: RelayFlavor) -> impl Ord {
+        let port = if hash == RingHashFunction::Fnv1a { Some(self.endpoint.port) } else { None };
         // A shard without an instance sorts last in carbon-c-relay, and first in the other relays.
-        let sorts_last = relay == Relay::C && self.instance.is_none();
+        let sorts_last = relay == RelayFlavor::CarbonCRelay && self.instance.is_none();
         (&self.endpoint.host, port, sorts_last, &self.instance)
     }
 }
@@ -357,20 +357,26 @@ impl fmt::Display for Shard {
 mod tests {
     use super::*;
 
-    fn ring(hosts: &[&str], replicas: usize, hash: RingHash) -> Ring {
+    fn build_ring(hosts: &[&str], replicas: usize, hash: RingHashFunction) -> HashRing {
         let shard = |(number, host): (usize, &&str)| Shard {
             endpoint: Endpoint { host: (*host).to_owned(), port: 2003 },
             instance: Some(number.to_string()),
         };
-        Ring::new(hosts.iter().enumerate().map(shard).collect(), replicas, hash, Relay::Carbon, true)
+        HashRing::new(
+            hosts.iter().enumerate().map(shard).collect(),
+            replicas,
+            hash,
+            RelayFlavor::Carbon,
+            true,
+        )
     }
 
     #[test]
     fn each_name_has_its_replicas_and_each_shard_its_share() {
-        for hash in [RingHash::Carbon, RingHash::Fnv1a, RingHash::JumpFnv1a] {
-            let ring = ring(&["a", "b", "c", "d", "e"], 2, hash);
-            let placements: Vec<Shards> =
-                (0..5000).map(|name| ring.shards_of(format!("web.{name}.load").as_bytes())).collect();
+        for hash in [RingHashFunction::Carbon, RingHashFunction::Fnv1a, RingHashFunction::JumpFnv1a] {
+            let ring = build_ring(&["a", "b", "c", "d", "e"], 2, hash);
+            let placements: Vec<ShardMask> =
+                (0..5000).map(|name| ring.shards_for_name(format!("web.{name}.load").as_bytes())).collect();
 
             assert!(placements.iter().all(|shards| shards.count_ones() == 2), "{hash:?}");
             for shard in 0..5 {
@@ -387,16 +393,22 @@ mod tests {
             endpoint: Endpoint { host: format!("h{}", number / 4), port: 2003 },
             instance: Some((number % 4).to_string()),
         };
-        let ring =
-            Ring::new((0..48).rev().map(shard).collect(), 2, RingHash::Carbon, Relay::OldCarbon, false);
+        let ring = HashRing::new(
+            (0..48).rev().map(shard).collect(),
+            2,
+            RingHashFunction::Carbon,
+            RelayFlavor::OldCarbon,
+            false,
+        );
 
-        let sum: Shards = (0..5000).map(|name| ring.shards_of(format!("web.{name}").as_bytes())).sum();
+        let sum: ShardMask =
+            (0..5000).map(|name| ring.shards_for_name(format!("web.{name}").as_bytes())).sum();
         assert_eq!(sum, 58_629_958_514_077_141);
     }
 
     #[test]
     fn diverse_replicas_are_on_different_hosts() {
-        let ring = ring(&["a", "a", "b"], 2, RingHash::Carbon);
+        let ring = build_ring(&["a", "a", "b"], 2, RingHashFunction::Carbon);
         assert!(ring.points.iter().all(|(_, shards)| [0b101, 0b110].contains(shards)));
     }
 }

@@ -3,20 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Database, Endpoint, Entry, Feeds, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
+use super::{
+    Database, Endpoint, FeedGraph, Link, ListenProtocol, Machine, ManagementApi, Mesh, NodeDefinition,
+    NodeRef, Upstream,
+};
 
 /// All nodes of a mesh, by kind and in file order.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Roster {
+pub struct MeshRoster {
     /// The agents, then the consumers.
-    pub members: Vec<Member>,
+    pub members: Vec<RosterMember>,
     /// The brokers.
-    pub brokers: Vec<ListedBroker>,
+    pub brokers: Vec<RosterBroker>,
 }
 
 /// An agent or a consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct RosterMember {
     /// Its name.
     pub name: String,
     /// Whether it is a consumer.
@@ -30,15 +33,15 @@ pub struct Member {
     /// The HTTPS listener for its status endpoints.
     pub https: Option<SocketAddr>,
     /// Whether `https` requires a client certificate.
-    pub wants_certificate: bool,
+    pub requires_client_certificate: bool,
     /// The agents and brokers that its links lead to.
-    pub sends_to: Box<[String]>,
+    pub next_hops: Box<[String]>,
     /// The (agent or broker, queue) pairs that it subscribes to.
-    pub fetches: Box<[(String, String)]>,
+    pub subscriptions: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
-    pub writes_to: Box<[ListedDatabase]>,
+    pub databases: Box<[RosterDatabase]>,
     /// The origins whose metrics it writes, keyed by database name.
-    pub written: BTreeMap<String, BTreeSet<String>>,
+    pub origins_by_database: BTreeMap<String, BTreeSet<String>>,
     /// Identifies the broker queue of a consumer that stores no metrics itself. The watermark of any one consumer in
     /// a group is valid for the whole group.
     pub consumer_group: Option<String>,
@@ -46,38 +49,39 @@ pub struct Member {
 
 /// A database. A ring counts as one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct ListedDatabase {
-    /// See [`Database::kind`].
+pub struct RosterDatabase {
+    /// See [`Database::kind_name`].
     pub kind: &'static str,
     /// Its address. It is the same for all nodes that write there.
     pub name: String,
 }
 
-impl ListedDatabase {
+impl RosterDatabase {
     /// Describes an unsharded database that a node on `host` writes to.
-    pub fn of(database: &Database, host: Option<&str>) -> Self {
+    pub fn from_database(database: &Database, host: Option<&str>) -> Self {
         let addresses: BTreeSet<_> =
-            database.endpoints().iter().map(|endpoint| address(endpoint, host)).collect();
+            database.endpoints().iter().map(|endpoint| mesh_wide_address(endpoint, host)).collect();
         let name = addresses.into_iter().collect::<Vec<_>>().join(", ");
-        Self { kind: database.kind(), name }
+        Self { kind: database.kind_name(), name }
     }
 
     /// Describes a link's database, if it has one.
-    pub fn of_link(link: &Link, host: Option<&str>) -> Option<Self> {
+    pub fn from_link(link: &Link, host: Option<&str>) -> Option<Self> {
         let Upstream::Database(database) = &link.upstream else { return None };
         let Some(ring_shard) = &link.ring else {
-            return Some(Self::of(database, host));
+            return Some(Self::from_database(database, host));
         };
 
         let shards = ring_shard.ring.shards();
-        let name = format!("{}, in a ring of {}", address(&shards.first()?.endpoint, host), shards.len());
-        Some(Self { kind: database.kind(), name })
+        let name =
+            format!("{}, in a ring of {}", mesh_wide_address(&shards.first()?.endpoint, host), shards.len());
+        Some(Self { kind: database.kind_name(), name })
     }
 }
 
 /// The mesh-wide address of `endpoint` as used by a node on `host`. Loopback is replaced with the host name.
-fn address(endpoint: &Endpoint, host: Option<&str>) -> String {
-    match (Machine::of(Some(&endpoint.host)), Machine::of(host)) {
+fn mesh_wide_address(endpoint: &Endpoint, host: Option<&str>) -> String {
+    match (Machine::from_host(Some(&endpoint.host)), Machine::from_host(host)) {
         (Machine::Unnamed, Machine::Named(host)) => Endpoint { host, port: endpoint.port }.to_string(),
         _ => endpoint.to_string(),
     }
@@ -85,22 +89,22 @@ fn address(endpoint: &Endpoint, host: Option<&str>) -> String {
 
 /// A broker.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ListedBroker {
+pub struct RosterBroker {
     /// Its name.
     pub name: String,
     /// Its virtual host.
     pub vhost: String,
     /// Its management API.
-    pub management: Option<Management>,
+    pub management: Option<ManagementApi>,
     /// The destinations that nodes send to or subscribe to, sorted.
     pub queues: Vec<String>,
 }
 
 impl Mesh {
     /// All its nodes.
-    pub fn roster(&self) -> Roster {
-        let feeds = Feeds::of(self);
-        let members: Vec<_> = self.nodes().map(|node| Member::of(node, &feeds)).collect();
+    pub fn roster(&self) -> MeshRoster {
+        let feeds = FeedGraph::from_mesh(self);
+        let members: Vec<_> = self.nodes().map(|node| RosterMember::from_node(node, &feeds)).collect();
 
         let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> =
             self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
@@ -111,40 +115,40 @@ impl Mesh {
                 }
             }
         }
-        for (server, queue) in members.iter().flat_map(|member| &member.fetches) {
+        for (server, queue) in members.iter().flat_map(|member| &member.subscriptions) {
             if let Some(queues) = queues_by_broker.get_mut(&**server) {
                 queues.insert(queue);
             }
         }
 
-        let brokers = self.brokers.iter().map(|broker| ListedBroker {
+        let brokers = self.brokers.iter().map(|broker| RosterBroker {
             name: broker.name.clone(),
             vhost: broker.stomp.vhost.clone(),
             management: broker.management.clone(),
             queues: queues_by_broker[&*broker.name].iter().copied().cloned().collect(),
         });
-        Roster { brokers: brokers.collect(), members }
+        MeshRoster { brokers: brokers.collect(), members }
     }
 }
 
-impl Member {
+impl RosterMember {
     /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
-    pub fn machine(&self) -> Option<String> {
-        match Machine::of(self.host.as_deref()) {
+    pub fn machine_name(&self) -> Option<String> {
+        match Machine::from_host(self.host.as_deref()) {
             Machine::Named(name) => Some(name),
             Machine::Unnamed => None,
         }
     }
 
-    fn of<'m>(node: Node<'m>, feeds: &Feeds<'m>) -> Self {
+    fn from_node<'m>(node: NodeRef<'m>, feeds: &FeedGraph<'m>) -> Self {
         let mut next_hops = BTreeSet::new();
         let mut subscriptions = Vec::new();
         let mut databases = BTreeSet::new();
-        match node.entry {
-            Entry::Agent(agent) => {
+        match node.definition {
+            NodeDefinition::Agent(agent) => {
                 for link in &agent.forward {
                     next_hops.extend(link.to.iter().cloned());
-                    if let Some(database) = ListedDatabase::of_link(link, node.host) {
+                    if let Some(database) = RosterDatabase::from_link(link, node.host) {
                         databases.insert(database);
                     }
                 }
@@ -152,24 +156,24 @@ impl Member {
                     subscriptions.push((link.from.clone(), link.queue.clone()));
                 }
             }
-            Entry::Consumer(consumer) => {
+            NodeDefinition::Consumer(consumer) => {
                 subscriptions.push((consumer.from.clone(), consumer.queue.clone()));
-                databases.insert(ListedDatabase::of(&consumer.database, node.host));
+                databases.insert(RosterDatabase::from_database(&consumer.database, node.host));
             }
         }
 
         Self {
             name: node.name.to_owned(),
-            is_consumer: matches!(node.entry, Entry::Consumer(_)),
+            is_consumer: matches!(node.definition, NodeDefinition::Consumer(_)),
             region: node.region.map(str::to_owned),
             host: node.host.map(str::to_owned),
-            http: node.listen.plain(Protocol::Pages),
-            https: node.listen.tls(Protocol::Pages),
-            wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
-            sends_to: next_hops.into_iter().collect(),
-            fetches: subscriptions.into(),
-            writes_to: databases.into_iter().collect(),
-            written: feeds.written_by(node),
+            http: node.listen.plain_address(ListenProtocol::Status),
+            https: node.listen.tls_address(ListenProtocol::Status),
+            requires_client_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
+            next_hops: next_hops.into_iter().collect(),
+            subscriptions: subscriptions.into(),
+            databases: databases.into_iter().collect(),
+            origins_by_database: feeds.origins_by_database(node),
             consumer_group: feeds.consumer_group(node),
         }
     }
@@ -180,7 +184,7 @@ mod tests {
     use crate::Topology;
 
     #[test]
-    fn a_roster_knows_who_fills_and_who_fetches_the_queues_of_a_broker() {
+    fn a_roster_lists_the_senders_and_subscribers_of_broker_queues() {
         let text = "mesh: m
 brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:
@@ -189,14 +193,14 @@ consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphit
         let roster = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}")).roster();
 
         let [us, consumer, near] = &*roster.members else { panic!("{roster:?}") };
-        assert_eq!(us.machine().as_deref(), Some("us"));
-        assert_eq!(consumer.machine(), None);
-        assert_eq!(*us.sends_to, ["mq"]);
-        assert_eq!(*consumer.fetches, [("mq".to_owned(), "/queue/graphite".to_owned())]);
+        assert_eq!(us.machine_name().as_deref(), Some("us"));
+        assert_eq!(consumer.machine_name(), None);
+        assert_eq!(*us.next_hops, ["mq"]);
+        assert_eq!(*consumer.subscriptions, [("mq".to_owned(), "/queue/graphite".to_owned())]);
         assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
-        assert!(us.writes_to.is_empty());
-        assert_eq!(consumer.writes_to[0].name, "g:2003");
-        assert_eq!(near.writes_to[0].name, "eu:2003");
+        assert!(us.databases.is_empty());
+        assert_eq!(consumer.databases[0].name, "g:2003");
+        assert_eq!(near.databases[0].name, "eu:2003");
         assert!(roster.brokers[1].queues.is_empty());
     }
 }

@@ -12,56 +12,56 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{LinkFilter, Ring, RingPlace, Ruling, tag_edits, try_rules};
-use crate::exporter_label::{TagEdits, for_graphite};
+use super::{HashRing, LinkFilter, RingShard, RuleOutcome, apply_rules_uncompiled, split_final_tag_edits};
+use crate::exporter_label::{TagEdits, to_graphite_name};
 
 /// Each copy link doubles the number of sets. This limit covers every combination of seven copy links and one other
 /// link. Additional copy links get separate batches.
-const UNIONS_MAX: usize = 256;
+const MAX_UNION_SETS: usize = 256;
 
 /// One link of a queue, and its filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueueLink {
+pub struct RoutableLink {
     /// The caller's index for the link.
     pub link: usize,
     /// Selects the metrics for this link.
-    pub takes: LinkFilter,
+    pub filter: LinkFilter,
     /// The shard, if the link belongs to a ring. The links of a ring must be adjacent and in shard order.
-    pub ring: Option<RingPlace>,
+    pub ring: Option<RingShard>,
 }
 
 /// The routes of one queue.
 #[derive(Debug, Clone, Default)]
-pub struct Routes {
+pub struct RoutingTable {
     link_sets: Vec<Vec<usize>>,
-    branches: Vec<Branch>,
+    branches: Vec<RouteBranch>,
     /// Maps a set and the set of a later branch to their union.
     unions: HashMap<(usize, usize), usize>,
 }
 
 /// A ring, or links that always get the same metrics.
 #[derive(Debug, Clone)]
-struct Branch {
-    takes: LinkFilter,
-    ring: Option<Arc<Ring>>,
+struct RouteBranch {
+    filter: LinkFilter,
+    ring: Option<Arc<HashRing>>,
     /// The index of its link set. For a ring, the first of the shards' consecutive sets.
-    set: usize,
+    set_index: usize,
 }
 
-impl Routes {
+impl RoutingTable {
     /// Builds the routes for `links`, which must be in file order.
-    pub fn new(links: &[QueueLink]) -> Self {
+    pub fn new(links: &[RoutableLink]) -> Self {
         let mut routes = Self::default();
-        if links.iter().all(|link| !link.takes.reads_names() && link.ring.is_none()) {
-            routes.add(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
+        if links.iter().all(|link| !link.filter.depends_on_names() && link.ring.is_none()) {
+            routes.add_links(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
             return routes;
         }
 
         // Default links come first, then links with an exclusive `match`, and then optional links.
         let mut links: Vec<_> = links.iter().collect();
-        links.sort_by_key(|link| (is_optional(&link.takes), link.takes.is_exclusive()));
+        links.sort_by_key(|link| (is_optional_branch(&link.filter), link.filter.is_exclusive()));
         for link in links {
-            routes.add(&link.takes, link.ring.as_ref(), vec![link.link]);
+            routes.add_links(&link.filter, link.ring.as_ref(), vec![link.link]);
         }
 
         routes.add_union_sets();
@@ -72,42 +72,42 @@ impl Routes {
     }
 
     /// Adds `links` to their branch, or to a new one.
-    fn add(&mut self, filter: &LinkFilter, ring_shard: Option<&RingPlace>, links: Vec<usize>) {
+    fn add_links(&mut self, filter: &LinkFilter, ring_shard: Option<&RingShard>, links: Vec<usize>) {
         let can_share_branch = ring_shard.is_none() && !filter.is_exclusive();
-        let has_same_filter = |branch: &&Branch| branch.ring.is_none() && branch.takes == *filter;
+        let has_same_filter = |branch: &&RouteBranch| branch.ring.is_none() && branch.filter == *filter;
         if can_share_branch && let Some(branch) = self.branches.iter().find(has_same_filter) {
-            self.link_sets[branch.set].extend(links);
+            self.link_sets[branch.set_index].extend(links);
             return;
         }
 
         // All shards of a ring belong to the branch of its first shard.
         if ring_shard.is_none_or(|ring_shard| ring_shard.shard == 0) {
             let ring = ring_shard.map(|ring_shard| Arc::clone(&ring_shard.ring));
-            self.branches.push(Branch { takes: filter.clone(), ring, set: self.link_sets.len() });
+            self.branches.push(RouteBranch { filter: filter.clone(), ring, set_index: self.link_sets.len() });
         }
         self.link_sets.push(links);
     }
 
-    /// Adds a link set for each combination of branches that a metric can follow, up to [`UNIONS_MAX`].
+    /// Adds a link set for each combination of branches that a metric can follow, up to [`MAX_UNION_SETS`].
     fn add_union_sets(&mut self) {
         let mut earlier_sets: Vec<usize> = Vec::new();
         for branch in self.branches.iter().filter(|branch| branch.ring.is_none()) {
             // Apart from rings, a metric follows only one non-optional branch, so those branches need no unions with
             // each other.
-            if is_optional(&branch.takes) {
-                let union_count = earlier_sets.len().min(UNIONS_MAX - self.unions.len());
+            if is_optional_branch(&branch.filter) {
+                let union_count = earlier_sets.len().min(MAX_UNION_SETS - self.unions.len());
                 for index in 0..union_count {
                     let earlier_set = earlier_sets[index];
                     let mut links = self.link_sets[earlier_set].clone();
-                    links.extend(&self.link_sets[branch.set]);
+                    links.extend(&self.link_sets[branch.set_index]);
 
                     let union_set = self.link_sets.len();
                     self.link_sets.push(links);
-                    self.unions.insert((earlier_set, branch.set), union_set);
+                    self.unions.insert((earlier_set, branch.set_index), union_set);
                     earlier_sets.push(union_set);
                 }
             }
-            earlier_sets.push(branch.set);
+            earlier_sets.push(branch.set_index);
         }
     }
 
@@ -117,29 +117,29 @@ impl Routes {
     }
 
     /// Whether routing depends on the metric name. Otherwise the first set receives all metrics unchanged.
-    pub fn reads_names(&self) -> bool {
-        self.link_sets.len() > 1 || self.branches.iter().any(|branch| branch.takes.reads_names())
+    pub fn depends_on_names(&self) -> bool {
+        self.link_sets.len() > 1 || self.branches.iter().any(|branch| branch.filter.depends_on_names())
     }
 
     /// The link sets that receive every metric, each with the changes to its tags. `None` if that depends on the name.
-    pub fn unconditional(&self) -> Option<Vec<(usize, TagEdits)>> {
-        if self.branches.iter().any(|branch| branch.ring.is_some() || !branch.takes.patterns.is_empty()) {
+    pub fn unconditional_sets(&self) -> Option<Vec<(usize, TagEdits)>> {
+        if self.branches.iter().any(|branch| branch.ring.is_some() || !branch.filter.patterns.is_empty()) {
             return None;
         }
 
         let mut sets = Vec::new();
         for branch in &self.branches {
-            let (conditional_rules, edits) = tag_edits(&branch.takes.rules);
+            let (conditional_rules, edits) = split_final_tag_edits(&branch.filter.rules);
             if !conditional_rules.is_empty() {
                 return None;
             }
-            self.add_set(&mut sets, branch.set, edits);
+            self.merge_or_push_set(&mut sets, branch.set_index, edits);
         }
         Some(sets)
     }
 
     /// Adds `set` to `sets`. It shares the batches of an earlier set that gets the same `outcome`, if possible.
-    fn add_set<T: PartialEq>(&self, sets: &mut Vec<(usize, T)>, set: usize, outcome: T) {
+    fn merge_or_push_set<T: PartialEq>(&self, sets: &mut Vec<(usize, T)>, set: usize, outcome: T) {
         for (earlier_set, earlier_outcome) in sets.iter_mut() {
             if *earlier_outcome == outcome
                 && let Some(&union_set) = self.unions.get(&(*earlier_set, set))
@@ -153,45 +153,48 @@ impl Routes {
 
     /// The link set indices for the metric `name`, each with the name after link rules. Empty only if rules drop the
     /// metric.
-    pub fn sets_for<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
+    pub fn link_sets_for_name<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut sets: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
-        for branch in self.branches_for(name) {
-            let (Ruling::Passed(new_name), _) = try_rules(&branch.takes.rules, name) else { continue };
+        for branch in self.branches_for_name(name) {
+            let (RuleOutcome::Passed(new_name), _) = apply_rules_uncompiled(&branch.filter.rules, name)
+            else {
+                continue;
+            };
             let Some(ring) = &branch.ring else {
-                self.add_set(&mut sets, branch.set, new_name);
+                self.merge_or_push_set(&mut sets, branch.set_index, new_name);
                 continue;
             };
 
             // A ring hashes the name that Graphite stores, as a Graphite relay would.
-            let shard_mask = ring.shards_of(&for_graphite(&new_name));
+            let shard_mask = ring.shards_for_name(&to_graphite_name(&new_name));
             for shard in 0..ring.shards().len() {
                 if shard_mask & (1 << shard) != 0 {
-                    sets.push((branch.set + shard, new_name.clone()));
+                    sets.push((branch.set_index + shard, new_name.clone()));
                 }
             }
         }
         sets
     }
 
-    fn branches_for(&self, name: &[u8]) -> impl Iterator<Item = &Branch> {
+    fn branches_for_name(&self, name: &[u8]) -> impl Iterator<Item = &RouteBranch> {
         let first_match =
-            self.branches.iter().find(|branch| branch.takes.is_exclusive() && branch.takes.matches(name));
+            self.branches.iter().find(|branch| branch.filter.is_exclusive() && branch.filter.matches(name));
 
         self.branches.iter().filter(move |branch| {
-            if branch.takes.is_copy {
-                return branch.takes.matches(name);
+            if branch.filter.is_copy {
+                return branch.filter.matches(name);
             }
             match first_match {
-                Some(first_match) => first_match.set == branch.set,
-                None => branch.takes.patterns.is_empty(),
+                Some(first_match) => first_match.set_index == branch.set_index,
+                None => branch.filter.patterns.is_empty(),
             }
         })
     }
 
     /// The sorted links that receive the metric `name`, each with the name after link rules.
-    pub fn links_for<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
+    pub fn links_for_name<'n>(&self, name: &'n [u8]) -> Vec<(usize, Cow<'n, [u8]>)> {
         let mut links = Vec::new();
-        for (set, name) in self.sets_for(name) {
+        for (set, name) in self.link_sets_for_name(name) {
             links.extend(self.link_sets[set].iter().map(|&link| (link, name.clone())));
         }
 
@@ -201,7 +204,7 @@ impl Routes {
 }
 
 /// Whether a metric can follow a branch with this filter in addition to its default or exclusive branch.
-fn is_optional(filter: &LinkFilter) -> bool {
+fn is_optional_branch(filter: &LinkFilter) -> bool {
     !filter.is_exclusive() && *filter != LinkFilter::default()
 }
 
@@ -211,7 +214,7 @@ mod tests {
     use crate::Topology;
 
     /// The link sets for `name`, given links configured with `keys`.
-    fn sets(keys: &[impl AsRef<str>], name: &str) -> Vec<String> {
+    fn describe_link_sets(keys: &[impl AsRef<str>], name: &str) -> Vec<String> {
         let mut entries = Vec::new();
         for (number, keys) in keys.iter().map(AsRef::as_ref).enumerate() {
             if keys.contains("ring") {
@@ -225,29 +228,29 @@ mod tests {
 
         let mut links = Vec::new();
         for (index, link) in mesh.agents[0].forward.iter().enumerate() {
-            links.push(QueueLink { link: index, takes: link.takes.clone(), ring: link.ring.clone() });
+            links.push(RoutableLink { link: index, filter: link.filter.clone(), ring: link.ring.clone() });
         }
-        let routes = Routes::new(&links);
+        let routes = RoutingTable::new(&links);
 
-        let sets = routes.sets_for(name.as_bytes()).into_iter();
+        let sets = routes.link_sets_for_name(name.as_bytes()).into_iter();
         sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii())).collect()
     }
 
     #[test]
-    fn a_copy_takes_nothing_away_and_shares_the_batch() {
+    fn a_copy_link_shares_the_batch_without_affecting_other_links() {
         let links = ["match: a*, copy: true", "match: '*b'", "", "match: '*b'", "copy: true"];
-        assert_eq!(sets(&links, "a"), ["[0, 2, 4] a"]);
-        assert_eq!(sets(&links, "ab"), ["[0, 1, 4] ab"]);
-        assert_eq!(sets(&links, "c"), ["[2, 4] c"]);
+        assert_eq!(describe_link_sets(&links, "a"), ["[0, 2, 4] a"]);
+        assert_eq!(describe_link_sets(&links, "ab"), ["[0, 1, 4] ab"]);
+        assert_eq!(describe_link_sets(&links, "c"), ["[2, 4] c"]);
     }
 
     #[test]
-    fn the_rules_of_a_link_concern_no_other_one() {
+    fn link_rules_do_not_affect_other_links() {
         let links = ["rules: [{ drop: [a, d] }]", "rules: [{ rename: b, to: x }, { drop: d }]"];
-        assert_eq!(sets(&links, "a"), ["[1] a"]);
-        assert_eq!(sets(&links, "b"), ["[0] b", "[1] x"]);
-        assert_eq!(sets(&links, "c"), ["[0, 1] c"]);
-        assert_eq!(sets(&links, "d"), [""; 0]);
+        assert_eq!(describe_link_sets(&links, "a"), ["[1] a"]);
+        assert_eq!(describe_link_sets(&links, "b"), ["[0] b", "[1] x"]);
+        assert_eq!(describe_link_sets(&links, "c"), ["[0, 1] c"]);
+        assert_eq!(describe_link_sets(&links, "d"), [""; 0]);
     }
 
     #[test]
@@ -256,7 +259,7 @@ mod tests {
             "graphite: { ring: [a, b], replicas: 2 }",
             "graphite: { ring: [c] }, rules: [{ rename: m, to: n }]",
         ];
-        assert_eq!(sets(&links, "m"), ["[0] m", "[1] m", "[2] n"]);
+        assert_eq!(describe_link_sets(&links, "m"), ["[0] m", "[1] m", "[2] n"]);
     }
 
     #[test]
@@ -264,7 +267,7 @@ mod tests {
         let copies = (1..10).map(|digit| format!("match: '*{digit}*', copy: true"));
         let links: Vec<_> = std::iter::once(String::new()).chain(copies).collect();
         assert_eq!(
-            sets(&links, "123456789"),
+            describe_link_sets(&links, "123456789"),
             ["[0, 1, 2, 3, 4, 5, 6, 7] 123456789", "[8] 123456789", "[9] 123456789"]
         );
     }

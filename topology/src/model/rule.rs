@@ -4,30 +4,30 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use super::pattern::without_tags;
-use super::{NewName, Pattern};
-use crate::exporter_label::{EncodedName, TagEdits, View};
+use super::pattern::strip_tags;
+use super::{NamePattern, RenameTemplate};
+use crate::exporter_label::{EncodedSeriesName, SeriesNameView, TagEdits};
 
 /// One rule of an agent, a consumer or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// The names that it applies to.
-    pub pattern: Pattern,
+    pub pattern: NamePattern,
     /// The names to exclude.
-    pub unless: Arc<[Pattern]>,
+    pub unless: Arc<[NamePattern]>,
     /// The action for matching metrics.
-    pub action: Action,
+    pub action: RuleAction,
 }
 
 /// The action of a rule. If it changes the name, later rules see the new name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum RuleAction {
     /// Drop the metric.
     Drop,
     /// Keep the metric and skip the remaining rules.
     Keep,
     /// Rename the metric.
-    Rename(NewName),
+    Rename(RenameTemplate),
     /// Sanitize the name like carbon-c-relay, additionally allowing these characters.
     Clean(String),
     /// Sort the tags like carbon.
@@ -38,7 +38,7 @@ pub enum Action {
 
 /// The result of all rules for one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ruling<'n> {
+pub enum RuleOutcome<'n> {
     /// The metric is dropped.
     Dropped,
     /// The metric is forwarded under this name.
@@ -47,17 +47,17 @@ pub enum Ruling<'n> {
 
 impl Rule {
     /// Whether it applies to `name`.
-    pub fn takes(&self, name: &[u8]) -> bool {
-        self.pattern.matches(name) && !self.spares(name)
+    pub fn applies_to(&self, name: &[u8]) -> bool {
+        self.pattern.matches(name) && !self.excludes(name)
     }
 
-    fn spares(&self, name: &[u8]) -> bool {
+    fn excludes(&self, name: &[u8]) -> bool {
         self.unless.iter().any(|pattern| pattern.matches(name))
     }
 
     /// Whether it can change a name.
-    pub fn renames(&self) -> bool {
-        !matches!(self.action, Action::Drop | Action::Keep)
+    pub fn can_rename(&self) -> bool {
+        !matches!(self.action, RuleAction::Drop | RuleAction::Keep)
     }
 }
 
@@ -67,7 +67,7 @@ pub fn apply_rules<'n>(
     rules: &[Rule],
     name: &'n [u8],
     mut first_match: impl FnMut(usize, &[u8]) -> Option<usize>,
-) -> (Ruling<'n>, Vec<usize>) {
+) -> (RuleOutcome<'n>, Vec<usize>) {
     let mut name = Cow::Borrowed(name);
     let mut applied_rules = Vec::new();
     let mut next_index = 0;
@@ -75,27 +75,27 @@ pub fn apply_rules<'n>(
     while let Some(index) = first_match(next_index, &name) {
         let rule = &rules[index];
         next_index = index + 1;
-        if rule.spares(&name) {
+        if rule.excludes(&name) {
             continue;
         }
 
         let new_name = match &rule.action {
-            Action::Drop => {
+            RuleAction::Drop => {
                 applied_rules.push(index);
-                return (Ruling::Dropped, applied_rules);
+                return (RuleOutcome::Dropped, applied_rules);
             }
-            Action::Keep => {
+            RuleAction::Keep => {
                 applied_rules.push(index);
                 break;
             }
-            Action::Rename(template) => edited(
+            RuleAction::Rename(template) => edit_stored_name(
                 &name,
                 |encoded_name| rule.pattern.matching_view(encoded_name),
-                |old_name| template.of(old_name, &rule.pattern),
+                |old_name| template.replace_matches(old_name, &rule.pattern),
             ),
-            Action::Clean(allowed_chars) => cleaned(&name, allowed_chars),
-            Action::SortTags => edited(&name, |_| Some(View::Graphite), with_sorted_tags),
-            Action::Tag(edits) => edits.of(&name),
+            RuleAction::Clean(allowed_chars) => sanitize_name(&name, allowed_chars),
+            RuleAction::SortTags => edit_stored_name(&name, |_| Some(SeriesNameView::Graphite), sort_tags),
+            RuleAction::Tag(edits) => edits.apply(&name),
         };
         if new_name != *name {
             applied_rules.push(index);
@@ -103,11 +103,11 @@ pub fn apply_rules<'n>(
         }
     }
 
-    (Ruling::Passed(name), applied_rules)
+    (RuleOutcome::Passed(name), applied_rules)
 }
 
 /// Like [`apply_rules`], but tries the `rules` one by one. For a few names, that is faster than compiling them.
-pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>) {
+pub fn apply_rules_uncompiled<'n>(rules: &[Rule], name: &'n [u8]) -> (RuleOutcome<'n>, Vec<usize>) {
     apply_rules(rules, name, |min_index, name| {
         (min_index..rules.len()).find(|&index| rules[index].pattern.matches(name))
     })
@@ -115,15 +115,15 @@ pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>)
 
 /// Splits off the final `tag` and `untag` rules that apply to every metric, which need no pattern matching. Returns the
 /// other rules, and the combined effect of the final ones.
-pub fn tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
+pub fn split_final_tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
     // A metric that matches a `keep` rule skips the final rules.
-    let has_keep_rule = rules.iter().any(|rule| rule.action == Action::Keep);
+    let has_keep_rule = rules.iter().any(|rule| rule.action == RuleAction::Keep);
 
     let mut final_edits = Vec::new();
     for rule in rules.iter().rev() {
         let is_unconditional = rule.pattern.matches_all() && rule.unless.is_empty() && !has_keep_rule;
         match &rule.action {
-            Action::Tag(edits) if is_unconditional => final_edits.push(edits.labels()),
+            RuleAction::Tag(edits) if is_unconditional => final_edits.push(edits.labels()),
             _ => break,
         }
     }
@@ -134,23 +134,23 @@ pub fn tag_edits(rules: &[Rule]) -> (&[Rule], TagEdits) {
 }
 
 /// Applies `edit` to a stored name. If the name has internal tags, `edit` gets the view that `choose_view` returns.
-fn edited(
+fn edit_stored_name(
     name: &[u8],
-    choose_view: impl FnOnce(&EncodedName<'_>) -> Option<View>,
+    choose_view: impl FnOnce(&EncodedSeriesName<'_>) -> Option<SeriesNameView>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
-    let Some(encoded_name) = EncodedName::parse(name) else { return edit(name) };
+    let Some(encoded_name) = EncodedSeriesName::parse(name) else { return edit(name) };
 
     match choose_view(&encoded_name) {
-        Some(view) => encoded_name.edited(view, edit),
+        Some(view) => encoded_name.apply_edit(view, edit),
         None => name.to_vec(),
     }
 }
 
 /// Removes empty segments and replaces disallowed bytes with `_`. Like carbon-c-relay, preserves tags and a dot
 /// directly before them.
-fn cleaned(name: &[u8], allowed_chars: &str) -> Vec<u8> {
-    let (path, tags) = name.split_at(without_tags(name).len());
+fn sanitize_name(name: &[u8], allowed_chars: &str) -> Vec<u8> {
+    let (path, tags) = name.split_at(strip_tags(name).len());
     let is_allowed = |byte: &u8| {
         byte.is_ascii_alphanumeric() || b".-_:#".contains(byte) || allowed_chars.as_bytes().contains(byte)
     };
@@ -170,7 +170,7 @@ fn cleaned(name: &[u8], allowed_chars: &str) -> Vec<u8> {
 }
 
 /// The sort is stable, because the last of duplicate tags wins.
-fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
+fn sort_tags(name: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
     let tags = &mut parts[1..];
     tags.sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
@@ -182,17 +182,17 @@ impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pattern = &self.pattern;
         match &self.action {
-            Action::Drop => write!(f, "drop {pattern}"),
-            Action::Keep => write!(f, "keep {pattern}"),
-            Action::Rename(template) => write!(f, "rename {pattern} to {template}"),
-            Action::Clean(allowed_chars) if allowed_chars.is_empty() => write!(f, "clean {pattern}"),
-            Action::Clean(allowed_chars) => write!(f, "clean {pattern} and allow {allowed_chars}"),
-            Action::SortTags => write!(f, "sort_tags {pattern}"),
-            Action::Tag(edits) if edits.tags().is_empty() => {
+            RuleAction::Drop => write!(f, "drop {pattern}"),
+            RuleAction::Keep => write!(f, "keep {pattern}"),
+            RuleAction::Rename(template) => write!(f, "rename {pattern} to {template}"),
+            RuleAction::Clean(allowed_chars) if allowed_chars.is_empty() => write!(f, "clean {pattern}"),
+            RuleAction::Clean(allowed_chars) => write!(f, "clean {pattern} and allow {allowed_chars}"),
+            RuleAction::SortTags => write!(f, "sort_tags {pattern}"),
+            RuleAction::Tag(edits) if edits.new_tags().is_empty() => {
                 let names: Vec<&str> = edits.labels().iter().map(|(name, _)| &**name).collect();
                 write!(f, "untag {pattern} names {}", names.join(","))
             }
-            Action::Tag(edits) => write!(f, "tag {pattern} with {}", edits.tags().join(";")),
+            RuleAction::Tag(edits) => write!(f, "tag {pattern} with {}", edits.new_tags().join(";")),
         }?;
 
         for exclusion in self.unless.iter() {
@@ -206,15 +206,17 @@ impl fmt::Display for Rule {
 mod tests {
     use super::*;
     use crate::Topology;
-    use crate::exporter_label::sample::write_series;
+    use crate::exporter_label::sample::write_series_name;
 
-    fn ruled(rules: &str, name: &str) -> (String, Vec<usize>) {
+    fn apply_yaml_rules(rules: &str, name: &str) -> (String, Vec<usize>) {
         let text = format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}");
         let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
 
-        match try_rules(&mesh.agents[0].rules, name.as_bytes()) {
-            (Ruling::Passed(name), applied_rules) => (String::from_utf8(name.into()).unwrap(), applied_rules),
-            (Ruling::Dropped, applied_rules) => ("(dropped)".to_owned(), applied_rules),
+        match apply_rules_uncompiled(&mesh.agents[0].rules, name.as_bytes()) {
+            (RuleOutcome::Passed(name), applied_rules) => {
+                (String::from_utf8(name.into()).unwrap(), applied_rules)
+            }
+            (RuleOutcome::Dropped, applied_rules) => ("(dropped)".to_owned(), applied_rules),
         }
     }
 
@@ -228,12 +230,12 @@ mod tests {
             ("old.debug.on", "web.debug.on", &[0, 1]),
             ("old.debug.a.b", "(dropped)", &[0, 2]),
         ] {
-            assert_eq!(ruled(rules, name), (new_name.to_owned(), applied_rules.to_vec()));
+            assert_eq!(apply_yaml_rules(rules, name), (new_name.to_owned(), applied_rules.to_vec()));
         }
     }
 
     #[test]
-    fn each_rule_gives_its_name() {
+    fn each_rule_produces_the_expected_name() {
         for (rule, name, new_name) in [
             (
                 "rename: srv-*.**.cpu*, to: cpu$30.$2.$1.$1",
@@ -266,7 +268,7 @@ mod tests {
             ("untag: '**', names: [a, b]", "m;a=1;ab=2;b=3", "m;ab=2"),
             ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
         ] {
-            assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new_name, "{rule}");
+            assert_eq!(apply_yaml_rules(&format!("{{ {rule} }}"), name).0, new_name, "{rule}");
         }
     }
 
@@ -279,7 +281,7 @@ mod tests {
             let labels: Vec<_> = parts.filter_map(|label| label.split_once('=')).collect();
 
             let mut name = String::new();
-            write_series(metric, &labels, &mut name);
+            write_series_name(metric, &labels, &mut name);
             name + ";packetboat%bits=|7ff0000000000002"
         };
 
@@ -300,14 +302,14 @@ mod tests {
             ("drop: 'regex+tags ;exported_name=my_disk'", "up,name=my disk", None),
             ("rename: 'a%2F*', to: '$0.x'", "a/b,c=d e", Some("a/b.x,c=d e")),
         ] {
-            let actual = ruled(&format!("{{ {rule} }}"), &stored_name(sent)).0;
+            let actual = apply_yaml_rules(&format!("{{ {rule} }}"), &stored_name(sent)).0;
             assert_eq!(actual, expected.map_or("(dropped)".to_owned(), stored_name), "{rule}");
         }
     }
 
     #[test]
-    fn no_name_grows_without_end() {
+    fn name_growth_is_bounded() {
         let doubling = "{ rename: '**', to: $1$1 }, { rename: regex ^a, to: aa, times: all }, ".repeat(40);
-        assert!((60_000..140_000).contains(&ruled(&doubling, "a").0.len()));
+        assert!((60_000..140_000).contains(&apply_yaml_rules(&doubling, "a").0.len()));
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 /// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. Only shard link names contain a colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardLink<'n> {
+pub struct ShardLinkName<'n> {
     ring: &'n str,
     host: &'n str,
     port: u16,
     instance: &'n str,
 }
 
-impl<'n> ShardLink<'n> {
+impl<'n> ShardLinkName<'n> {
     /// Parses a link name, or a backlog name with an optional queue suffix. `None` if it is not a shard link.
     pub fn parse(name: &'n str) -> Option<Self> {
         let link_name = name.split(":/").next()?;
@@ -31,27 +31,27 @@ impl<'n> ShardLink<'n> {
 
     /// Strips the shard from `name`, giving the name shared by all of a ring's backlogs for one queue. `None` if it is
     /// not a shard link.
-    pub fn ring_of(name: &'n str) -> Option<String> {
+    pub fn ring_backlog_name(name: &'n str) -> Option<String> {
         let queue = name.find(":/").map_or("", |start| &name[start..]);
         Some(format!("{}{queue}", Self::parse(name)?.ring))
     }
 
     /// The `spool move --to` targets for these `backlogs`, in alphabetical order. All shards of a ring share one
     /// target.
-    pub fn targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
+    pub fn spool_move_targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
         let targets: BTreeSet<_> =
-            backlogs.map(|name| Self::ring_of(name).unwrap_or_else(|| name.to_owned())).collect();
+            backlogs.map(|name| Self::ring_backlog_name(name).unwrap_or_else(|| name.to_owned())).collect();
         targets.into_iter().collect()
     }
 }
 
 /// Whether a new shard (the second argument) may be the successor of a removed shard (the first).
-type SuccessorTest = fn(ShardLink<'_>, ShardLink<'_>) -> bool;
+type SuccessorTest = fn(ShardLinkName<'_>, ShardLinkName<'_>) -> bool;
 
 /// Finds the new shards that inherit the backlogs of the removed shards. Links are given as (id, name) and must all
 /// carry the same queue. Returns (old, new) id pairs. A backlog never moves between a shard and another kind of link,
 /// because they carry different metrics.
-pub fn heirs_of_shards<'n, Id: Copy>(
+pub fn find_shard_successors<'n, Id: Copy>(
     removed_links: impl Iterator<Item = (Id, &'n str)>,
     new_links: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {
@@ -64,7 +64,7 @@ pub fn heirs_of_shards<'n, Id: Copy>(
         |old, new| old.ring == new.ring,
     ];
 
-    let parse_link = |(id, name)| Some((id, ShardLink::parse(name)?));
+    let parse_link = |(id, name)| Some((id, ShardLinkName::parse(name)?));
     let mut old_shards: Vec<_> = removed_links.filter_map(parse_link).collect();
     let mut new_shards: Vec<_> = new_links.filter_map(parse_link).collect();
 
@@ -82,15 +82,17 @@ pub fn heirs_of_shards<'n, Id: Copy>(
 
 /// The indices of an old and a new shard that match each other and no other shard.
 fn find_unambiguous_pair<Id>(
-    old_shards: &[(Id, ShardLink<'_>)],
-    new_shards: &[(Id, ShardLink<'_>)],
+    old_shards: &[(Id, ShardLinkName<'_>)],
+    new_shards: &[(Id, ShardLinkName<'_>)],
     is_successor: SuccessorTest,
 ) -> Option<(usize, usize)> {
     for (old_index, &(_, old_shard)) in old_shards.iter().enumerate() {
-        let Some(new_index) = only(new_shards, |shard| is_successor(old_shard, shard)) else { continue };
+        let Some(new_index) = find_unique_shard(new_shards, |shard| is_successor(old_shard, shard)) else {
+            continue;
+        };
 
         let (_, new_shard) = new_shards[new_index];
-        if only(old_shards, |shard| is_successor(shard, new_shard)).is_some() {
+        if find_unique_shard(old_shards, |shard| is_successor(shard, new_shard)).is_some() {
             return Some((old_index, new_index));
         }
     }
@@ -98,7 +100,10 @@ fn find_unambiguous_pair<Id>(
 }
 
 /// The index of the shard that satisfies `predicate`, if there is exactly one.
-fn only<Id>(shards: &[(Id, ShardLink<'_>)], predicate: impl Fn(ShardLink<'_>) -> bool) -> Option<usize> {
+fn find_unique_shard<Id>(
+    shards: &[(Id, ShardLinkName<'_>)],
+    predicate: impl Fn(ShardLinkName<'_>) -> bool,
+) -> Option<usize> {
     let mut indices = (0..shards.len()).filter(|&index| predicate(shards[index].1));
     match (indices.next(), indices.next()) {
         (Some(index), None) => Some(index),
@@ -112,17 +117,17 @@ mod tests {
 
     #[test]
     fn only_the_name_of_a_shard_has_an_address() {
-        let shard = |ring, host, port, instance| Some(ShardLink { ring, host, port, instance });
-        assert_eq!(ShardLink::parse("g:a:2003"), shard("g", "a", 2003, ""));
-        assert_eq!(ShardLink::parse("g:[::1]:7:b:8:/queue/x"), shard("g", "[::1]", 7, "b:8"));
+        let shard = |ring, host, port, instance| Some(ShardLinkName { ring, host, port, instance });
+        assert_eq!(ShardLinkName::parse("g:a:2003"), shard("g", "a", 2003, ""));
+        assert_eq!(ShardLinkName::parse("g:[::1]:7:b:8:/queue/x"), shard("g", "[::1]", 7, "b:8"));
         for name in ["eu", "eu:/queue/a:1", "subscribers:/queue/graphite"] {
-            assert_eq!(ShardLink::parse(name), None);
+            assert_eq!(ShardLinkName::parse(name), None);
         }
     }
 
     #[test]
     fn the_name_of_a_ring_keeps_the_queue() {
-        let rings = ["g:a:2003:b", "g:[::1]:7:/queue/x", "eu:/queue/x"].map(ShardLink::ring_of);
+        let rings = ["g:a:2003:b", "g:[::1]:7:/queue/x", "eu:/queue/x"].map(ShardLinkName::ring_backlog_name);
         assert_eq!(rings.each_ref().map(Option::as_deref), [Some("g"), Some("g:/queue/x"), None]);
     }
 }

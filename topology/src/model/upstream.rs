@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::pattern::without_tags;
-use super::ring::{Relay, fnv1a};
-use super::{LabelTemplate, TlsClient};
+use super::pattern::strip_tags;
+use super::ring::{RelayFlavor, fnv1a};
+use super::{LabelTemplate, TlsClientSettings};
 
 /// How to connect to a STOMP upstream, and which headers to send there.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -25,7 +25,7 @@ pub struct StompUpstream {
     /// Extra headers for each SUBSCRIBE.
     pub subscribe_headers: Vec<(String, String)>,
     /// `None`: the connection is not encrypted.
-    pub tls: Option<TlsClient>,
+    pub tls: Option<TlsClientSettings>,
     /// Whether to fail back to the first endpoint as soon as it accepts sessions again.
     pub prefer_first: bool,
     /// Whether the endpoints are Packetboat agents.
@@ -158,7 +158,7 @@ impl Upstream {
     }
 
     /// Its settings for TLS.
-    pub fn tls(&self) -> Option<&TlsClient> {
+    pub fn tls(&self) -> Option<&TlsClientSettings> {
         match self {
             Self::Stomp(upstream) => upstream.tls.as_ref(),
             Self::Database(Database::Graphite(_)) => None,
@@ -210,7 +210,7 @@ impl Database {
     }
 
     /// Whether it rejects out-of-order samples, so that metrics must be delivered in order.
-    pub fn needs_order(&self) -> bool {
+    pub fn requires_ordered_samples(&self) -> bool {
         match self {
             Self::Graphite(_) => false,
             Self::Prometheus(_) => true,
@@ -218,7 +218,7 @@ impl Database {
     }
 
     /// The name of its kind.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Graphite(_) => "Graphite",
             Self::Prometheus(_) => "Prometheus",
@@ -236,7 +236,7 @@ pub struct PrometheusUpstream {
     /// A file whose first line is the passcode; read at each connect.
     pub passcode_file: Option<PathBuf>,
     /// TLS settings for HTTPS.
-    pub tls: TlsClient,
+    pub tls: TlsClientSettings,
     /// Extra headers for each request.
     pub headers: Vec<(String, String)>,
     /// Label templates. The first match wins. A name that matches none is left unchanged.
@@ -251,11 +251,11 @@ pub struct GraphiteUpstream {
     /// Interchangeable addresses, such as two carbon-clickhouse instances in front of one ClickHouse. Never empty.
     pub endpoints: Vec<Endpoint>,
     /// The load balancing strategy.
-    pub spread: Spread,
+    pub spread: LoadBalancing,
     /// Maximum number of connections per endpoint that are waiting for an acknowledgement.
     pub connections: usize,
     /// The signal that counts as a Graphite acknowledgement.
-    pub confirm: GraphiteConfirm,
+    pub confirm: GraphiteConfirmMode,
     /// How far back deliveries are replayed after a server has restarted. `None` disables automatic replays.
     pub replay_window: Option<Duration>,
     /// Where to read carbon's drop counters.
@@ -272,14 +272,14 @@ pub struct GraphiteWeb {
     /// A file whose first line is the passcode, or a bearer token if there is no login.
     pub passcode_file: Option<PathBuf>,
     /// TLS settings for HTTPS.
-    pub tls: TlsClient,
+    pub tls: TlsClientSettings,
     /// carbon's `CARBON_METRIC_PREFIX`.
     pub prefix: String,
 }
 
 /// The load balancing strategy for Graphite endpoints. While an endpoint is down, the next healthy one takes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spread {
+pub enum LoadBalancing {
     /// Each endpoint in turn receives metrics until it has no capacity left.
     InTurn,
     /// The first endpoint receives all metrics.
@@ -288,19 +288,19 @@ pub enum Spread {
     ByName,
 }
 
-impl Spread {
+impl LoadBalancing {
     /// The index of the preferred endpoint for the metric `name`.
-    pub fn first_choice(self, name: &[u8], endpoint_count: usize) -> usize {
+    pub fn preferred_endpoint_index(self, name: &[u8], endpoint_count: usize) -> usize {
         match self {
             Self::InTurn | Self::Failover => 0,
-            Self::ByName => fnv1a(without_tags(name), Relay::C) as usize % endpoint_count,
+            Self::ByName => fnv1a(strip_tags(name), RelayFlavor::CarbonCRelay) as usize % endpoint_count,
         }
     }
 }
 
 /// The signal that counts as a Graphite acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GraphiteConfirm {
+pub enum GraphiteConfirmMode {
     /// Graphite responds to our half-close with a FIN, which shows that the process has read every byte.
     HalfClose,
     /// The receiver's kernel has acknowledged every byte (`SIOCOUTQ` is zero).

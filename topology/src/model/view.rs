@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Feed, Feeds, Mesh, Neighbour, Pacing, Paths, Peer, Queue, Roster};
+use super::{
+    FeedGraph, InboundFeed, InboundPeer, LinkGraph, LinkPacing, Mesh, MeshRoster, Queue, SendingPeer,
+};
 
 /// A node's view of its mesh, excluding its own entry. For a consumer, only the first five fields are populated.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -14,48 +16,48 @@ pub struct MeshView {
     /// Whether each agent sends self-metrics.
     pub self_metrics: bool,
     /// All nodes, for the `/mesh` page.
-    pub roster: Roster,
+    pub roster: MeshRoster,
     /// The backlogs on other agents that deliver to this node.
-    pub feeds: Vec<Feed>,
+    pub feeds: Vec<InboundFeed>,
     /// The local backlogs that feed other nodes.
-    pub watermarked: BTreeSet<String>,
+    pub watermarked_backlogs: BTreeSet<String>,
     /// The local backlogs that use end-to-end acknowledgements, each with the nodes that send them.
-    pub acknowledged: BTreeMap<String, Vec<String>>,
+    pub end_to_end_backlogs: BTreeMap<String, Vec<String>>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
-    /// See [`Paths::peers`].
-    pub peers: Vec<Peer>,
-    /// See [`Paths::neighbours`].
-    pub neighbours: Vec<Neighbour>,
-    /// See [`Paths::complete_origins`].
+    /// See [`LinkGraph::inbound_peers`].
+    pub inbound_peers: Vec<InboundPeer>,
+    /// See [`LinkGraph::sending_peers`].
+    pub sending_peers: Vec<SendingPeer>,
+    /// See [`LinkGraph::complete_origins`].
     pub complete_origins: Vec<String>,
-    /// The [origins](Paths::origins) of each node that this agent collects from.
-    pub collected: BTreeMap<String, Vec<String>>,
-    /// For each of `queues`, the nodes that [fetch](Paths::fetchers) it here.
-    pub fetchers: Vec<Vec<(String, Pacing)>>,
+    /// The [origins](LinkGraph::origins) of each node that this agent collects from.
+    pub collected_origins: BTreeMap<String, Vec<String>>,
+    /// For each of `queues`, the nodes that [fetch](LinkGraph::subscribers) it here.
+    pub subscribers_by_queue: Vec<Vec<(String, LinkPacing)>>,
 }
 
 impl Mesh {
     /// The mesh as the agent or consumer `node_name` sees it.
-    pub fn view(&self, node_name: &str) -> MeshView {
-        let paths = Paths::of(self);
-        let feeds = Feeds::of(self);
+    pub fn view_for_node(&self, node_name: &str) -> MeshView {
+        let paths = LinkGraph::from_mesh(self);
+        let feeds = FeedGraph::from_mesh(self);
 
         let mut view = MeshView { roster: self.roster(), ..self.common_view() };
         for node in self.nodes().filter(|node| node.name == node_name) {
-            view.feeds.extend(feeds.leading_to(node));
+            view.feeds.extend(feeds.inbound_feeds(node));
         }
 
         if let Some(agent) = paths.agent(node_name) {
-            view.watermarked = feeds.out_of(agent);
-            view.acknowledged = feeds.acknowledged(agent);
+            view.watermarked_backlogs = feeds.outbound_backlogs(agent);
+            view.end_to_end_backlogs = feeds.end_to_end_backlogs(agent);
 
             let agents = self.agents.iter().map(|agent| &agent.name);
             let brokers = self.brokers.iter().map(|broker| &broker.name);
             view.nodes = agents.chain(brokers).cloned().collect();
         }
 
-        paths.add_surroundings(node_name, view)
+        paths.fill_agent_view(node_name, view)
     }
 
     /// The settings common to all nodes.
@@ -69,9 +71,9 @@ impl Mesh {
     }
 }
 
-impl Paths<'_> {
+impl LinkGraph<'_> {
     /// Fills the fields of `view` that differ from agent to agent.
-    pub(crate) fn add_surroundings(&self, node: &str, view: MeshView) -> MeshView {
+    pub(crate) fn fill_agent_view(&self, node: &str, view: MeshView) -> MeshView {
         let Some(agent) = self.agent(node) else { return view };
 
         let mut collected_origins = BTreeMap::new();
@@ -81,17 +83,17 @@ impl Paths<'_> {
 
         let mut subscribers_by_queue = Vec::new();
         for queue in &self.mesh().queues {
-            let subscribers = self.fetchers(node, &queue.name);
+            let subscribers = self.subscribers(node, &queue.name);
             subscribers_by_queue
                 .push(subscribers.iter().map(|&(name, pacing)| (name.to_owned(), pacing)).collect());
         }
 
         MeshView {
-            peers: self.peers(node),
-            neighbours: self.neighbours(node),
+            inbound_peers: self.inbound_peers(node),
+            sending_peers: self.sending_peers(node),
             complete_origins: self.complete_origins(node),
-            collected: collected_origins,
-            fetchers: subscribers_by_queue,
+            collected_origins,
+            subscribers_by_queue,
             ..view
         }
     }
@@ -112,15 +114,15 @@ agents:
   lab: { host: lab }
 consumers: { c: { from: eu, graphite: [g] } }";
         let view = |text: &str, node| MeshView {
-            roster: Roster::default(),
-            ..Topology::parse(text).unwrap().view(node)
+            roster: MeshRoster::default(),
+            ..Topology::parse(text).unwrap().view_for_node(node)
         };
 
         let eu = view(text, "eu");
         assert_eq!(eu.nodes, ["us", "eu", "lab", "mq"]);
-        assert_eq!(eu.collected["mq"], ["us"]);
-        assert_eq!(eu.peers[0].name, "c");
-        assert_eq!(eu.fetchers[0][0].0, "c");
+        assert_eq!(eu.collected_origins["mq"], ["us"]);
+        assert_eq!(eu.inbound_peers[0].name, "c");
+        assert_eq!(eu.subscribers_by_queue[0][0].0, "c");
 
         assert_eq!(view(&text.replace("host: lab", "host: other, region: r"), "eu"), eu);
         assert_eq!(view(&text.replace("lab", "other"), "c"), view(text, "c"));

@@ -3,19 +3,19 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::change::Effect::{self, Drop, Orphan, Refuse, Reroute};
-use super::change::{Bound, Effects, Limit, tighter};
-use crate::check::measures::{write_duration, write_size};
-use crate::groups::grouped;
+use super::change::ChangeEffect::{self, Drop, Orphan, Refuse, Reroute};
+use super::change::{NodeEffectRecorder, SpoolLimitBound, TightenedLimit, tightened_limit};
+use crate::check::quantities::{format_duration, format_size};
+use crate::groups::group_by_key;
 use crate::model::{
-    Agent, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, ShardLink, WhenFull, heirs_of_shards,
-    takes_metrics_of,
+    Agent, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, OverflowPolicy, Queue, ShardLinkName,
+    can_inherit_backlog, find_shard_successors,
 };
 
 /// Finds the backlogs of removed links. A link inherits a backlog if the queue has exactly one added and one removed
-/// link, and the added link would receive the same metrics. Shards follow [separate rules](heirs_of_shards).
-pub(super) fn compare<'m>(
-    effects: &mut Effects<'_>,
+/// link, and the added link would receive the same metrics. Shards follow [separate rules](find_shard_successors).
+pub(super) fn compare_backlogs<'m>(
+    effects: &mut NodeEffectRecorder<'_>,
     old_mesh: &'m Mesh,
     old_agent: &'m Agent,
     new_mesh: &'m Mesh,
@@ -28,12 +28,12 @@ pub(super) fn compare<'m>(
         return;
     }
 
-    let old_backlogs = Backlog::all(old_mesh, old_agent);
-    let new_backlogs = Backlog::all(new_mesh, new_agent);
+    let old_backlogs = ConfiguredBacklog::list_for_agent(old_mesh, old_agent);
+    let new_backlogs = ConfiguredBacklog::list_for_agent(new_mesh, new_agent);
 
     // If the default queue is renamed, its backlogs follow it.
     let is_default_queue_renamed = new_mesh.queues.iter().all(|queue| queue.name != old_mesh.queue);
-    let key_after_change = |backlog: &Backlog<'m>| {
+    let key_after_change = |backlog: &ConfiguredBacklog<'m>| {
         let mut key = backlog.key();
         if is_default_queue_renamed && key.queue == old_mesh.queue {
             key.queue = &new_mesh.queue;
@@ -46,7 +46,7 @@ pub(super) fn compare<'m>(
     let mut removed_backlogs = Vec::new();
     for backlog in &old_backlogs {
         match new_backlogs_by_key.get(&key_after_change(backlog)) {
-            Some(new_backlog) => limits(effects, old_agent, backlog, new_backlog),
+            Some(new_backlog) => compare_backlog_limits(effects, old_agent, backlog, new_backlog),
             None => removed_backlogs.push(backlog),
         }
     }
@@ -60,7 +60,7 @@ pub(super) fn compare<'m>(
         let name = &backlog.name;
         if let Some(successor) = successors.get(&backlog.key()) {
             effects.add(Reroute, format!("the backlog of `{name}` moves to `{}`", successor.name));
-            limits(effects, old_agent, backlog, successor);
+            compare_backlog_limits(effects, old_agent, backlog, successor);
         } else {
             let queue = key_after_change(backlog).queue;
             effects.add(Orphan, describe_orphan(name, queue, new_agent, &new_backlogs));
@@ -70,19 +70,21 @@ pub(super) fn compare<'m>(
 
 /// Maps the key of each removed backlog to the added backlog that inherits it, if any.
 fn find_successors<'b, 'm>(
-    removed_backlogs: &[&'b Backlog<'m>],
-    added_backlogs: &[&'b Backlog<'m>],
-    new_backlogs: &[Backlog<'m>],
-) -> HashMap<BacklogKey<'m>, &'b Backlog<'m>> {
-    let group_by_queue = |backlogs: &[&'b Backlog<'m>]| {
-        grouped(backlogs.iter().map(|&backlog| (&backlog.queue.name, backlog)))
+    removed_backlogs: &[&'b ConfiguredBacklog<'m>],
+    added_backlogs: &[&'b ConfiguredBacklog<'m>],
+    new_backlogs: &[ConfiguredBacklog<'m>],
+) -> HashMap<BacklogKey<'m>, &'b ConfiguredBacklog<'m>> {
+    let group_by_queue = |backlogs: &[&'b ConfiguredBacklog<'m>]| {
+        group_by_key(backlogs.iter().map(|&backlog| (&backlog.queue.name, backlog)))
     };
     let mut added_by_queue: HashMap<_, _> = group_by_queue(added_backlogs).into_iter().collect();
 
     let mut successors = HashMap::new();
     for (queue, removed_from_queue) in group_by_queue(removed_backlogs) {
         let added_to_queue = added_by_queue.remove(queue).unwrap_or_default();
-        for (backlog, successor) in Backlog::heirs(removed_from_queue, added_to_queue, new_backlogs) {
+        for (backlog, successor) in
+            ConfiguredBacklog::pair_with_successors(removed_from_queue, added_to_queue, new_backlogs)
+        {
             successors.insert(backlog.key(), successor);
         }
     }
@@ -90,9 +92,9 @@ fn find_successors<'b, 'm>(
 }
 
 /// Describes the orphaned backlog `name` of `queue`, with the command that moves it to another link.
-fn describe_orphan(name: &str, queue: &str, agent: &Agent, new_backlogs: &[Backlog<'_>]) -> String {
+fn describe_orphan(name: &str, queue: &str, agent: &Agent, new_backlogs: &[ConfiguredBacklog<'_>]) -> String {
     let candidates = new_backlogs.iter().filter(|backlog| backlog.queue.name == queue);
-    let targets = ShardLink::targets(candidates.map(|backlog| backlog.name.as_str()));
+    let targets = ShardLinkName::spool_move_targets(candidates.map(|backlog| backlog.name.as_str()));
     let target = match targets.as_slice() {
         [only_target] => only_target,
         _ => "LINK",
@@ -106,77 +108,86 @@ fn describe_orphan(name: &str, queue: &str, agent: &Agent, new_backlogs: &[Backl
 }
 
 /// Compares the limits of one of `agent`'s backlogs with those of its successor.
-fn limits(effects: &mut Effects<'_>, agent: &Agent, old: &Backlog<'_>, new: &Backlog<'_>) {
+fn compare_backlog_limits(
+    effects: &mut NodeEffectRecorder<'_>,
+    agent: &Agent,
+    old: &ConfiguredBacklog<'_>,
+    new: &ConfiguredBacklog<'_>,
+) {
     let mut report = |effect, text: &str, bound| {
-        let limit = Limit { agent: agent.name.clone(), backlog: Some(old.name.clone()), bound };
-        effects.limit(effect, format!("`{}` {text}", new.name), limit);
+        let limit = TightenedLimit { agent: agent.name.clone(), backlog: Some(old.name.clone()), bound };
+        effects.add_with_limit(effect, format!("`{}` {text}", new.name), limit);
     };
 
-    for when_full in [WhenFull::DropOldest, WhenFull::Refuse] {
-        if let Some(bytes) = tighter(old.max_bytes(when_full), new.max_bytes(when_full)) {
-            let (effect, action) = at_limit(when_full);
-            report(effect, &format!("{action} beyond {}", write_size(bytes)), Bound::Size(bytes));
+    for when_full in [OverflowPolicy::DropOldest, OverflowPolicy::Refuse] {
+        if let Some(bytes) = tightened_limit(old.max_bytes(when_full), new.max_bytes(when_full)) {
+            let (effect, action) = overflow_effect(when_full);
+            report(effect, &format!("{action} beyond {}", format_size(bytes)), SpoolLimitBound::Size(bytes));
         }
     }
 
     let old_max_age = old.link.and_then(|link| link.max_age);
     let new_max_age = new.link.and_then(|link| link.max_age);
-    if let Some(age) = tighter(old_max_age, new_max_age) {
-        let text = format!("drops metrics queued for more than {}", write_duration(age));
-        report(Drop, &text, Bound::Age(age));
+    if let Some(age) = tightened_limit(old_max_age, new_max_age) {
+        let text = format!("drops metrics queued for more than {}", format_duration(age));
+        report(Drop, &text, SpoolLimitBound::Age(age));
     }
 
     let Some(old_hold) = old.link.and_then(|link| link.hold) else { return };
     let Some(new_hold) = new.link.and_then(|link| link.hold) else {
         // A link that inherits held metrics keeps the old link's retention time for them.
         if old.link_name() == new.link_name() {
-            report(Drop, "deletes the metrics held for replay", Bound::HeldSize(0));
+            report(Drop, "deletes the metrics held for replay", SpoolLimitBound::HeldSize(0));
         }
         return;
     };
 
     if new_hold.time < old_hold.time {
-        let text = format!("deletes held metrics after {}", write_duration(new_hold.time));
-        report(Drop, &text, Bound::HeldFor(new_hold.time));
+        let text = format!("deletes held metrics after {}", format_duration(new_hold.time));
+        report(Drop, &text, SpoolLimitBound::HoldTime(new_hold.time));
     }
-    if let Some(bytes) = tighter(old_hold.max_size_bytes, new_hold.max_size_bytes) {
-        let text = format!("deletes held metrics beyond {}", write_size(bytes));
-        report(Drop, &text, Bound::HeldSize(bytes));
+    if let Some(bytes) = tightened_limit(old_hold.max_size_bytes, new_hold.max_size_bytes) {
+        let text = format!("deletes held metrics beyond {}", format_size(bytes));
+        report(Drop, &text, SpoolLimitBound::HeldSize(bytes));
     }
 }
 
 /// Compares the limits of the whole spool.
-pub(super) fn spool_limit(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
-    let old_bytes = old.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT);
-    let new_bytes = new.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT);
+pub(super) fn compare_spool_limits(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
+    let old_bytes = old.spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES);
+    let new_bytes = new.spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES);
     let is_smaller = new_bytes < old_bytes;
     if !is_smaller && new.spool.when_full == old.spool.when_full {
         return;
     }
 
-    let (effect, action) = at_limit(new.spool.when_full);
-    let size = write_size(new_bytes);
+    let (effect, action) = overflow_effect(new.spool.when_full);
+    let size = format_size(new_bytes);
     if new.spool.max_size_bytes.is_none() {
         let limit = format!("{size}, half of the free space, or its current size");
         effects.add(effect, format!("its spool {action} beyond its default limit: {limit}"));
         return;
     }
 
-    let limit = |bound| Limit { agent: old.name.clone(), backlog: None, bound };
-    effects.limit(effect, format!("its spool {action} beyond {size}"), limit(Bound::Size(new_bytes)));
+    let limit = |bound| TightenedLimit { agent: old.name.clone(), backlog: None, bound };
+    effects.add_with_limit(
+        effect,
+        format!("its spool {action} beyond {size}"),
+        limit(SpoolLimitBound::Size(new_bytes)),
+    );
 
     let has_hold = |agent: &Agent| agent.forward.iter().any(|link| link.hold.is_some());
     if has_hold(old) && has_hold(new) && is_smaller {
         let text = format!("its spool deletes the held metrics that do not fit into {size}");
-        effects.limit(Drop, text, limit(Bound::HeldSize(new_bytes)));
+        effects.add_with_limit(Drop, text, limit(SpoolLimitBound::HeldSize(new_bytes)));
     }
 }
 
 /// The effect of reaching a size limit, and its description.
-fn at_limit(when_full: WhenFull) -> (Effect, &'static str) {
+fn overflow_effect(when_full: OverflowPolicy) -> (ChangeEffect, &'static str) {
     match when_full {
-        WhenFull::DropOldest => (Drop, "drops its oldest metrics"),
-        WhenFull::Refuse => (Refuse, "applies backpressure"),
+        OverflowPolicy::DropOldest => (Drop, "drops its oldest metrics"),
+        OverflowPolicy::Refuse => (Refuse, "applies backpressure"),
     }
 }
 
@@ -188,7 +199,7 @@ struct BacklogKey<'m> {
 }
 
 /// A backlog in the spool of an agent.
-struct Backlog<'m> {
+struct ConfiguredBacklog<'m> {
     /// Its name in the spool.
     name: String,
     /// The link that sends it. `None`: subscribers fetch it.
@@ -196,7 +207,7 @@ struct Backlog<'m> {
     queue: &'m Queue,
 }
 
-impl<'m> Backlog<'m> {
+impl<'m> ConfiguredBacklog<'m> {
     fn new(mesh: &Mesh, link: Option<&'m Link>, queue: &'m Queue) -> Self {
         let name = match link {
             Some(link) if queue.name == mesh.queue => link.name.clone(),
@@ -206,7 +217,7 @@ impl<'m> Backlog<'m> {
         Self { name, link, queue }
     }
 
-    fn all(mesh: &'m Mesh, agent: &'m Agent) -> Vec<Self> {
+    fn list_for_agent(mesh: &'m Mesh, agent: &'m Agent) -> Vec<Self> {
         let queues: HashMap<_, _> = mesh.queues.iter().map(|queue| (&queue.name, queue)).collect();
 
         let mut backlogs = Vec::new();
@@ -230,12 +241,12 @@ impl<'m> Backlog<'m> {
         BacklogKey { link: self.link_name(), queue: &self.queue.name }
     }
 
-    fn takes(&self) -> LinkFilter {
-        self.link.map(|link| link.takes.clone()).unwrap_or_default()
+    fn link_filter(&self) -> LinkFilter {
+        self.link.map(|link| link.filter.clone()).unwrap_or_default()
     }
 
     /// The size at which the `when_full` policy applies, from the link limit or the queue limit.
-    fn max_bytes(&self, when_full: WhenFull) -> Option<u64> {
+    fn max_bytes(&self, when_full: OverflowPolicy) -> Option<u64> {
         let queue_limit = if self.queue.when_full == when_full { self.queue.max_size_bytes } else { None };
         let link_limit = match self.link {
             Some(link) if link.when_full == when_full => link.max_size_bytes,
@@ -250,13 +261,13 @@ impl<'m> Backlog<'m> {
 
     /// Pairs one queue's `removed_backlogs` with the `added_backlogs` that inherit them. `added_backlogs` is a subset of
     /// `new_backlogs`.
-    fn heirs<'b>(
+    fn pair_with_successors<'b>(
         mut removed_backlogs: Vec<&'b Self>,
         mut added_backlogs: Vec<&'b Self>,
         new_backlogs: &[Self],
     ) -> Vec<(&'b Self, &'b Self)> {
         let with_link_name = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
-        let mut pairs = heirs_of_shards(
+        let mut pairs = find_shard_successors(
             removed_backlogs.iter().filter_map(with_link_name),
             added_backlogs.iter().filter_map(with_link_name),
         );
@@ -266,7 +277,7 @@ impl<'m> Backlog<'m> {
         added_backlogs.retain(|backlog| pairs.iter().all(|(_, new)| new.key() != backlog.key()));
         if let [old] = removed_backlogs[..]
             && let [new] = added_backlogs[..]
-            && new.takes_metrics_of(old, new_backlogs)
+            && new.would_receive_metrics_of(old, new_backlogs)
         {
             pairs.push((old, new));
         }
@@ -274,7 +285,7 @@ impl<'m> Backlog<'m> {
     }
 
     /// Whether this backlog, which is in `new_backlogs`, would receive the metrics of `old_backlog`.
-    fn takes_metrics_of(&self, old_backlog: &Self, new_backlogs: &[Self]) -> bool {
+    fn would_receive_metrics_of(&self, old_backlog: &Self, new_backlogs: &[Self]) -> bool {
         if self.is_shard() || old_backlog.is_shard() {
             return false;
         }
@@ -285,11 +296,11 @@ impl<'m> Backlog<'m> {
             return false;
         };
 
-        let filters: Vec<_> = queue_backlogs.into_iter().map(Self::takes).collect();
-        takes_metrics_of(&filters, index, &old_backlog.takes().stored())
+        let filters: Vec<_> = queue_backlogs.into_iter().map(Self::link_filter).collect();
+        can_inherit_backlog(&filters, index, &old_backlog.link_filter().stored_form())
     }
 
     fn is_shard(&self) -> bool {
-        self.link_name().and_then(ShardLink::parse).is_some()
+        self.link_name().and_then(ShardLinkName::parse).is_some()
     }
 }

@@ -3,25 +3,25 @@
 use std::time::Duration;
 
 /// The placeholder node name for mesh-wide effects.
-pub(super) const ALL: &str = "(all)";
+pub(super) const ALL_NODES: &str = "(all)";
 
 /// One effect of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct PlannedChange {
     /// The kind of effect.
-    pub effect: Effect,
+    pub effect: ChangeEffect,
     /// The affected node.
     pub node: String,
     /// Describes the effect and the remedy: lower case, no full stop.
-    pub text: String,
+    pub description: String,
     /// The spool limit that causes the effect, if any.
-    pub limit: Option<Limit>,
+    pub limit: Option<TightenedLimit>,
 }
 
 /// The kind of effect, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub enum Effect {
+pub enum ChangeEffect {
     /// A limit deletes metrics that were previously kept.
     #[strum(serialize = "DROP")]
     Drop,
@@ -47,56 +47,66 @@ pub enum Effect {
 
 /// A new or lower limit. Only the spool knows how many metrics exceed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Limit {
+pub struct TightenedLimit {
     /// The agent that owns the spool, by its name in the old topology.
     pub agent: String,
     /// The backlog, by its name in the old topology. `None`: the whole spool.
     pub backlog: Option<String>,
     /// The new bound.
-    pub bound: Bound,
+    pub bound: SpoolLimitBound,
 }
 
-/// The bound of a [`Limit`].
+/// The bound of a [`TightenedLimit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bound {
+pub enum SpoolLimitBound {
     /// The size of queued metrics on disk, in bytes.
     Size(u64),
     /// The age of queued metrics.
     Age(Duration),
     /// The time since held metrics were confirmed.
-    HeldFor(Duration),
+    HoldTime(Duration),
     /// The stored bytes of held metrics.
     HeldSize(u64),
 }
 
 /// The effects that were found so far.
 #[derive(Default)]
-pub(super) struct Changes(pub(super) Vec<Change>);
+pub(super) struct PlannedChanges(pub(super) Vec<PlannedChange>);
 
-impl Changes {
-    pub(super) fn of<'c>(&'c mut self, node: &'c str) -> Effects<'c> {
-        Effects { all: &mut self.0, node }
+impl PlannedChanges {
+    pub(super) fn for_node<'c>(&'c mut self, node: &'c str) -> NodeEffectRecorder<'c> {
+        NodeEffectRecorder { changes: &mut self.0, node }
     }
 }
 
-/// Adds the effects on one node to the [`Changes`].
-pub(super) struct Effects<'c> {
-    all: &'c mut Vec<Change>,
+/// Adds the effects on one node to the [`PlannedChanges`].
+pub(super) struct NodeEffectRecorder<'c> {
+    changes: &'c mut Vec<PlannedChange>,
     node: &'c str,
 }
 
-impl Effects<'_> {
-    pub(super) fn add(&mut self, effect: Effect, text: impl Into<String>) {
-        self.all.push(Change { effect, node: self.node.to_owned(), text: text.into(), limit: None });
+impl NodeEffectRecorder<'_> {
+    pub(super) fn add(&mut self, effect: ChangeEffect, text: impl Into<String>) {
+        self.changes.push(PlannedChange {
+            effect,
+            node: self.node.to_owned(),
+            description: text.into(),
+            limit: None,
+        });
     }
 
-    pub(super) fn limit(&mut self, effect: Effect, text: String, limit: Limit) {
-        self.all.push(Change { effect, node: self.node.to_owned(), text, limit: Some(limit) });
+    pub(super) fn add_with_limit(&mut self, effect: ChangeEffect, text: String, limit: TightenedLimit) {
+        self.changes.push(PlannedChange {
+            effect,
+            node: self.node.to_owned(),
+            description: text,
+            limit: Some(limit),
+        });
     }
 }
 
 /// Returns `new_limit` if it is lower than `old_limit`. `None` means unlimited.
-pub(super) fn tighter<T: Ord>(old_limit: Option<T>, new_limit: Option<T>) -> Option<T> {
+pub(super) fn tightened_limit<T: Ord>(old_limit: Option<T>, new_limit: Option<T>) -> Option<T> {
     let new_limit = new_limit?;
     match old_limit {
         Some(old_limit) if old_limit <= new_limit => None,

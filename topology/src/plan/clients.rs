@@ -4,11 +4,11 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use super::change::Effect::{Note, Refuse};
-use super::change::{Effects, tighter};
-use crate::model::{Agent, Limits, Listen, ListenKey, Mesh, Node, Protocol, User};
+use super::change::ChangeEffect::{Note, Refuse};
+use super::change::{NodeEffectRecorder, tightened_limit};
+use crate::model::{Agent, ClientLimits, ListenKey, ListenProtocol, ListenSettings, Mesh, NodeRef, User};
 
-pub(super) fn queues(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
+pub(super) fn report_removed_queues(effects: &mut NodeEffectRecorder<'_>, old: &Mesh, new: &Mesh) {
     let new_queues: HashSet<&str> = new.queues.iter().map(|queue| &*queue.name).collect();
     for queue in old.queues.iter().filter(|queue| !new_queues.contains(&*queue.name)) {
         effects.add(Refuse, format!("agents reject STOMP clients that still send to {}", queue.name));
@@ -16,8 +16,8 @@ pub(super) fn queues(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
 }
 
 /// Compares the users of an agent, and the limits on its clients.
-pub(super) fn compare(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
-    users(effects, &old.users, &new.users);
+pub(super) fn compare_client_access(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
+    compare_users(effects, &old.users, &new.users);
 
     if old.serve && !new.serve {
         effects.add(Refuse, "rejects subscribers");
@@ -26,14 +26,14 @@ pub(super) fn compare(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
     compare_client_limits(effects, old.limits, new.limits);
 }
 
-fn compare_client_limits(effects: &mut Effects<'_>, old: Limits, new: Limits) {
+fn compare_client_limits(effects: &mut NodeEffectRecorder<'_>, old: ClientLimits, new: ClientLimits) {
     if new.connections < old.connections {
         effects.add(Refuse, format!("accepts at most {} connections per listener", new.connections));
     }
 
     // Without an explicit limit, a remote client gets a quarter of the connections.
     let default_limit = new.connections / 4;
-    if let Some(limit) = tighter(old.connections_per_client, new.connections_per_client) {
+    if let Some(limit) = tightened_limit(old.connections_per_client, new.connections_per_client) {
         effects.add(Refuse, format!("accepts at most {limit} connections per client"));
     } else if new.connections_per_client.is_none()
         && old.connections_per_client.is_some_and(|old_limit| old_limit > default_limit)
@@ -41,22 +41,22 @@ fn compare_client_limits(effects: &mut Effects<'_>, old: Limits, new: Limits) {
         effects.add(Refuse, format!("accepts at most {default_limit} connections per remote client"));
     }
 
-    if let Some(limit) = tighter(old.lines_per_second, new.lines_per_second) {
+    if let Some(limit) = tightened_limit(old.lines_per_second, new.lines_per_second) {
         effects.add(Refuse, format!("throttles clients that send more than {limit} lines per second"));
     }
-    if let Some(limit) = tighter(old.series_per_client, new.series_per_client) {
+    if let Some(limit) = tightened_limit(old.series_per_client, new.series_per_client) {
         effects.add(Refuse, format!("rejects new series from clients that have {limit} series"));
     }
 }
 
-pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>) {
+pub(super) fn compare_listeners(effects: &mut NodeEffectRecorder<'_>, old: NodeRef<'_>, new: NodeRef<'_>) {
     for &(key, address) in &old.listen.ports {
-        if !is_covered(key, address, new.listen) {
+        if !is_covered_by_listener(key, address, new.listen) {
             effects.add(Refuse, format!("clients of `{key}` at {address} must use a different address"));
         }
     }
 
-    if new.listen.lacks_udp && old.listen.ports.iter().any(|&(key, _)| old.listen.has_udp(key)) {
+    if new.listen.is_udp_disabled && old.listen.ports.iter().any(|&(key, _)| old.listen.has_udp(key)) {
         effects.add(Refuse, "no longer accepts UDP");
     }
 
@@ -68,7 +68,7 @@ pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>)
 
     for &(key, address) in &new.listen.ports {
         let is_public = !address.ip().to_canonical().is_loopback();
-        if is_public && !is_covered(key, address, old.listen) {
+        if is_public && !is_covered_by_listener(key, address, old.listen) {
             let text = format!("other hosts can reach `{key}` at {address} if the firewall allows it");
             effects.add(Note, text);
         }
@@ -88,17 +88,20 @@ pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>)
 }
 
 /// Whether one of `listeners` accepts the connections that a listener for `key` at `address` would.
-fn is_covered(key: ListenKey, address: SocketAddr, listeners: &Listen) -> bool {
-    listeners.at(key).any(|listener| {
+fn is_covered_by_listener(key: ListenKey, address: SocketAddr, listeners: &ListenSettings) -> bool {
+    listeners.addresses_for_key(key).any(|listener| {
         // The IPv6 wildcard also covers IPv4.
         let is_wildcard_match = listener.ip().is_unspecified() && (listener.is_ipv6() || address.is_ipv4());
         listener.port() == address.port() && (is_wildcard_match || listener.ip() == address.ip())
     })
 }
 
-fn users(effects: &mut Effects<'_>, old: &[User], new: &[User]) {
+fn compare_users(effects: &mut NodeEffectRecorder<'_>, old: &[User], new: &[User]) {
     if old.is_empty() && !new.is_empty() {
-        effects.add(Refuse, format!("rejects {} clients without a login", Protocol::with_logins()));
+        effects.add(
+            Refuse,
+            format!("rejects {} clients without a login", ListenProtocol::list_login_protocols()),
+        );
         return;
     }
     if new.is_empty() && !old.is_empty() {
@@ -108,12 +111,12 @@ fn users(effects: &mut Effects<'_>, old: &[User], new: &[User]) {
 
     let new_users: HashMap<_, _> = new.iter().map(|user| (&user.login, user)).collect();
     for user in old {
-        losses(effects, user, new_users.get(&user.login).copied());
+        report_lost_access(effects, user, new_users.get(&user.login).copied());
     }
 }
 
 /// Reports the access that a user loses.
-fn losses(effects: &mut Effects<'_>, old: &User, new: Option<&User>) {
+fn report_lost_access(effects: &mut NodeEffectRecorder<'_>, old: &User, new: Option<&User>) {
     let mut report = |loss: &str| effects.add(Refuse, format!("the user `{}` {loss}", old.login));
     let Some(new) = new else {
         report("is removed");

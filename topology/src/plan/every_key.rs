@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::plan;
-use crate::check::{KEYS, Shape};
+use super::plan_changes;
+use crate::check::{TOP_LEVEL_KEYS, ValueShape};
 use crate::{Mesh, Topology, yaml};
 
-const BASE: &str = "mesh: m
+const BASE_TOPOLOGY: &str = "mesh: m
 queues: { /queue/b: { max_size: 1GiB }, /queue/c: {} }
 brokers:
   mq:
@@ -236,7 +236,7 @@ struct KeyChange {
 }
 
 /// Each row of [`CHANGES`], once for each key in its braces.
-fn rows() -> Vec<KeyChange> {
+fn key_changes() -> Vec<KeyChange> {
     let mut rows = Vec::new();
     for row in CHANGES.trim().lines() {
         let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else { panic!("{row}") };
@@ -248,13 +248,13 @@ fn rows() -> Vec<KeyChange> {
     rows
 }
 
-/// [`BASE`], with its keys in the order in which [`changed`] writes them.
-fn base() -> Mesh {
-    Topology::parse(&changed("mesh", "m")).unwrap_or_else(|errors| panic!("{errors}"))
+/// [`BASE_TOPOLOGY`], with its keys in the order in which [`topology_with_change`] writes them.
+fn base_mesh() -> Mesh {
+    Topology::parse(&topology_with_change("mesh", "m")).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-fn changed(path: &str, value: &str) -> String {
-    let mut root = yaml::to_json(BASE);
+fn topology_with_change(path: &str, value: &str) -> String {
+    let mut root = yaml::to_json(BASE_TOPOLOGY);
     let (parent_path, key) = path.rsplit_once('.').unwrap_or(("", path));
     let parent = parent_path.split_terminator('.').fold(&mut root, child_mut);
 
@@ -276,11 +276,11 @@ fn child_mut<'v>(parent: &'v mut Value, key: &str) -> &'v mut Value {
 
 #[test]
 fn the_plan_reports_the_effect_of_each_key() {
-    let old = base();
+    let old = base_mesh();
     let mut failures = Vec::new();
 
-    for KeyChange { path, value, expected } in rows() {
-        let new = match Topology::parse(&changed(&path, value)) {
+    for KeyChange { path, value, expected } in key_changes() {
+        let new = match Topology::parse(&topology_with_change(&path, value)) {
             Ok(new) => new,
             Err(errors) => {
                 failures.push(format!("{path}: {errors}"));
@@ -288,14 +288,14 @@ fn the_plan_reports_the_effect_of_each_key() {
             }
         };
 
-        let lines: Vec<_> = plan(&old, &new)
+        let lines: Vec<_> = plan_changes(&old, &new)
             .iter()
-            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.text))
+            .map(|change| format!("{:?} {}: {}", change.effect, change.node, change.description))
             .collect();
 
         let is_correct = match expected {
             "nothing" => old == new && lines.is_empty(),
-            _ => lines.iter().any(|line| line.starts_with(expected)) && !plan(&new, &old).is_empty(),
+            _ => lines.iter().any(|line| line.starts_with(expected)) && !plan_changes(&new, &old).is_empty(),
         };
         if !is_correct {
             failures.push(format!("{path}: no `{expected}` in {lines:?}"));
@@ -307,18 +307,21 @@ fn the_plan_reports_the_effect_of_each_key() {
 
 #[test]
 fn looser_limits_drop_nothing() {
-    let loose_mesh = base();
+    let loose_mesh = base_mesh();
     let is_limit = |row: &KeyChange| row.expected.starts_with("Drop") && !row.expected.contains("rule");
 
-    for KeyChange { path, value, .. } in rows().into_iter().filter(is_limit) {
-        let strict_mesh = Topology::parse(&changed(&path, value)).unwrap();
-        let changes = plan(&strict_mesh, &loose_mesh);
-        assert!(changes.iter().all(|change| change.effect != super::Effect::Drop), "{path}: {changes:?}");
+    for KeyChange { path, value, .. } in key_changes().into_iter().filter(is_limit) {
+        let strict_mesh = Topology::parse(&topology_with_change(&path, value)).unwrap();
+        let changes = plan_changes(&strict_mesh, &loose_mesh);
+        assert!(
+            changes.iter().all(|change| change.effect != super::ChangeEffect::Drop),
+            "{path}: {changes:?}"
+        );
     }
 }
 
 /// Collects the paths of all leaf keys below `shape`. `*` stands for a name.
-fn leaves(shape: Shape, path: &str, leaf_paths: &mut BTreeSet<String>) {
+fn collect_leaf_paths(shape: ValueShape, path: &str, leaf_paths: &mut BTreeSet<String>) {
     // All rule lists use the same keys as agent rules.
     let is_rule_list = path.ends_with(".rules.") || path.ends_with(".hash_as.");
     if is_rule_list && path != "agents.*.rules." {
@@ -327,16 +330,18 @@ fn leaves(shape: Shape, path: &str, leaf_paths: &mut BTreeSet<String>) {
     }
 
     match shape {
-        Shape::Map(keys) => {
+        ValueShape::Map(keys) => {
             for key in keys {
-                leaves(key.shape, &format!("{path}{}.", key.name), leaf_paths);
+                collect_leaf_paths(key.shape, &format!("{path}{}.", key.name), leaf_paths);
             }
         }
-        Shape::Names(&map @ Shape::Map(_)) => leaves(map, &format!("{path}*."), leaf_paths),
-        Shape::List(&item) => leaves(item, path, leaf_paths),
-        Shape::AnyOf(shapes) => {
+        ValueShape::NameMap(&map @ ValueShape::Map(_)) => {
+            collect_leaf_paths(map, &format!("{path}*."), leaf_paths)
+        }
+        ValueShape::List(&item) => collect_leaf_paths(item, path, leaf_paths),
+        ValueShape::AnyOf(shapes) => {
             for &shape in shapes {
-                leaves(shape, path, leaf_paths);
+                collect_leaf_paths(shape, path, leaf_paths);
             }
         }
         _ => {
@@ -353,9 +358,9 @@ fn is_row_for_key(row: &KeyChange, leaf_path: &str) -> bool {
 
 #[test]
 fn each_key_has_a_row() {
-    let rows = rows();
+    let rows = key_changes();
     let mut untested_keys = BTreeSet::new();
-    leaves(Shape::Map(KEYS), "", &mut untested_keys);
+    collect_leaf_paths(ValueShape::Map(TOP_LEVEL_KEYS), "", &mut untested_keys);
 
     untested_keys.retain(|key| !rows.iter().any(|row| is_row_for_key(row, key)));
 

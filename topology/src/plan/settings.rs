@@ -5,16 +5,17 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::change::Effect::{Drop, Note};
-use super::change::{Changes, Effects, tighter};
+use super::change::ChangeEffect::{Drop, Note};
+use super::change::{NodeEffectRecorder, PlannedChanges, tightened_limit};
 use crate::model::{
-    Acks, Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Link, Mesh, Pacing, PollTarget, Ring,
-    Rule, Ruling, ShardLink, Spread, StompUpstream, Upstream, try_rules,
+    Agent, BrokerAckMode, Consumer, Database, GraphiteConfirmMode, HashRing, Link, LinkEncoding, LinkPacing,
+    LoadBalancing, Mesh, PollTarget, Rule, RuleAction, RuleOutcome, ShardLinkName, StompUpstream, Upstream,
+    apply_rules_uncompiled,
 };
 
-const IN_CLEAR: &str = "no longer encrypts its connection";
+const TLS_REMOVED_NOTE: &str = "no longer encrypts its connection";
 
-pub(super) fn agent(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
+pub(super) fn compare_agent_settings(effects: &mut NodeEffectRecorder<'_>, old: &Agent, new: &Agent) {
     if old.otlp.names != new.otlp.names || old.otlp.promoted != new.otlp.promoted {
         effects.add(Note, "writes its OTLP metrics to different series");
     }
@@ -30,57 +31,57 @@ pub(super) fn agent(effects: &mut Effects<'_>, old: &Agent, new: &Agent) {
     for new_collect in &new.collect {
         if let Some(old_collect) = old_collects.get(&new_collect.name) {
             let prefix = format!("`{}` ", new_collect.name);
-            pacing(effects, &prefix, old_collect.pacing, new_collect.pacing);
-            encryption(effects, &prefix, &old_collect.upstream, &new_collect.upstream);
+            compare_pacing(effects, &prefix, old_collect.pacing, new_collect.pacing);
+            compare_encryption(effects, &prefix, &old_collect.upstream, &new_collect.upstream);
         }
     }
 
-    polls(effects, old, new);
-    rules(effects, "", &old.rules, &new.rules);
+    compare_polls(effects, old, new);
+    compare_rules(effects, "", &old.rules, &new.rules);
 
-    let is_preserved = |old_ring| rings(new).any(|new_ring| new_ring.places_names_as(old_ring));
-    if !rings(old).all(is_preserved) {
+    let is_preserved = |old_ring| hash_rings(new).any(|new_ring| new_ring.has_same_placement(old_ring));
+    if !hash_rings(old).all(is_preserved) {
         let text = "changes its ring, so metrics move to other shards; let its backlog drain first, and move their \
                     files";
         effects.add(Note, text);
     }
 }
 
-fn compare_link(effects: &mut Effects<'_>, old: &Link, new: &Link) {
+fn compare_link(effects: &mut NodeEffectRecorder<'_>, old: &Link, new: &Link) {
     // The links of a ring share their rules, so report them only for the first shard.
     if new.ring.as_ref().is_none_or(|position| position.shard == 0) {
-        let name = ShardLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
-        rules(effects, &format!("`{name}` "), &old.takes.rules, &new.takes.rules);
+        let name = ShardLinkName::ring_backlog_name(&new.name).unwrap_or_else(|| new.name.clone());
+        compare_rules(effects, &format!("`{name}` "), &old.filter.rules, &new.filter.rules);
     }
 
     let prefix = format!("`{}` ", new.name);
-    pacing(effects, &prefix, old.pacing, new.pacing);
+    compare_pacing(effects, &prefix, old.pacing, new.pacing);
 
     match (&old.upstream, &new.upstream) {
         (Upstream::Database(old_database), Upstream::Database(new_database)) => {
-            database(effects, &prefix, old_database, new_database);
+            compare_databases(effects, &prefix, old_database, new_database);
         }
         (Upstream::Stomp(old_stomp), Upstream::Stomp(new_stomp)) => {
-            let was_readable = old.encoding == Encoding::Plain || old_stomp.is_agent;
-            let is_readable = new.encoding == Encoding::Plain || new_stomp.is_agent;
+            let was_readable = old.encoding == LinkEncoding::Plain || old_stomp.is_agent;
+            let is_readable = new.encoding == LinkEncoding::Plain || new_stomp.is_agent;
             if was_readable && !is_readable {
                 add_note(effects, &prefix, "sends zstd, which only Packetboat consumers can read");
             }
-            encryption(effects, &prefix, old_stomp, new_stomp);
+            compare_encryption(effects, &prefix, old_stomp, new_stomp);
         }
         _ => {}
     }
 }
 
 /// Notes the brokers whose acknowledgement mode changes.
-pub(super) fn acks(changes: &mut Changes, old: &Mesh, new: &Mesh) {
+pub(super) fn compare_ack_modes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh) {
     for new_broker in &new.brokers {
         let Some(old_broker) = old.brokers.iter().find(|broker| broker.name == new_broker.name) else {
             continue;
         };
 
-        let was_end_to_end = old_broker.acks == Some(Acks::EndToEnd);
-        let is_end_to_end = new_broker.acks == Some(Acks::EndToEnd);
+        let was_end_to_end = old_broker.acks == Some(BrokerAckMode::EndToEnd);
+        let is_end_to_end = new_broker.acks == Some(BrokerAckMode::EndToEnd);
         if was_end_to_end == is_end_to_end {
             continue;
         }
@@ -90,11 +91,11 @@ pub(super) fn acks(changes: &mut Changes, old: &Mesh, new: &Mesh) {
         } else {
             "agents no longer resend the metrics that it loses"
         };
-        changes.of(&new_broker.name).add(Note, note);
+        changes.for_node(&new_broker.name).add(Note, note);
     }
 }
 
-fn rings(agent: &Agent) -> impl Iterator<Item = &Ring> {
+fn hash_rings(agent: &Agent) -> impl Iterator<Item = &HashRing> {
     agent
         .forward
         .iter()
@@ -103,26 +104,30 @@ fn rings(agent: &Agent) -> impl Iterator<Item = &Ring> {
         .map(|position| &*position.ring)
 }
 
-pub(super) fn consumer(effects: &mut Effects<'_>, old: &Consumer, new: &Consumer) {
-    pacing(effects, "", old.pacing, new.pacing);
-    database(effects, "", &old.database, &new.database);
-    encryption(effects, "", &old.broker, &new.broker);
-    rules(effects, "", &old.rules, &new.rules);
+pub(super) fn compare_consumer_settings(
+    effects: &mut NodeEffectRecorder<'_>,
+    old: &Consumer,
+    new: &Consumer,
+) {
+    compare_pacing(effects, "", old.pacing, new.pacing);
+    compare_databases(effects, "", &old.database, &new.database);
+    compare_encryption(effects, "", &old.broker, &new.broker);
+    compare_rules(effects, "", &old.rules, &new.rules);
 }
 
 /// Compares the rules of a node or a link.
-fn rules(effects: &mut Effects<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
+fn compare_rules(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
     let old_texts: HashSet<_> = old.iter().map(Rule::to_string).collect();
     let new_texts: HashSet<_> = new.iter().map(Rule::to_string).collect();
 
     // For example, removing a `keep` exposes its metrics to a later `drop`.
     let is_newly_dropped = |rule: &Rule| {
-        let name = rule.pattern.sample();
+        let name = rule.pattern.example_name();
         !is_dropped_by(old, &name) && is_dropped_by(new, &name)
     };
 
     for rule in new.iter().filter(|rule| !old_texts.contains(&rule.to_string())) {
-        let effect = if rule.action == Action::Drop || is_newly_dropped(rule) { Drop } else { Note };
+        let effect = if rule.action == RuleAction::Drop || is_newly_dropped(rule) { Drop } else { Note };
         effects.add(effect, format!("{prefix}has the new rule `{rule}`"));
     }
 
@@ -138,11 +143,11 @@ fn rules(effects: &mut Effects<'_>, prefix: &str, old: &[Rule], new: &[Rule]) {
 }
 
 fn is_dropped_by(rules: &[Rule], name: &str) -> bool {
-    let (outcome, _) = try_rules(rules, name.as_bytes());
-    outcome == Ruling::Dropped
+    let (outcome, _) = apply_rules_uncompiled(rules, name.as_bytes());
+    outcome == RuleOutcome::Dropped
 }
 
-fn polls(effects: &mut Effects<'_>, old_agent: &Agent, new_agent: &Agent) {
+fn compare_polls(effects: &mut NodeEffectRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
     let new_polls: HashMap<_, _> =
         new_agent.poll.iter().map(|poll| (poll.target.to_string(), poll)).collect();
 
@@ -156,7 +161,7 @@ fn polls(effects: &mut Effects<'_>, old_agent: &Agent, new_agent: &Agent) {
             }
             Some(_) => continue,
         };
-        effects.add(Note, format!("the metrics of the {} {} {note}", old.target.kind(), old.target));
+        effects.add(Note, format!("the metrics of the {} {} {note}", old.target.kind_name(), old.target));
     }
 }
 
@@ -169,12 +174,12 @@ fn has_same_series(old: &PollTarget, new: &PollTarget) -> bool {
     }
 }
 
-fn add_note(effects: &mut Effects<'_>, prefix: &str, note: &str) {
+fn add_note(effects: &mut NodeEffectRecorder<'_>, prefix: &str, note: &str) {
     effects.add(Note, format!("{prefix}{note}"));
 }
 
-fn pacing(effects: &mut Effects<'_>, prefix: &str, old: Pacing, new: Pacing) {
-    if let Some(rate) = tighter(old.max_rate, new.max_rate) {
+fn compare_pacing(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: LinkPacing, new: LinkPacing) {
+    if let Some(rate) = tightened_limit(old.max_rate, new.max_rate) {
         let note = format!("transfers at most {rate} metrics per second; any excess builds a backlog");
         add_note(effects, prefix, &note);
     }
@@ -183,21 +188,27 @@ fn pacing(effects: &mut Effects<'_>, prefix: &str, old: Pacing, new: Pacing) {
     }
 }
 
-fn encryption(effects: &mut Effects<'_>, prefix: &str, old: &StompUpstream, new: &StompUpstream) {
+fn compare_encryption(
+    effects: &mut NodeEffectRecorder<'_>,
+    prefix: &str,
+    old: &StompUpstream,
+    new: &StompUpstream,
+) {
     if old.tls.is_some() && new.tls.is_none() {
-        add_note(effects, prefix, IN_CLEAR);
+        add_note(effects, prefix, TLS_REMOVED_NOTE);
     }
 }
 
-fn database(effects: &mut Effects<'_>, prefix: &str, old: &Database, new: &Database) {
+fn compare_databases(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &Database, new: &Database) {
     match (old, new) {
         (Database::Graphite(old), Database::Graphite(new)) => {
-            if old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel {
+            if old.confirm != new.confirm && new.confirm == GraphiteConfirmMode::Kernel {
                 let note = "uses a weaker acknowledgement; unread metrics are lost if Graphite crashes";
                 add_note(effects, prefix, note);
             }
 
-            let is_spread_by_name = old.spread == Spread::ByName || new.spread == Spread::ByName;
+            let is_spread_by_name =
+                old.spread == LoadBalancing::ByName || new.spread == LoadBalancing::ByName;
             if is_spread_by_name && (old.spread != new.spread || old.endpoints != new.endpoints) {
                 add_note(effects, prefix, "sends some metrics to a different Graphite server");
             }
@@ -210,7 +221,7 @@ fn database(effects: &mut Effects<'_>, prefix: &str, old: &Database, new: &Datab
                 add_note(effects, prefix, "changes its `headers`, which may select a different tenant");
             }
             if old.url.is_tls && !new.url.is_tls {
-                add_note(effects, prefix, IN_CLEAR);
+                add_note(effects, prefix, TLS_REMOVED_NOTE);
             }
         }
         _ => {}

@@ -1,9 +1,9 @@
 //! Reduces an address to its scheme, host, port and well-known path segments.
 
-use super::{HIDDEN, is_in};
+use super::{HIDDEN, contains_word};
 
 /// Other path segments are hidden, because some services take a token in the path.
-const SEGMENTS: &str =
+const PUBLIC_PATH_SEGMENTS: &str =
     "api v1 v2 write push receive insert prom prometheus metrics probe federate mesh status.json";
 
 pub(super) struct RedactedAddress<'a> {
@@ -13,7 +13,7 @@ pub(super) struct RedactedAddress<'a> {
 }
 
 /// Redacts an address with or without a scheme.
-pub(super) fn redact(address: &str) -> RedactedAddress<'_> {
+pub(super) fn redact_address(address: &str) -> RedactedAddress<'_> {
     let (scheme, after_scheme) = split_scheme(address);
     let query_start = after_scheme.find(['?', '#']).unwrap_or(after_scheme.len());
     let (mut location, query) = after_scheme.split_at(query_start);
@@ -36,7 +36,7 @@ pub(super) fn redact(address: &str) -> RedactedAddress<'_> {
     text.push_str(host);
     for segment in segments {
         text.push('/');
-        if segment.is_empty() || is_in(SEGMENTS, segment) {
+        if segment.is_empty() || contains_word(PUBLIC_PATH_SEGMENTS, segment) {
             text.push_str(segment);
         } else {
             text.push_str(HIDDEN);
@@ -63,7 +63,7 @@ fn split_scheme(address: &str) -> (&str, &str) {
 }
 
 /// Redacts each address in a text. A node percent-encodes `"` and backticks in its URLs, so they end an address.
-pub(super) fn redact_all(text: &str) -> String {
+pub(super) fn redact_addresses(text: &str) -> String {
     let ends_word = |character: char| character.is_whitespace() || ['"', '`'].contains(&character);
 
     let mut output = String::new();
@@ -71,7 +71,7 @@ pub(super) fn redact_all(text: &str) -> String {
         let word = chunk.trim_end_matches(ends_word).trim_end_matches([',', ';', ':', '.']);
         if is_address(word) {
             let punctuation = &chunk[word.len()..];
-            output.push_str(&redact(word).text);
+            output.push_str(&redact_address(word).text);
             output.push_str(punctuation);
         } else {
             output.push_str(chunk);
@@ -104,9 +104,9 @@ mod tests {
             ("w/probe?token=a&target=https://shop/@b", "w/probe?(hidden)"),
             ("`[::1]:9100/a/metrics`", "`[::1]:9100/(hidden)/metrics`"),
         ] {
-            assert_eq!(redact_all(text), expected);
+            assert_eq!(redact_addresses(text), expected);
         }
         let public = "packetboat@edge g:a:2003:/queue/x /etc/ca.pem (?i);dc=eu https://db/api/v1/write: up?";
-        assert_eq!(redact_all(public), public);
+        assert_eq!(redact_addresses(public), public);
     }
 }

@@ -6,16 +6,16 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::untrusted::{DELIMITER, ESCAPED_DELIMITER};
-use super::{HIDDEN, address, file, is_in};
-use crate::model::write_word;
+use super::{HIDDEN, address, contains_word, file};
+use crate::model::write_name_segment;
 
 /// The status keys, metric labels and log fields that hold a keyword, a configured name, a path or an address.
-const NAMES: &str = "action address addresses after_restart blocked_at blocked_link broker client database direction \
+const NAME_FIELDS: &str = "action address addresses after_restart blocked_at blocked_link broker client database direction \
     ends_at file fingerprint full_queues input kind le link mesh move_targets name node origin queue revision rule \
     severity silent_readers site spool_dir state subject target tense to top_client topology trouble version \
     waits_for login duplicate_agents paced_links agent backlog counter evidence instances server setting stale_instances";
 /// The fields that hold free text or metric names.
-const MESSAGES: &str = "error example growing hint last_error prefix prefixes reason remedy text";
+const MESSAGE_FIELDS: &str = "error example growing hint last_error prefix prefixes reason remedy text";
 /// The additional fields of the log, including those that systemd writes.
 const LOG_FIELDS: &str = "age aside attempts backlog backoff batch batches batches_to_send_again block changed closed \
     code connection connections copy dir end endpoint epoch evidence failures files fin first from held \
@@ -40,9 +40,9 @@ const RELEASED_PHRASES: [(&str, usize); 9] = [
 /// A topology error can quote any part of the file, so it is hidden from its location, `FILE:LINE: KEY`, onwards.
 const TOPOLOGY_LOCATIONS: [&str; 5] = [".yaml:", ".yml:", ": agents.", ": brokers.", ": consumers."];
 /// Shorter values, such as `true`, also occur in unrelated text.
-const SECRET_BYTES_MIN: usize = 6;
+const MIN_SECRET_BYTES: usize = 6;
 /// A secret is recognized by a prefix of this length, because a message may truncate it.
-const PREFIX_BYTES: usize = 12;
+const SECRET_PREFIX_BYTES: usize = 12;
 
 /// Redacts a node's output. The node may run an older topology than the file, so secrets are collected from both.
 ///
@@ -51,7 +51,7 @@ const PREFIX_BYTES: usize = 12;
 pub struct Redactor {
     secrets: BTreeSet<String>,
     /// Each topology error starts with one of these paths, including its colon.
-    files: Vec<String>,
+    topology_path_prefixes: Vec<String>,
     released_phrases: &'static [(&'static str, usize)],
 }
 
@@ -59,131 +59,133 @@ impl Redactor {
     /// Creates a redactor for the node at `url`, which may run a released version.
     pub fn new(topology: &Path, url: &str) -> Self {
         let mut redactor = Self {
-            files: vec![format!("{}:", topology.display())],
+            topology_path_prefixes: vec![format!("{}:", topology.display())],
             released_phrases: &RELEASED_PHRASES,
             ..Self::default()
         };
-        redactor.learn_address(url);
+        redactor.collect_address_secrets(url);
         redactor
     }
 
     /// Collects the secrets in a topology, which may be invalid.
-    pub fn learn_topology(&mut self, text: &str) {
-        for secret in file::secrets(text) {
-            self.learn(&secret);
+    pub fn collect_topology_secrets(&mut self, text: &str) {
+        for secret in file::collect_secrets(text) {
+            self.add_secret(&secret);
         }
     }
 
     /// Collects the path of the topology that the node runs, and the secrets of targets that it polled before a reload.
-    pub fn learn_status(&mut self, status: &Value) {
+    pub fn collect_status_secrets(&mut self, status: &Value) {
         if let Some(file) = status["topology"]["file"].as_str() {
-            self.files.push(format!("{file}:"));
+            self.topology_path_prefixes.push(format!("{file}:"));
         }
 
         for (list, key) in [(&status["producers"], "client"), (&status["series"]["clients"], "name")] {
             let Some(clients) = list.as_array() else { continue };
             for address in clients.iter().filter_map(|client| client[key].as_str()) {
-                self.learn_address(address);
+                self.collect_address_secrets(address);
             }
         }
     }
 
     /// Collects the secrets in the addresses that the node polls.
-    pub fn learn_metrics(&mut self, text: &str) {
-        for sample in text.lines().filter_map(Sample::parse) {
+    pub fn collect_metrics_secrets(&mut self, text: &str) {
+        for sample in text.lines().filter_map(ExpositionLine::parse) {
             for (label, value) in sample.labels {
                 if label == "target" {
-                    self.learn_address(value);
+                    self.collect_address_secrets(value);
                 }
             }
         }
     }
 
-    fn learn_address(&mut self, address: &str) {
-        for secret in address::redact(address).secrets {
-            self.learn(secret);
+    fn collect_address_secrets(&mut self, address: &str) {
+        for secret in address::redact_address(address).secrets {
+            self.add_secret(secret);
         }
     }
 
-    fn learn(&mut self, secret: &str) {
-        if secret.len() >= SECRET_BYTES_MIN {
+    fn add_secret(&mut self, secret: &str) {
+        if secret.len() >= MIN_SECRET_BYTES {
             // The `{instance}` of a name template puts an address into metric names in this form.
             let mut word = String::new();
-            write_word(secret, &mut word);
+            write_name_segment(secret, &mut word);
             self.secrets.extend([secret.to_owned(), word]);
         }
     }
 
     /// Redacts `/status.json`.
-    pub fn status(&self, mut status: Value) -> Value {
-        self.json("", &mut status);
+    pub fn redact_status(&self, mut status: Value) -> Value {
+        self.redact_json("", &mut status);
         status
     }
 
-    fn json(&self, field: &str, json: &mut Value) {
+    fn redact_json(&self, field: &str, json: &mut Value) {
         match json {
-            Value::String(text) => *text = self.field(field, text),
+            Value::String(text) => *text = self.redact_field(field, text),
             Value::Array(items) => {
                 for item in items {
-                    self.json(field, item);
+                    self.redact_json(field, item);
                 }
             }
             Value::Object(entries) => {
                 for (key, value) in entries {
                     // The keys of `silent_readers` are names, and the `name` of a prefix is part of a metric name.
                     let inherits = field == "silent_readers" || (field == "prefixes" && key == "name");
-                    self.json(if inherits { field } else { key }, value);
+                    self.redact_json(if inherits { field } else { key }, value);
                 }
             }
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
 
-    fn field(&self, field: &str, text: &str) -> String {
-        if is_in(NAMES, field) {
-            address::redact_all(text)
-        } else if is_in(MESSAGES, field) {
-            self.message(text)
+    fn redact_field(&self, field: &str, text: &str) -> String {
+        if contains_word(NAME_FIELDS, field) {
+            address::redact_addresses(text)
+        } else if contains_word(MESSAGE_FIELDS, field) {
+            self.redact_message(text)
         } else {
             HIDDEN.to_owned()
         }
     }
 
     /// Redacts `/metrics`, and omits every line that is not a sample.
-    pub fn metrics(&self, text: &str) -> String {
-        text.lines().filter_map(Sample::parse).map(|sample| self.redact_sample(&sample)).collect()
+    pub fn redact_metrics(&self, text: &str) -> String {
+        text.lines().filter_map(ExpositionLine::parse).map(|sample| self.redact_sample(&sample)).collect()
     }
 
-    fn redact_sample(&self, sample: &Sample<'_>) -> String {
-        let Sample { name, labels, value } = sample;
+    fn redact_sample(&self, sample: &ExpositionLine<'_>) -> String {
+        let ExpositionLine { name, labels, value } = sample;
         if labels.is_empty() {
             return format!("{name} {value}\n");
         }
 
-        let labels: Vec<String> =
-            labels.iter().map(|(label, text)| format!("{label}=\"{}\"", self.field(label, text))).collect();
+        let labels: Vec<String> = labels
+            .iter()
+            .map(|(label, text)| format!("{label}=\"{}\"", self.redact_field(label, text)))
+            .collect();
         format!("{name}{{{}}} {value}\n", labels.join(","))
     }
 
     /// Redacts a log line. It ends at the first unlisted field, because an unquoted value has no definite end.
-    pub fn log_line(&self, line: &str) -> String {
+    pub fn redact_log_line(&self, line: &str) -> String {
         let cutoffs = [find_unlisted_value(line), find_untrusted_text(line)];
-        self.text(line, cutoffs.into_iter().flatten().min())
+        self.redact_text(line, cutoffs.into_iter().flatten().min())
     }
 
     /// Redacts free text, such as an error message.
-    pub fn message(&self, text: &str) -> String {
-        self.text(text, text.find(DELIMITER))
+    pub fn redact_message(&self, text: &str) -> String {
+        self.redact_text(text, text.find(DELIMITER))
     }
 
     /// Hides everything from `cutoff` or from the first marker of untrusted text, and the secrets before that.
-    fn text(&self, text: &str, cutoff: Option<usize>) -> String {
+    fn redact_text(&self, text: &str, cutoff: Option<usize>) -> String {
         let mut cutoffs = self.find_marker_ends(text);
         cutoffs.extend(cutoff);
         let first_cutoff = cutoffs.into_iter().min();
 
-        let trusted_text = truncated(text, first_cutoff.unwrap_or(text.len()));
-        let mut output = self.without_secrets(&address::redact_all(trusted_text));
+        let trusted_text = truncate_at_char_boundary(text, first_cutoff.unwrap_or(text.len()));
+        let mut output = self.hide_secrets(&address::redact_addresses(trusted_text));
         if first_cutoff.is_some() {
             output.push_str(HIDDEN);
         }
@@ -195,7 +197,7 @@ impl Redactor {
         let mut ends = Vec::new();
         ends.extend(find_end(text, ESCAPED_DELIMITER));
 
-        ends.extend(self.files.iter().filter_map(|file| find_end(text, file)));
+        ends.extend(self.topology_path_prefixes.iter().filter_map(|file| find_end(text, file)));
         ends.extend(TOPOLOGY_LOCATIONS.iter().filter_map(|location| find_end(text, location)));
         ends.extend(find_file_location_end(text));
 
@@ -207,10 +209,10 @@ impl Redactor {
         ends
     }
 
-    fn without_secrets(&self, text: &str) -> String {
+    fn hide_secrets(&self, text: &str) -> String {
         let mut is_secret = vec![false; text.len()];
         for secret in &self.secrets {
-            for (start, _) in text.match_indices(truncated(secret, PREFIX_BYTES)) {
+            for (start, _) in text.match_indices(truncate_at_char_boundary(secret, SECRET_PREFIX_BYTES)) {
                 let length = text[start..].bytes().zip(secret.bytes()).take_while(|(a, b)| a == b).count();
                 is_secret[start..start + length].fill(true);
             }
@@ -232,7 +234,8 @@ impl Redactor {
 fn find_unlisted_value(line: &str) -> Option<usize> {
     for (offset, _) in line.match_indices('=') {
         let field = line[..offset].rsplit([' ', '{']).next().unwrap_or_default();
-        let is_listed = [NAMES, MESSAGES, LOG_FIELDS].iter().any(|list| is_in(list, field));
+        let is_listed =
+            [NAME_FIELDS, MESSAGE_FIELDS, LOG_FIELDS].iter().any(|list| contains_word(list, field));
         if is_identifier(field) && !is_listed {
             return Some(offset + 1);
         }
@@ -276,7 +279,7 @@ fn find_unescaped_quote(text: &str) -> Option<usize> {
 }
 
 /// Returns at most `max_bytes` of `text`, without splitting a character.
-fn truncated(text: &str, max_bytes: usize) -> &str {
+fn truncate_at_char_boundary(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
@@ -285,13 +288,13 @@ fn is_identifier(text: &str) -> bool {
 }
 
 /// A line of the Prometheus text format. The label values keep their escapes.
-struct Sample<'t> {
+struct ExpositionLine<'t> {
     name: &'t str,
     labels: Vec<(&'t str, &'t str)>,
     value: &'t str,
 }
 
-impl<'t> Sample<'t> {
+impl<'t> ExpositionLine<'t> {
     fn parse(line: &'t str) -> Option<Self> {
         let (series, value) = line.rsplit_once(' ')?;
         let (name, mut rest) = series.split_once('{').unwrap_or((series, "}"));
@@ -322,10 +325,12 @@ mod tests {
 
     fn redactor() -> Redactor {
         let mut redactor = Redactor::new(Path::new("/etc/mesh"), "127.0.0.1:1");
-        redactor.learn_topology("brokers: { mq: { headers: { send: { auth: Bearer 0123456789abcdef } } } }");
-        redactor.learn_status(&json!({ "topology": { "file": "/etc/running" } }));
-        redactor.learn_status(&json!({ "producers": [{ "client": "w:1/metrics?key=retired" }] }));
-        redactor.learn_metrics(r#"packetboat_poll_up{target="http://w:1/probe?key=a.b"} 1"#);
+        redactor.collect_topology_secrets(
+            "brokers: { mq: { headers: { send: { auth: Bearer 0123456789abcdef } } } }",
+        );
+        redactor.collect_status_secrets(&json!({ "topology": { "file": "/etc/running" } }));
+        redactor.collect_status_secrets(&json!({ "producers": [{ "client": "w:1/metrics?key=retired" }] }));
+        redactor.collect_metrics_secrets(r#"packetboat_poll_up{target="http://w:1/probe?key=a.b"} 1"#);
         redactor
     }
 
@@ -341,7 +346,7 @@ mod tests {
             ("WARN error=bad token 0123456789abc...", "WARN error=bad token (hidden)..."),
             ("INFO ready", "INFO ready"),
         ] {
-            assert_eq!(redactor().log_line(line), expected);
+            assert_eq!(redactor().redact_log_line(line), expected);
         }
     }
 
@@ -361,7 +366,7 @@ mod tests {
             ("last_error", "the database answers 400 Bad: 4711", "the database answers 400 (hidden)"),
         ] {
             assert_eq!(
-                redactor().status(json!({ "a": [{ key: text }] })),
+                redactor().redact_status(json!({ "a": [{ key: text }] })),
                 json!({ "a": [{ key: expected }] })
             );
         }
@@ -371,6 +376,6 @@ mod tests {
     fn metrics_keep_only_listed_labels() {
         let text = "<p>a 1\na 1\nb{new=\"x\\\",to=\\\\\",target=\"http://w:1/x?y\",le=\"+Inf\"} 2\n";
         let expected = "a 1\nb{new=\"(hidden)\",target=\"http://w:1/(hidden)?(hidden)\",le=\"+Inf\"} 2\n";
-        assert_eq!(redactor().metrics(text), expected);
+        assert_eq!(redactor().redact_metrics(text), expected);
     }
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 use super::examples;
 use crate::Topology;
 use crate::model::{
-    Agent, Broker, Database, Encoding, Endpoint, ExpectedSenders, GraphiteConfirm, GraphiteUpstream, Limits,
-    Link, LinkQueue, Listen, Mesh, Pacing, PasscodeHash, Paths, Protocol, Queue, SpoolSettings,
-    StompUpstream, Upstream, WhenFull,
+    Agent, Broker, ClientLimits, Database, Endpoint, ExpectedSenders, GraphiteConfirmMode, GraphiteUpstream,
+    Link, LinkEncoding, LinkGraph, LinkPacing, LinkQueue, ListenProtocol, ListenSettings, Mesh,
+    OverflowPolicy, PasscodeHash, Queue, SpoolSettings, StompUpstream, Upstream,
 };
 
-fn example(name: &str) -> Mesh {
+fn load_example(name: &str) -> Mesh {
     Topology::load(&examples()[name]).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
@@ -59,7 +59,7 @@ fn the_shipped_topology_is_valid_with_all_its_examples() {
 
 #[test]
 fn the_mesh_example_has_only_agents_and_protects_every_listener() {
-    let mesh = example("mesh.yaml");
+    let mesh = load_example("mesh.yaml");
     assert_eq!(
         mesh.queues.iter().map(|queue| &*queue.name).collect::<Vec<_>>(),
         ["/queue/graphite", "/queue/billing"]
@@ -74,7 +74,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(tls.ca.as_deref(), Some(Path::new("/etc/packetboat/ca.pem")));
     assert_eq!(tls.identity.as_ref().unwrap().cert, Path::new("/etc/packetboat/us-east.pem"));
     assert_eq!(us.forward[0].queues.len(), 2);
-    assert_eq!(us.forward[0].encoding, Encoding::Zstd);
+    assert_eq!(us.forward[0].encoding, LinkEncoding::Zstd);
     assert_eq!(us.users[0].prefixes, ["us.shop.", "us.web."]);
     assert!(matches!(&us.users[0].passcode, Some(PasscodeHash::Text(hash)) if hash.ends_with("qetpuY")));
 
@@ -90,8 +90,11 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
     );
 
-    let peers: Vec<_> =
-        Paths::of(&mesh).peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
+    let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
+        .inbound_peers("eu-hub")
+        .into_iter()
+        .map(|peer| (peer.name, peer.origins))
+        .collect();
     let peer = |name: &str, origins: &[&str]| {
         (name.to_owned(), origins.iter().map(|&origin| origin.to_owned()).collect::<Vec<_>>())
     };
@@ -99,11 +102,11 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         peers,
         [peer("graphite-billing", &[]), peer("graphite-eu", &[]), peer("us-east", &["us-east"])]
     );
-    assert_eq!(Paths::of(&mesh).origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
+    assert_eq!(LinkGraph::from_mesh(&mesh).origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
-    assert!(graphite.broker.is_agent && graphite.listen.plain(Protocol::Pages).is_none());
-    assert_eq!(graphite.listen.tls(Protocol::Pages).map(|address| address.port()), Some(9614));
+    assert!(graphite.broker.is_agent && graphite.listen.plain_address(ListenProtocol::Status).is_none());
+    assert_eq!(graphite.listen.tls_address(ListenProtocol::Status).map(|address| address.port()), Some(9614));
     assert!(graphite.tls.is_some());
 
     let billing = mesh.consumer("graphite-billing").unwrap();
@@ -113,7 +116,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
 
 #[test]
 fn the_failover_agents_example_has_pairs() {
-    let mesh = example("failover-agents.yaml");
+    let mesh = load_example("failover-agents.yaml");
 
     for name in ["us-1", "us-2"] {
         let link = &mesh.agent(name).unwrap().forward[0];
@@ -132,7 +135,8 @@ fn the_failover_agents_example_has_pairs() {
         assert_eq!(eu.endpoints.len(), 2);
         assert!(eu.prefer_first);
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
-        let peers: Vec<_> = Paths::of(&mesh).peers(name).into_iter().map(|peer| peer.name).collect();
+        let peers: Vec<_> =
+            LinkGraph::from_mesh(&mesh).inbound_peers(name).into_iter().map(|peer| peer.name).collect();
         assert_eq!(peers, ["us-1", "us-2"]);
     }
 
@@ -159,18 +163,18 @@ fn the_smallest_example_uses_the_defaults() {
         name: "eu".to_owned(),
         to: vec!["eu".to_owned()],
         upstream: Upstream::Stomp(eu.clone()),
-        takes: Default::default(),
+        filter: Default::default(),
         ring: None,
         queues: [LinkQueue {
             queue: "/queue/graphite".to_owned(),
             destination: "/queue/graphite".to_owned(),
         }]
         .into(),
-        encoding: Encoding::Plain,
-        is_encoding_given: false,
+        encoding: LinkEncoding::Plain,
+        is_encoding_explicit: false,
         max_size_bytes: None,
-        when_full: WhenFull::Refuse,
-        pacing: Pacing { fresh_first: true, is_order_given: false, max_rate: None },
+        when_full: OverflowPolicy::Refuse,
+        pacing: LinkPacing { fresh_first: true, is_order_explicit: false, max_rate: None },
         max_age: None,
         hold: None,
     };
@@ -180,17 +184,21 @@ fn the_smallest_example_uses_the_defaults() {
         region: None,
         host: None,
         expected_senders: ExpectedSenders::default(),
-        listen: Listen {
-            lacks_udp: false,
-            ports: [(Protocol::Stomp, 61613), (Protocol::Graphite, 2003), (Protocol::Pages, 9613)]
-                .map(|(protocol, port)| (protocol.plain(), loopback(port)))
-                .into(),
+        listen: ListenSettings {
+            is_udp_disabled: false,
+            ports: [
+                (ListenProtocol::Stomp, 61613),
+                (ListenProtocol::Graphite, 2003),
+                (ListenProtocol::Status, 9613),
+            ]
+            .map(|(protocol, port)| (protocol.plain_key(), loopback(port)))
+            .into(),
             unix: None,
         },
         tls: None,
         client_tls: Default::default(),
         users: Vec::new(),
-        limits: Limits::default(),
+        limits: ClientLimits::default(),
         collect: Vec::new(),
         poll: Vec::new(),
         otlp: Default::default(),
@@ -200,7 +208,7 @@ fn the_smallest_example_uses_the_defaults() {
         spool: SpoolSettings {
             dir: "/var/lib/packetboat/edge".into(),
             max_size_bytes: None,
-            when_full: WhenFull::Refuse,
+            when_full: OverflowPolicy::Refuse,
             commit_interval: None,
         },
         forward: vec![link],
@@ -213,19 +221,19 @@ fn the_smallest_example_uses_the_defaults() {
         queues: vec![Queue {
             name: "/queue/graphite".to_owned(),
             max_size_bytes: None,
-            when_full: WhenFull::Refuse,
+            when_full: OverflowPolicy::Refuse,
         }],
         brokers: vec![Broker { name: "eu".to_owned(), stomp: eu, management: None, acks: None }],
         agents: vec![edge],
         consumers: Vec::new(),
     };
 
-    assert_eq!(example("smallest.yaml"), expected);
+    assert_eq!(load_example("smallest.yaml"), expected);
 }
 
 #[test]
 fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
-    let mesh = example("failover.yaml");
+    let mesh = load_example("failover.yaml");
 
     let Upstream::Stomp(eu) = &mesh.agent("us-east").unwrap().forward[0].upstream else { panic!() };
     assert_eq!(eu.endpoints, [endpoint("mq1.eu.example.net", 61613), endpoint("mq2.eu.example.net", 61613)]);
@@ -236,19 +244,22 @@ fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
     let consumer = mesh.consumer("graphite-eu").unwrap();
     assert_eq!(consumer.broker, *eu);
     assert_eq!(consumer.queue, "/queue/graphite");
-    assert_eq!(consumer.listen.plain(Protocol::Pages), Some(SocketAddr::from(([127, 0, 0, 1], 9614))));
+    assert_eq!(
+        consumer.listen.plain_address(ListenProtocol::Status),
+        Some(SocketAddr::from(([127, 0, 0, 1], 9614)))
+    );
 }
 
 #[test]
 fn the_direct_example_sends_straight_to_graphite() {
-    let mesh = example("direct.yaml");
+    let mesh = load_example("direct.yaml");
     let expected = GraphiteUpstream {
         replay_window: Some(std::time::Duration::from_secs(600)),
         web: None,
-        spread: crate::model::Spread::Failover,
+        spread: crate::model::LoadBalancing::Failover,
         endpoints: vec![endpoint("graphite.example.net", 2003)],
         connections: 2,
-        confirm: GraphiteConfirm::HalfClose,
+        confirm: GraphiteConfirmMode::HalfClose,
     };
 
     let link = &mesh.agent("edge").unwrap().forward[0];
@@ -258,20 +269,20 @@ fn the_direct_example_sends_straight_to_graphite() {
 
 #[test]
 fn the_dmz_example_forwards_through_the_agent_at_the_edge() {
-    let mesh = example("dmz.yaml");
+    let mesh = load_example("dmz.yaml");
 
     let Upstream::Stomp(edge) = &mesh.agent("dmz-web").unwrap().forward[0].upstream else { panic!() };
     assert_eq!(edge.endpoints, [endpoint("packetboat-1.eu.example.net", 61613)]);
 
     let security = &mesh.agent("eu-edge").unwrap().forward[0];
-    assert!(security.takes.patterns[1].matches("db1.sshd.logins.failed"));
+    assert!(security.filter.patterns[1].matches("db1.sshd.logins.failed"));
     assert_eq!(security.max_size_bytes, Some(1 << 30));
-    assert_eq!(security.when_full, WhenFull::DropOldest);
+    assert_eq!(security.when_full, OverflowPolicy::DropOldest);
 }
 
 #[test]
 fn the_world_example_merges_its_anchors() {
-    let mesh = example("world.yaml");
+    let mesh = load_example("world.yaml");
 
     let second = mesh.agent("us-east-2").unwrap();
     assert_eq!(second.host.as_deref(), Some("packetboat-2.us.example.net"));

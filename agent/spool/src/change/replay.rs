@@ -7,50 +7,50 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::Connection;
-use topology::model::{Pattern, PatternError};
+use topology::model::{NamePattern, PatternError};
 
 use super::ChangeAction;
-use crate::ids::DeliveryState::{Held, Unacknowledged, Waiting};
-use crate::ids::{BatchId, LinkIndex};
-use crate::space::Grant;
-use crate::space::budget::Purpose;
+use crate::ids::DeliveryState::{Held, Queued, Unacknowledged};
+use crate::ids::{BatchRowId, LinkIndex};
+use crate::space::SpaceGrant;
+use crate::space::budget::WritePurpose;
 use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::{self, FoundDelivery};
+use crate::tables::deliveries::{self, DeliveryDetails};
 use crate::tables::held::{self, HeldLines};
 use crate::tables::links::{self, ReplayHorizon};
-use crate::tables::names::Names;
-use crate::tables::tally::{self, Account};
-use crate::transaction::ReplayNumbers;
+use crate::tables::names::NameTables;
+use crate::tables::tally::{self, TallyAccount};
+use crate::transaction::ReplaySequence;
 use crate::{Spool, SpoolError, SpoolLink};
 
 /// A confirmation may have happened up to this much later than its stored timestamp.
-const CONFIRMED_LATER: Duration = Duration::from_secs(1);
+const CONFIRMATION_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 /// A timestamp this far in the future was written by a clock that was ahead.
-const AHEAD: Duration = Duration::from_secs(60);
+const CLOCK_AHEAD_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The progress of a replay.
 #[derive(Debug, Clone)]
-pub(super) struct Replay {
-    pub(super) confirmed: RangeInclusive<Wall>,
-    pattern: Option<Pattern>,
+pub(super) struct SpoolReplay {
+    pub(super) time_range: RangeInclusive<WallTime>,
+    pattern: Option<NamePattern>,
     only_once: bool,
     until_now: bool,
     /// Set for [`ChangeAction::Restore`].
-    lost_at: Option<Wall>,
+    lost_at: Option<WallTime>,
     /// The sequence numbers for the current link, allocated when its first batch is replayed.
-    numbers: Option<ReplayNumbers>,
+    sequence: Option<ReplaySequence>,
     /// The number of lines that the link has delivered so far, if the replay is blocked waiting for space.
-    pub(super) blocked_at_delivered: Option<i64>,
+    pub(super) delivered_lines_if_blocked: Option<i64>,
 }
 
-impl Replay {
+impl SpoolReplay {
     /// Creates the replay for `action`. Returns `None` for other actions.
-    pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
+    pub(super) fn from_action(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
         match action {
             ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } => Ok(Some(Self {
-                pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
+                pattern: pattern.as_deref().map(NamePattern::parse).transpose()?,
                 only_once: *only_once,
                 until_now: *until_now,
                 ..Self::from_time_range(confirmed_ms)
@@ -62,30 +62,30 @@ impl Replay {
         }
     }
 
-    fn from_time_range(range: &RangeInclusive<Wall>) -> Self {
+    fn from_time_range(range: &RangeInclusive<WallTime>) -> Self {
         Self {
-            confirmed: *range.start() - CONFIRMED_LATER..=*range.end(),
+            time_range: *range.start() - CONFIRMATION_TIME_TOLERANCE..=*range.end(),
             pattern: None,
             only_once: true,
             until_now: false,
             lost_at: None,
-            numbers: None,
-            blocked_at_delivered: None,
+            sequence: None,
+            delivered_lines_if_blocked: None,
         }
     }
 
     /// Filters the held batches in `candidates` down to the ones to replay.
-    pub(super) fn select(
+    pub(super) fn filter_deliveries(
         &self,
         db: &Connection,
-        candidates: Vec<FoundDelivery>,
-    ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
+        candidates: Vec<DeliveryDetails>,
+    ) -> Result<Vec<DeliveryDetails>, rusqlite::Error> {
         let mut selection = Vec::new();
         for delivery in candidates {
             if !self.covers(delivery.delivered_at) {
                 continue;
             }
-            if self.only_once && self.is_repeat(&delivery) {
+            if self.only_once && self.is_already_replayed(&delivery) {
                 continue;
             }
             if !self.covers_original(db, &delivery)? {
@@ -96,14 +96,14 @@ impl Replay {
     }
 
     /// Whether `period` overlaps the replay's time range.
-    fn covers(&self, period: Period) -> bool {
-        let end = *self.confirmed.end();
-        let overlaps = period.first <= end && period.last >= *self.confirmed.start();
-        overlaps || (self.until_now && period.first > end + AHEAD)
+    fn covers(&self, period: TimeRange) -> bool {
+        let end = *self.time_range.end();
+        let overlaps = period.first <= end && period.last >= *self.time_range.start();
+        overlaps || (self.until_now && period.first > end + CLOCK_AHEAD_THRESHOLD)
     }
 
     /// Whether an earlier run of this replay has already sent these lines.
-    fn is_repeat(&self, delivery: &FoundDelivery) -> bool {
+    fn is_already_replayed(&self, delivery: &DeliveryDetails) -> bool {
         if let Some(lost_at) = self.lost_at {
             return delivery.requeued_at.is_some_and(|time| time >= lost_at);
         }
@@ -115,14 +115,14 @@ impl Replay {
         }
 
         // A replay within a closed range is one of the deliveries to repeat.
-        let earlier_runs_since = if self.until_now { self.confirmed.start() } else { self.confirmed.end() };
+        let earlier_runs_since = if self.until_now { self.time_range.start() } else { self.time_range.end() };
         delivery.replayed_at.is_some_and(|time| time > *earlier_runs_since)
     }
 
     /// Whether `delivery` is a copy of lines whose original batch is also selected. Always false without a pattern,
     /// because such a replay removes the original from the held batches first.
-    fn covers_original(&self, db: &Connection, delivery: &FoundDelivery) -> Result<bool, rusqlite::Error> {
-        if !self.reads_lines() {
+    fn covers_original(&self, db: &Connection, delivery: &DeliveryDetails) -> Result<bool, rusqlite::Error> {
+        if !self.has_pattern() {
             return Ok(false);
         }
         let Some(id) = delivery.copy_of else { return Ok(false) };
@@ -135,9 +135,9 @@ impl Replay {
     pub(super) fn count_lines(
         &self,
         db: &Connection,
-        names: &mut Names,
+        names: &mut NameTables,
         bodies: &mut BodyReader,
-        deliveries: &mut [FoundDelivery],
+        deliveries: &mut [DeliveryDetails],
     ) -> Result<(), rusqlite::Error> {
         let Some(pattern) = &self.pattern else { return Ok(()) };
         for delivery in deliveries {
@@ -150,13 +150,13 @@ impl Replay {
     }
 
     /// Whether the replay filters the lines of each batch.
-    pub(super) fn reads_lines(&self) -> bool {
+    pub(super) fn has_pattern(&self) -> bool {
         self.pattern.is_some()
     }
 
     /// Resets the state for the next link.
-    pub(super) fn begin_list(&mut self) {
-        self.numbers = None;
+    pub(super) fn reset_for_next_link(&mut self) {
+        self.sequence = None;
     }
 }
 
@@ -167,43 +167,43 @@ impl Spool {
     }
 
     /// The newest batch so far.
-    pub fn last_batch(&self) -> BatchId {
+    pub fn last_batch(&self) -> BatchRowId {
         self.records.next_id.previous()
     }
 
     /// Whether `link` has no queued or unacknowledged batch up to `last`.
-    pub fn has_sent_through(&self, link: &str, last: BatchId) -> Result<bool, SpoolError> {
-        let Some(link_id) = links::id_of(&self.db, link)? else { return Ok(false) };
+    pub fn has_sent_through(&self, link: &str, last: BatchRowId) -> Result<bool, SpoolError> {
+        let Some(link_id) = links::find_id_by_name(&self.db, link)? else { return Ok(false) };
         let remaining =
-            deliveries::find(&self.db, link_id, &[Waiting, Unacknowledged], &(BatchId::MIN..=last), 1)?;
+            deliveries::find(&self.db, link_id, &[Queued, Unacknowledged], &(BatchRowId::MIN..=last), 1)?;
         Ok(remaining.is_empty() && self.records.salvages.is_empty())
     }
 
     /// Requests space from the budget to replay `deliveries` over `link`.
-    fn make_space_for(
+    fn make_space_for_replay(
         &mut self,
-        replay: &Replay,
+        replay: &SpoolReplay,
         link: LinkIndex,
-        deliveries: &[FoundDelivery],
-        now: Wall,
-    ) -> Result<Grant, SpoolError> {
+        deliveries: &[DeliveryDetails],
+        now: WallTime,
+    ) -> Result<SpaceGrant, SpoolError> {
         if self.is_full() || !self.link_has_space(link)? {
-            return Ok(Grant::AfterDelivery);
+            return Ok(SpaceGrant::AfterDelivery);
         }
 
-        let makes_copies = replay.reads_lines() || self.has_shared_batch(deliveries)?;
+        let makes_copies = replay.has_pattern() || self.has_shared_batch(deliveries)?;
         // Only the links of a running agent drain.
-        let is_drained =
-            !self.config.is_from_file && self.backlog_bytes(link)? < self.budget.limits.slice_bytes();
+        let is_drained = !self.config.is_from_spool_file
+            && self.backlog_bytes(link)? < self.budget.limits.max_slice_bytes();
 
-        let purpose = if makes_copies { Purpose::Replay { is_drained } } else { Purpose::Requeue };
+        let purpose = if makes_copies { WritePurpose::Replay { is_drained } } else { WritePurpose::Requeue };
         self.make_space(purpose, now)
     }
 
     /// Whether another link shares the batch of one of `deliveries`.
-    fn has_shared_batch(&self, deliveries: &[FoundDelivery]) -> Result<bool, rusqlite::Error> {
+    fn has_shared_batch(&self, deliveries: &[DeliveryDetails]) -> Result<bool, rusqlite::Error> {
         for delivery in deliveries {
-            if held::is_shared(&self.db, delivery.link, delivery.batch)? {
+            if held::is_used_by_other_link(&self.db, delivery.link, delivery.batch)? {
                 return Ok(true);
             }
         }
@@ -211,47 +211,47 @@ impl Spool {
     }
 
     /// Resends the held batches in `deliveries` and sets their line counts, unless this is a dry run. If there is no
-    /// space, it only sets [`Replay::blocked_at_delivered`].
-    pub(super) fn replay(
+    /// space, it only sets [`SpoolReplay::delivered_lines_if_blocked`].
+    pub(super) fn replay_deliveries(
         &mut self,
-        replay: &mut Replay,
-        deliveries: &mut Vec<FoundDelivery>,
+        replay: &mut SpoolReplay,
+        deliveries: &mut Vec<DeliveryDetails>,
         is_dry_run: bool,
-        now: Wall,
-    ) -> Result<Grant, SpoolError> {
-        self.renew_pin();
-        replay.blocked_at_delivered = None;
+        now: WallTime,
+    ) -> Result<SpaceGrant, SpoolError> {
+        self.renew_replay_pin();
+        replay.delivered_lines_if_blocked = None;
 
         let Some(link) = deliveries.first().and_then(|first| SpoolLink::index_of(&self.links, first.link))
         else {
             // The slice is empty, or the link is no longer in the topology.
             deliveries.clear();
-            return Ok(Grant::Now);
+            return Ok(SpaceGrant::Now);
         };
 
         if is_dry_run {
             replay.count_lines(
                 &self.db,
                 &mut self.records.names,
-                &mut self.records.readers.other,
+                &mut self.records.body_readers.general,
                 deliveries,
             )?;
-            return Ok(Grant::Now);
+            return Ok(SpaceGrant::Now);
         }
 
-        let grant = self.make_space_for(replay, link, deliveries, now)?;
-        if grant != Grant::Now {
-            let delivered = tally::amount(&self.db, self.links[link].id, Account::Delivered)?;
-            if grant == Grant::AfterDelivery {
-                replay.blocked_at_delivered = Some(delivered.lines);
+        let grant = self.make_space_for_replay(replay, link, deliveries, now)?;
+        if grant != SpaceGrant::Now {
+            let delivered = tally::link_total(&self.db, self.links[link].id, TallyAccount::Delivered)?;
+            if grant == SpaceGrant::AfterDelivery {
+                replay.delivered_lines_if_blocked = Some(delivered.lines);
             }
             return Ok(grant);
         }
 
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
-        let mut numbers = match replay.numbers {
+        let mut numbers = match replay.sequence {
             Some(numbers) => numbers,
-            None => ReplayNumbers::draw(&self.db)?,
+            None => ReplaySequence::with_random_epoch(&self.db)?,
         };
         let pattern = replay.pattern.as_ref();
         let is_by_spool_command = replay.lost_at.is_none();
@@ -259,8 +259,14 @@ impl Spool {
         let mut requeued_ids = Vec::new();
         self.transact(|transaction| {
             for delivery in deliveries.iter_mut() {
-                let outcome =
-                    transaction.replay(link, delivery, pattern, is_by_spool_command, &mut numbers, now)?;
+                let outcome = transaction.replay_delivery(
+                    link,
+                    delivery,
+                    pattern,
+                    is_by_spool_command,
+                    &mut numbers,
+                    now,
+                )?;
                 delivery.lines = outcome.lines;
                 if outcome.is_in_place {
                     requeued_ids.push(delivery.batch);
@@ -269,8 +275,8 @@ impl Spool {
             Ok(())
         })?;
 
-        replay.numbers = Some(numbers);
-        self.links[link].leases.replayed(&requeued_ids);
-        Ok(Grant::Now)
+        replay.sequence = Some(numbers);
+        self.links[link].leases.on_rows_replayed(&requeued_ids);
+        Ok(SpaceGrant::Now)
     }
 }

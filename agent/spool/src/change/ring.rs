@@ -1,15 +1,15 @@
 //! Moves a backlog into a ring. Its lines become new per-shard batches, which may need more space than the originals.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::Connection;
-use topology::model::ShardLink;
+use topology::model::ShardLinkName;
 
 use super::ChangeError;
 use crate::ids::LinkIndex;
-use crate::space::Grant;
-use crate::space::budget::Purpose;
-use crate::tables::deliveries::FoundDelivery;
-use crate::transaction::ReplayNumbers;
+use crate::space::SpaceGrant;
+use crate::space::budget::WritePurpose;
+use crate::tables::deliveries::DeliveryDetails;
+use crate::transaction::ReplaySequence;
 use crate::{LinkConfig, Spool, SpoolError};
 
 /// The progress of a move into a ring.
@@ -19,14 +19,14 @@ pub(super) struct RingMove {
     shards: Vec<LinkIndex>,
     /// The number of shards that get each line.
     pub(super) replicas: u64,
-    numbers: ReplayNumbers,
+    sequence: ReplaySequence,
 }
 
 impl RingMove {
     /// Finds the shards of `ring` among the topology's `links`.
     pub(super) fn begin(db: &Connection, links: &[LinkConfig], ring: &str) -> Result<Self, ChangeError> {
         let is_shard = |link: &LinkConfig| {
-            link.ring.is_some() && ShardLink::ring_of(&link.name).as_deref() == Some(ring)
+            link.ring.is_some() && ShardLinkName::ring_backlog_name(&link.name).as_deref() == Some(ring)
         };
         let shards: Vec<LinkIndex> =
             LinkIndex::all(links.len()).filter(|&link| is_shard(&links[link])).collect();
@@ -35,9 +35,9 @@ impl RingMove {
         };
 
         // Count the replicas of an arbitrary name.
-        let replicas = place.ring.shards_of(b"any").count_ones().max(1).into();
-        let numbers = ReplayNumbers::draw(db).map_err(SpoolError::from)?;
-        Ok(Self { shards, replicas, numbers })
+        let replicas = place.ring.shards_for_name(b"any").count_ones().max(1).into();
+        let numbers = ReplaySequence::with_random_epoch(db).map_err(SpoolError::from)?;
+        Ok(Self { shards, replicas, sequence: numbers })
     }
 }
 
@@ -46,33 +46,35 @@ impl Spool {
     pub(super) fn move_into_ring(
         &mut self,
         ring: &mut RingMove,
-        deliveries: &[FoundDelivery],
-        now: Wall,
-    ) -> Result<Grant, SpoolError> {
-        let Some(&FoundDelivery { link, state, .. }) = deliveries.first() else { return Ok(Grant::Now) };
+        deliveries: &[DeliveryDetails],
+        now: WallTime,
+    ) -> Result<SpaceGrant, SpoolError> {
+        let Some(&DeliveryDetails { link, state, .. }) = deliveries.first() else {
+            return Ok(SpaceGrant::Now);
+        };
 
         for &shard in &ring.shards {
             if !self.link_has_space(shard)? {
-                return Ok(Grant::AfterDelivery);
+                return Ok(SpaceGrant::AfterDelivery);
             }
         }
 
         let is_drained = !ring.shards.iter().any(|&shard| self.links[shard].leases.has_backlog());
-        let grant = self.make_space(Purpose::Transfer { is_drained }, now)?;
-        if grant != Grant::Now {
+        let grant = self.make_space(WritePurpose::Transfer { is_drained }, now)?;
+        if grant != SpaceGrant::Now {
             return Ok(grant);
         }
 
         let batches: Vec<_> =
             deliveries.iter().map(|delivery| (delivery.batch, delivery.accepted_at)).collect();
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
-        let mut numbers = ring.numbers;
+        let mut numbers = ring.sequence;
         self.transact(|transaction| {
             transaction.move_into_ring(link, state, &batches, &ring.shards, &mut numbers, now)
         })?;
 
-        ring.numbers = numbers;
+        ring.sequence = numbers;
         self.budget.is_headroom_lent = true;
-        Ok(Grant::Now)
+        Ok(SpaceGrant::Now)
     }
 }

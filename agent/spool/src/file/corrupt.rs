@@ -2,37 +2,37 @@
 
 use std::path::Path;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::{Connection, OpenFlags};
 
-use super::inner_pages;
-use super::log::LogFiles;
-use crate::ids::BatchId;
+use super::interior_pages;
+use super::wal::WalFiles;
+use crate::ids::BatchRowId;
 use crate::sqlite;
 use crate::tables::migration;
-use crate::tables::salvage::{damaged, progress, small_tables};
+use crate::tables::salvage::{corrupt_file, progress, small_tables};
 
 /// Opens the file, even if parts of it are unreadable.
-pub(crate) fn open(path: &Path) -> Result<Connection, rusqlite::Error> {
-    drop(LogFiles::prepare(path)?);
+pub(crate) fn open_corrupt_database(path: &Path) -> Result<Connection, rusqlite::Error> {
+    drop(WalFiles::prepare(path)?);
     let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.busy_timeout(sqlite::BUSY_TIMEOUT)?;
 
     // The first read needs disk space for the WAL index. After that, only corruption makes a page unreadable.
-    if let Err(error) = damaged::probe(&db)
+    if let Err(error) = corrupt_file::probe_schema_page(&db)
         && sqlite::is_disk_full(&error)
     {
         return Err(error);
     }
 
     // This may fail on a corrupt file. The salvage then reads what it can.
-    drop(migration::read_as_present(&db));
+    drop(migration::create_compatibility_views(&db));
     Ok(db)
 }
 
 /// Whether the schema on the first page of the corrupt file at `path` is intact.
-pub(crate) fn has_tables(path: &Path) -> Result<bool, rusqlite::Error> {
-    match migration::check_tables(&open(path)?) {
+pub(crate) fn has_intact_schema(path: &Path) -> Result<bool, rusqlite::Error> {
+    match migration::verify_schema(&open_corrupt_database(path)?) {
         Ok(()) => Ok(true),
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
         Err(_) => Ok(false),
@@ -46,18 +46,18 @@ pub(crate) fn begin_salvage(
     corrupt_path: &Path,
     new_db: &mut Connection,
     name: &str,
-    max_id: BatchId,
-    now: Wall,
+    max_id: BatchRowId,
+    now: WallTime,
 ) -> Result<(), rusqlite::Error> {
     // Check this first, because a rebuilt table no longer shows that rows are missing.
-    let has_all_rows = damaged::has_all_batch_rows(&open(corrupt_path)?);
-    if let Err(error) = inner_pages::rebuild(corrupt_path) {
+    let has_all_rows = corrupt_file::has_all_batch_rows(&open_corrupt_database(corrupt_path)?);
+    if let Err(error) = interior_pages::rebuild_interior_pages(corrupt_path) {
         tracing::warn!(%error, "the corrupt file cannot be repaired, so fewer batches may be recovered");
     }
 
-    let corrupt_db = open(corrupt_path)?;
+    let corrupt_db = open_corrupt_database(corrupt_path)?;
     let tx = new_db.transaction()?;
-    small_tables::copy(&corrupt_db, &tx, has_all_rows, now)?;
-    progress::insert(&tx, name, damaged::last_id(&corrupt_db).unwrap_or(max_id))?;
+    small_tables::copy_readable_rows(&corrupt_db, &tx, has_all_rows, now)?;
+    progress::insert_salvage(&tx, name, corrupt_file::max_readable_batch_id(&corrupt_db).unwrap_or(max_id))?;
     tx.commit()
 }

@@ -12,14 +12,14 @@ use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
-use super::lacks_room;
-use crate::OpenError;
+use super::is_out_of_space;
+use crate::SpoolOpenError;
 use crate::sqlite::with_suffix;
 
 /// The WAL is rewritten in chunks of this size. Linux evicts only whole folios, which are up to 2 MiB.
-const PIECE_BYTES: u64 = 2 * 1024 * 1024;
+const REWRITE_CHUNK_BYTES: u64 = 2 * 1024 * 1024;
 /// The WAL index starts with two copies of its 48-byte header.
-const INDEX_HEAD_BYTES: usize = 96;
+const WAL_INDEX_HEADER_BYTES: usize = 96;
 
 /// Flushes the content and the metadata of a file or directory to disk.
 ///
@@ -33,8 +33,8 @@ pub fn fsync(file: &File) -> io::Result<()> {
 /// SQLite opens the file.
 ///
 /// A checkpoint is no substitute: a reader can block it, it needs free space, and it hides WAL corruption.
-pub(super) fn rewrite_log(database: &Path) -> Result<(), OpenError> {
-    rewrite_wal_and_reset_index(database).map_err(|cause| OpenError::io(database, cause))
+pub(super) fn rewrite_wal(database: &Path) -> Result<(), SpoolOpenError> {
+    rewrite_wal_and_reset_index(database).map_err(|cause| SpoolOpenError::from_io(database, cause))
 }
 
 fn rewrite_wal_and_reset_index(database: &Path) -> io::Result<()> {
@@ -42,45 +42,45 @@ fn rewrite_wal_and_reset_index(database: &Path) -> io::Result<()> {
     // If a file exists but cannot be opened, SQLite reports the error.
     let (Ok(database_file), Ok(wal)) = (open(""), open("-wal")) else { return Ok(()) };
 
-    match rewrite(&wal) {
+    match rewrite_in_place(&wal) {
         Ok(()) => {}
         // A copy-on-write file system needs free space for the rewrite. If there is none, make SQLite read the WAL from
         // disk instead of the page cache.
-        Err(error) if lacks_room(&error) => {
+        Err(error) if is_out_of_space(&error) => {
             wal.sync_data()?;
-            forget(&wal, 0, None)?;
+            evict_from_page_cache(&wal, 0, None)?;
         }
         Err(error) => return Err(error),
     }
 
     // The WAL contains every page of a failed checkpoint, so the database does not need to be rewritten.
-    forget(&database_file, 0, None)?;
+    evict_from_page_cache(&database_file, 0, None)?;
 
     if let Ok(index) = open("-shm") {
-        reset(&index)?;
+        reset_wal_index(&index)?;
     }
     Ok(())
 }
 
 /// Zeroes the WAL index header, which makes SQLite rebuild the index. The index records checkpoint progress even before
 /// the fsync, and an open reader would preserve that state across a restart.
-fn reset(index: &File) -> io::Result<()> {
+fn reset_wal_index(index: &File) -> io::Result<()> {
     if index.metadata()?.len() == 0 {
         return Ok(());
     }
-    index.write_all_at(&[0; INDEX_HEAD_BYTES], 0)
+    index.write_all_at(&[0; WAL_INDEX_HEADER_BYTES], 0)
 }
 
-fn rewrite(file: &File) -> io::Result<()> {
+fn rewrite_in_place(file: &File) -> io::Result<()> {
     let length = file.metadata()?.len();
     let mut chunk = Vec::new();
-    for index in 0..length.div_ceil(PIECE_BYTES) {
-        let offset = index * PIECE_BYTES;
-        let chunk_bytes = PIECE_BYTES.min(length - offset);
+    for index in 0..length.div_ceil(REWRITE_CHUNK_BYTES) {
+        let offset = index * REWRITE_CHUNK_BYTES;
+        let chunk_bytes = REWRITE_CHUNK_BYTES.min(length - offset);
         chunk.resize(usize::try_from(chunk_bytes).unwrap_or(0), 0);
 
         file.read_exact_at(&mut chunk, offset)?;
-        forget(file, offset, NonZeroU64::new(PIECE_BYTES))?;
+        evict_from_page_cache(file, offset, NonZeroU64::new(REWRITE_CHUNK_BYTES))?;
         file.write_all_at(&chunk, offset)?;
     }
     file.sync_data()
@@ -88,13 +88,13 @@ fn rewrite(file: &File) -> io::Result<()> {
 
 /// Evicts the clean pages in a range from the page cache, so that the next write cannot rely on state left by a failed
 /// write. Without `bytes`, the range extends to the end of the file.
-fn forget(file: &File, offset: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
+fn evict_from_page_cache(file: &File, offset: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
     Ok(fadvise(file, offset, bytes, Advice::DontNeed)?)
 }
 
 /// Syncs the ancestors of `dir` on the same file system. Any of them may be new, and losing one in a power failure
 /// would lose the spool.
-pub(super) fn sync_parents(dir: &Path) -> io::Result<()> {
+pub(super) fn sync_parent_dirs(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     let device = fs::metadata(&dir)?.dev();
 

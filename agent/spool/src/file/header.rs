@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::file::DATABASE;
+use crate::file::DATABASE_FILE;
 use crate::sqlite::{PAGE_BYTES, PAGE_LEN};
-use crate::{OpenError, tables::schema};
+use crate::{SpoolOpenError, tables::schema};
 
 /// The magic number in the `owner` table is within this many bytes of the start of the file.
-const MARK_BYTES_MAX: u64 = 1024 * 1024;
+const MAGIC_SEARCH_BYTES: u64 = 1024 * 1024;
 
 // The locations of fields in the first page. See "The Database Header" in SQLite's file format.
 const PAGE_COUNT_FIELD: Range<usize> = 28..32;
@@ -21,40 +21,40 @@ const APPLICATION_ID_OFFSET: usize = 68;
 
 /// The kind of a file, according to its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Header {
+pub(crate) enum DatabaseFileKind {
     /// There is no file, or it is empty.
-    None,
+    MissingOrEmpty,
     /// A spool of a supported version, or a corrupt spool.
     Spool,
 }
 
 /// Reads `user_version` and `application_id` without SQLite. A file with a corrupt first page counts as a spool if it
 /// contains the magic number.
-pub(crate) fn read(path: &Path, options: &OpenOptions) -> Result<Header, OpenError> {
+pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<DatabaseFileKind, SpoolOpenError> {
     let file = match options.open(path) {
         Ok(file) => file,
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Header::None),
-        Err(cause) => return Err(OpenError::io(path, cause)),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(DatabaseFileKind::MissingOrEmpty),
+        Err(cause) => return Err(SpoolOpenError::from_io(path, cause)),
     };
-    let prefix = beginning(&file).map_err(|cause| OpenError::io(path, cause))?;
+    let prefix = read_file_prefix(&file).map_err(|cause| SpoolOpenError::from_io(path, cause))?;
     if prefix.is_empty() {
-        return Ok(Header::None);
+        return Ok(DatabaseFileKind::MissingOrEmpty);
     }
 
     if read_i32(&prefix, APPLICATION_ID_OFFSET) != Some(schema::APPLICATION_ID) {
         let has_magic = prefix.windows(schema::MAGIC.len()).any(|bytes| bytes == schema::MAGIC);
         if has_magic {
-            return Ok(Header::Spool);
+            return Ok(DatabaseFileKind::Spool);
         }
-        return Err(OpenError::NotOurs { path: path.to_owned() });
+        return Err(SpoolOpenError::NotASpool { path: path.to_owned() });
     }
 
     if let Some(version) = read_i32(&prefix, USER_VERSION_OFFSET)
         && version > schema::VERSION
     {
-        return Err(OpenError::Newer { path: path.to_owned(), found: version });
+        return Err(SpoolOpenError::NewerSchema { path: path.to_owned(), found: version });
     }
-    Ok(Header::Spool)
+    Ok(DatabaseFileKind::Spool)
 }
 
 fn read_i32(bytes: &[u8], offset: usize) -> Option<i32> {
@@ -64,16 +64,16 @@ fn read_i32(bytes: &[u8], offset: usize) -> Option<i32> {
 
 /// The schema version of the spool in `dir`, if any. Call this before the process opens the spool, because closing a
 /// file releases SQLite's locks on it.
-pub fn stored_version(dir: &Path) -> Option<i32> {
-    let file = File::open(dir.join(DATABASE)).ok()?;
+pub fn read_schema_version(dir: &Path) -> Option<i32> {
+    let file = File::open(dir.join(DATABASE_FILE)).ok()?;
     let mut version = [0; 4];
     file.read_exact_at(&mut version, USER_VERSION_OFFSET as u64).ok()?;
     Some(i32::from_be_bytes(version))
 }
 
 /// Reads the start of a file. Unreadable pages are filled with zeros.
-fn beginning(file: &File) -> io::Result<Vec<u8>> {
-    let bytes = file.metadata()?.len().min(MARK_BYTES_MAX);
+fn read_file_prefix(file: &File) -> io::Result<Vec<u8>> {
+    let bytes = file.metadata()?.len().min(MAGIC_SEARCH_BYTES);
     let mut prefix = vec![0; usize::try_from(bytes).unwrap_or(0)];
 
     let mut offset = 0;
@@ -89,7 +89,7 @@ fn beginning(file: &File) -> io::Result<Vec<u8>> {
 
 /// Overwrites the first page of a corrupt spool file with the first page of a new one. This works because the first
 /// page contains the schema, and the tables have the same root pages in every spool.
-pub(crate) fn restore(corrupt_path: &Path, new_path: &Path) -> io::Result<()> {
+pub(crate) fn restore_first_page(corrupt_path: &Path, new_path: &Path) -> io::Result<()> {
     let mut page = Vec::new();
     File::open(new_path)?.take(PAGE_BYTES).read_to_end(&mut page)?;
     // Clear the page count, so that SQLite derives it from the file size.

@@ -13,53 +13,59 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
-use super::{allocated_disk_bytes, lacks_inodes};
+use super::{allocated_disk_bytes, is_out_of_inodes};
 use crate::file::durable::fsync;
 
 /// The minimum reserve, which is enough to start the agent.
-const LEAST_BYTES: u64 = 2 * 1024 * 1024;
+const MIN_RESERVE_BYTES: u64 = 2 * 1024 * 1024;
 /// Space left free for file system metadata when the reserve is reclaimed.
-const SPARE_BYTES: u64 = 512 * 1024;
+const METADATA_HEADROOM_BYTES: u64 = 512 * 1024;
 /// A sparse file is filled in chunks of this size.
 const FILL_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The reserve of one spool.
 #[derive(Debug, Clone)]
-pub(crate) struct Reserve {
+pub(crate) struct DiskReserve {
     path: PathBuf,
     /// Its full size.
-    bytes: u64,
+    target_bytes: u64,
     /// The part of the released reserve that has stayed free.
-    left_bytes: u64,
+    reclaimable_bytes: u64,
     /// The size that this process allocated. ZFS reports allocations only after a delay.
-    given_bytes: u64,
+    last_allocated_bytes: u64,
     /// Whether the disk still had free space when the reserve was released. If so, a quota was exceeded, and the only
     /// way to find the remaining quota is to try allocating.
-    is_quota: bool,
+    is_quota_limited: bool,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Allocates `bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
     /// later.
-    pub(crate) fn take(path: PathBuf, bytes: u64) -> Self {
-        let mut reserve = Self { path, bytes, left_bytes: 0, given_bytes: 0, is_quota: false };
+    pub(crate) fn create(path: PathBuf, bytes: u64) -> Self {
+        let mut reserve = Self {
+            path,
+            target_bytes: bytes,
+            reclaimable_bytes: 0,
+            last_allocated_bytes: 0,
+            is_quota_limited: false,
+        };
         reserve.grow();
         reserve
     }
 
     /// Sets the target size for [`Self::grow`].
-    pub(crate) fn resize(&mut self, bytes: u64) {
-        self.bytes = bytes;
+    pub(crate) fn set_target_bytes(&mut self, bytes: u64) {
+        self.target_bytes = bytes;
     }
 
     /// Grows the file to its full size, or failing that to the minimum size, if twice as much space is available.
     pub(crate) fn grow(&mut self) {
         let current_bytes = self.allocated_bytes();
         let available_bytes = current_bytes + disk_free_bytes(&self.path).unwrap_or(0);
-        let fallback_bytes = current_bytes.max(LEAST_BYTES.min(self.bytes));
+        let fallback_bytes = current_bytes.max(MIN_RESERVE_BYTES.min(self.target_bytes));
 
-        let new_bytes = if available_bytes >= 2 * self.bytes {
-            self.bytes
+        let new_bytes = if available_bytes >= 2 * self.target_bytes {
+            self.target_bytes
         } else if available_bytes >= 2 * fallback_bytes {
             fallback_bytes
         } else {
@@ -70,15 +76,16 @@ impl Reserve {
         }
 
         // The free disk space does not reflect a quota, so test for twice the size by allocating it.
-        let probe_bytes = if self.is_quota { 2 * new_bytes } else { new_bytes };
+        let probe_bytes = if self.is_quota_limited { 2 * new_bytes } else { new_bytes };
         drop(self.allocate(new_bytes, probe_bytes));
     }
 
     /// Deletes the file so that the spool can use its space on a full disk.
     pub(crate) fn release(&mut self) -> io::Result<()> {
-        let max_reclaimable_bytes = self.bytes.saturating_sub(2 * SPARE_BYTES);
-        self.left_bytes = self.allocated_bytes().min(max_reclaimable_bytes);
-        self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free_bytes| free_bytes >= self.bytes * 2);
+        let max_reclaimable_bytes = self.target_bytes.saturating_sub(2 * METADATA_HEADROOM_BYTES);
+        self.reclaimable_bytes = self.allocated_bytes().min(max_reclaimable_bytes);
+        self.is_quota_limited =
+            disk_free_bytes(&self.path).is_ok_and(|free_bytes| free_bytes >= self.target_bytes * 2);
         self.delete()
     }
 
@@ -96,28 +103,30 @@ impl Reserve {
     }
 
     /// Records the free disk space while the reserve is released.
-    pub(crate) fn note_free(&mut self, free_bytes: u64) {
-        self.left_bytes = self.left_bytes.min(free_bytes);
+    pub(crate) fn record_free_space(&mut self, free_bytes: u64) {
+        self.reclaimable_bytes = self.reclaimable_bytes.min(free_bytes);
     }
 
-    /// The free space that [`Self::retake`] needs.
-    pub(crate) fn needed_bytes(&self) -> u64 {
-        self.left_bytes.max(LEAST_BYTES) + SPARE_BYTES
+    /// The free space that [`Self::reclaim`] needs.
+    pub(crate) fn bytes_needed_to_reclaim(&self) -> u64 {
+        self.reclaimable_bytes.max(MIN_RESERVE_BYTES) + METADATA_HEADROOM_BYTES
     }
 
     /// Reclaims what is left of the released reserve. If no inode is free, the spool continues without a reserve.
-    pub(crate) fn retake(&mut self) -> io::Result<()> {
-        if lacks_inodes(&self.path) {
+    pub(crate) fn reclaim(&mut self) -> io::Result<()> {
+        if is_out_of_inodes(&self.path) {
             return Ok(());
         }
 
-        let bytes = self.left_bytes.max(LEAST_BYTES);
+        let bytes = self.reclaimable_bytes.max(MIN_RESERVE_BYTES);
         self.allocate(bytes, bytes)
     }
 
     fn allocated_bytes(&self) -> u64 {
         match fs::metadata(&self.path) {
-            Ok(metadata) if is_allocated(&metadata) || metadata.len() == self.given_bytes => metadata.len(),
+            Ok(metadata) if is_fully_allocated(&metadata) || metadata.len() == self.last_allocated_bytes => {
+                metadata.len()
+            }
             _ => 0,
         }
     }
@@ -131,7 +140,7 @@ impl Reserve {
             return Err(error);
         }
 
-        self.given_bytes = bytes;
+        self.last_allocated_bytes = bytes;
         Ok(())
     }
 }
@@ -144,19 +153,19 @@ fn allocate_and_sync(file: &File, bytes: u64, probe_bytes: u64) -> io::Result<()
     }
 
     file.set_len(bytes)?;
-    occupy(file)?;
+    fill_if_sparse(file)?;
     fsync(file)
 }
 
 /// Whether disk space is allocated for the file's whole length. On ZFS, `fallocate` succeeds but allocates nothing.
-fn is_allocated(metadata: &Metadata) -> bool {
+fn is_fully_allocated(metadata: &Metadata) -> bool {
     allocated_disk_bytes(metadata) >= metadata.len()
 }
 
 /// Fills a sparse file with random bytes, which the file system cannot compress.
-fn occupy(file: &File) -> io::Result<()> {
+fn fill_if_sparse(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
-    if is_allocated(&metadata) {
+    if is_fully_allocated(&metadata) {
         return Ok(());
     }
 
@@ -186,10 +195,10 @@ mod tests {
     use super::*;
 
     /// Creates a sparse file, as `fallocate` does on ZFS.
-    fn empty_promise(path: &Path, bytes: u64) -> File {
+    fn create_sparse_file(path: &Path, bytes: u64) -> File {
         let file = File::create(path).unwrap();
         file.set_len(bytes).unwrap();
-        assert!(!is_allocated(&file.metadata().unwrap()));
+        assert!(!is_fully_allocated(&file.metadata().unwrap()));
         file
     }
 
@@ -199,15 +208,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("reserve");
 
-        let file = empty_promise(&path, BYTES);
-        occupy(&file).unwrap();
+        let file = create_sparse_file(&path, BYTES);
+        fill_if_sparse(&file).unwrap();
         let metadata = file.metadata().unwrap();
-        assert!(metadata.len() == BYTES && is_allocated(&metadata));
+        assert!(metadata.len() == BYTES && is_fully_allocated(&metadata));
 
-        empty_promise(&path, BYTES);
-        assert_eq!(Reserve::take(path.clone(), BYTES).allocated_bytes(), BYTES);
+        create_sparse_file(&path, BYTES);
+        assert_eq!(DiskReserve::create(path.clone(), BYTES).allocated_bytes(), BYTES);
         assert!(
-            is_allocated(&fs::metadata(&path).unwrap()),
+            is_fully_allocated(&fs::metadata(&path).unwrap()),
             "an existing file without allocated space is not enough"
         );
     }

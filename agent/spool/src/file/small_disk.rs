@@ -21,7 +21,7 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     Some(SIZE.get()?.saturating_sub(used_bytes(dir)))
 }
 
-pub(super) fn allocate(dir: &Path, bytes: u64) -> io::Result<()> {
+pub(super) fn check_free_space(dir: &Path, bytes: u64) -> io::Result<()> {
     if free_bytes(dir).is_some_and(|free| free < bytes) {
         Err(io::ErrorKind::StorageFull.into())
     } else {

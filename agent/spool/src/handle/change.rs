@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use forwarder::{Epoch, Wall};
+use forwarder::{Epoch, WallTime};
 use tokio::time::{Instant, sleep};
 
 use super::SpoolHandle;
-use crate::{Change, ChangeError, ChangeProgress, Touched};
+use crate::{AffectedBatches, ChangeError, ChangeProgress, SpoolChange};
 
 /// How often a blocked replay checks for space.
-const BLOCKED_RETRY: Duration = Duration::from_millis(100);
+const BLOCKED_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A blocked replay fails once its link has delivered nothing for this long.
-const BLOCKED_MAX: Duration = Duration::from_secs(60);
+const BLOCKED_REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a change after one of its slices.
 struct SliceOutcome {
@@ -22,13 +22,17 @@ struct SliceOutcome {
 impl SpoolHandle {
     /// Applies a change once earlier ones are done. Producers and links are served between slices. If the future is dropped, the
     /// change stops after the current slice.
-    pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
+    pub async fn apply_change(
+        &self,
+        change: SpoolChange,
+        now: WallTime,
+    ) -> Result<Vec<AffectedBatches>, ChangeError> {
         let started_at = Instant::now();
-        let _change_guard = self.changing.lock().await;
+        let _change_guard = self.change_lock.lock().await;
 
-        let start = self.attempt(|spool| {
+        let start = self.try_run(|spool| {
             let progress = spool.begin_change(change);
-            Ok((progress, spool.records.epoch, spool.config.is_from_file))
+            Ok((progress, spool.records.epoch, spool.config.is_from_spool_file))
         });
         let (progress, epoch, is_agent_stopped) = start.await?.ok_or(ChangeError::Failed)?;
         let mut progress = progress?;
@@ -48,17 +52,17 @@ impl SpoolHandle {
             };
             is_retry = false;
 
-            if slice.progress.blocked_at_delivered() != progress.blocked_at_delivered() {
+            if slice.progress.delivered_lines_if_blocked() != progress.delivered_lines_if_blocked() {
                 last_progress_at = Instant::now();
             }
             progress = slice.progress;
 
             // Only a running agent frees space by delivering.
-            let is_blocked = progress.blocked_at_delivered().is_some();
-            if is_blocked && !is_agent_stopped && last_progress_at.elapsed() < BLOCKED_MAX {
-                sleep(BLOCKED_RETRY).await;
+            let is_blocked = progress.delivered_lines_if_blocked().is_some();
+            if is_blocked && !is_agent_stopped && last_progress_at.elapsed() < BLOCKED_REPLAY_TIMEOUT {
+                sleep(BLOCKED_REPLAY_POLL_INTERVAL).await;
             } else if !slice.has_more {
-                return progress.into_touched();
+                return progress.into_affected_batches();
             }
         }
     }
@@ -68,15 +72,15 @@ impl SpoolHandle {
         &self,
         mut progress: ChangeProgress,
         epoch: Epoch,
-        now: Wall,
+        now: WallTime,
     ) -> Result<Option<SliceOutcome>, ChangeError> {
-        let attempt = self.attempt(move |spool| {
+        let attempt = self.try_run(move |spool| {
             // After a reload, the names in the command may belong to other backlogs.
             if spool.records.epoch != epoch {
                 return Ok(Err(ChangeError::Reloaded));
             }
 
-            let has_more = spool.change_slice(&mut progress, now)?;
+            let has_more = spool.apply_change_slice(&mut progress, now)?;
             Ok(Ok(SliceOutcome { progress, has_more }))
         });
 

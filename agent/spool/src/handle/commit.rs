@@ -9,18 +9,18 @@ use tokio::sync::SetOnce;
 /// The result of a commit. It is settled once the lines are fsynced, or once it is certain
 /// that they never will be.
 #[derive(Debug, Default)]
-pub struct Commit {
+pub struct CommitStatus {
     result: SetOnce<Result<(), CommitError>>,
     /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
     awaited: SetOnce<()>,
     /// The chains of the sessions that have lines in this commit.
     chains: Mutex<Vec<CommitChain>>,
-    on_hurry: Mutex<Option<Callback>>,
+    expedite_callback: Mutex<Option<ExpediteCallback>>,
 }
 
-struct Callback(Box<dyn FnOnce() + Send>);
+struct ExpediteCallback(Box<dyn FnOnce() + Send>);
 
-impl fmt::Debug for Callback {
+impl fmt::Debug for ExpediteCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Callback")
     }
@@ -52,9 +52,9 @@ pub enum CommitError {
     Failed(String),
 }
 
-impl Commit {
+impl CommitStatus {
     /// Waits for the result without requesting an early commit. Cancel-safe.
-    pub async fn settled(&self) -> Result<(), CommitError> {
+    pub async fn wait_for_result(&self) -> Result<(), CommitError> {
         self.result.wait().await.clone()
     }
 
@@ -64,20 +64,20 @@ impl Commit {
     }
 
     /// Signals that a sender is waiting for the result.
-    pub fn hurry(&self) {
+    pub fn expedite(&self) {
         let is_first_waiter = self.awaited.set(()).is_ok();
         if !is_first_waiter || self.result().is_some() {
             return;
         }
 
-        if let Some(Callback(callback)) = self.on_hurry.lock().take() {
+        if let Some(ExpediteCallback(callback)) = self.expedite_callback.lock().take() {
             callback();
         }
     }
 
     /// Calls `callback` if a sender starts to wait between now and the result.
-    pub(super) fn on_hurry(&self, callback: impl FnOnce() + Send + 'static) {
-        *self.on_hurry.lock() = Some(Callback(Box::new(callback)));
+    pub(super) fn set_expedite_callback(&self, callback: impl FnOnce() + Send + 'static) {
+        *self.expedite_callback.lock() = Some(ExpediteCallback(Box::new(callback)));
     }
 
     /// Whether a sender is or will be waiting for the result. A session with a chain confirms all its lines.
@@ -85,13 +85,13 @@ impl Commit {
         self.awaited.initialized() || !self.chains.lock().is_empty()
     }
 
-    /// Waits for [`Self::hurry`]. Cancel-safe.
-    pub async fn hurried(&self) {
+    /// Waits for [`Self::expedite`]. Cancel-safe.
+    pub async fn wait_until_expedited(&self) {
         self.awaited.wait().await;
     }
 
     /// Adds the commit to `chain`. Call this before submitting the lines to the spool.
-    pub fn join(&self, chain: &CommitChain) {
+    pub fn join_chain(&self, chain: &CommitChain) {
         let mut chains = self.chains.lock();
         let is_member = chains.iter().any(|other| Arc::ptr_eq(&other.0, &chain.0));
         if !is_member {
@@ -105,7 +105,7 @@ impl Commit {
     }
 
     /// Sets the result and wakes the senders. Only the first result counts.
-    pub fn settle(&self, result: Result<(), CommitError>) {
+    pub fn set_result(&self, result: Result<(), CommitError>) {
         if let Err(error) = &result
             && self.result().is_none()
         {

@@ -16,7 +16,7 @@ pub struct FullQueues {
 }
 
 impl FullQueues {
-    pub(super) fn of(spool: &Spool) -> Self {
+    pub(super) fn from_spool(spool: &Spool) -> Self {
         let names = spool.config.queues.iter().map(|queue| queue.name.clone()).collect();
         Self { names, is_full: spool.full_queues() }
     }
@@ -26,13 +26,13 @@ impl FullQueues {
         let names = spool.config.queues.iter().map(|queue| &queue.name);
         let has_changed = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
         if has_changed {
-            *self = Self::of(spool);
+            *self = Self::from_spool(spool);
         }
         has_changed
     }
 
     /// The current index of a queue. `None` if the spool has no such queue.
-    pub fn number(&self, queue: &str) -> Option<usize> {
+    pub fn queue_index(&self, queue: &str) -> Option<usize> {
         if queue == DEFAULT_QUEUE {
             return Some(0);
         }
@@ -40,25 +40,25 @@ impl FullQueues {
     }
 
     /// Whether `queue` is full.
-    pub fn has(&self, queue: &str) -> bool {
-        self.number(queue).is_some_and(|index| self.is_full[index])
+    pub fn is_queue_full(&self, queue: &str) -> bool {
+        self.queue_index(queue).is_some_and(|index| self.is_full[index])
     }
 
     /// Whether each of `queues` is full.
-    pub fn among(self, queues: &[String]) -> Arc<[bool]> {
+    pub fn full_flags_for(self, queues: &[String]) -> Arc<[bool]> {
         if *self.names == *queues {
             self.is_full
         } else {
-            queues.iter().map(|queue| self.has(queue)).collect()
+            queues.iter().map(|queue| self.is_queue_full(queue)).collect()
         }
     }
 
     /// Whether every queue is full.
-    pub fn all(&self) -> bool {
+    pub fn are_all_full(&self) -> bool {
         !self.is_full.contains(&false)
     }
 
-    pub(super) fn any(&self) -> bool {
+    pub(super) fn is_any_full(&self) -> bool {
         self.is_full.contains(&true)
     }
 }

@@ -7,9 +7,9 @@ use std::thread::{self, Thread};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -17,7 +17,7 @@ impl Wake for Unpark {
 
 /// Blocks until `inbox` has a message or is closed. Returns [`Poll::Pending`] if the `deadline` comes first.
 pub(super) fn receive_until<T>(inbox: &mut Receiver<T>, deadline: Option<Instant>) -> Poll<Option<T>> {
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
 
     loop {
         let poll = inbox.poll_recv(&mut Context::from_waker(&waker));

@@ -18,18 +18,18 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::commit_policy::CommitPolicy;
-use crate::ids::{BatchId, LinkIndex};
+use crate::ids::{BatchRowId, LinkIndex};
 use crate::leases::LinkLeases;
 use crate::tables::losses::InputLoss;
-use crate::{DropReason, Verdict};
+use crate::{DeliveryOutcome, DropReason};
 
 /// The outcome of a lease. The link is resolved to its index only inside a transaction, because a reload changes link
 /// indices.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Ack<Link = Arc<LinkLeases>> {
+pub(super) struct LeaseAck<Link = Arc<LinkLeases>> {
     pub(super) link: Link,
-    pub(super) rows: RangeInclusive<BatchId>,
-    pub(super) outcome: Verdict,
+    pub(super) rows: RangeInclusive<BatchRowId>,
+    pub(super) outcome: DeliveryOutcome,
 }
 
 /// A request to read batches ahead in one lane of a link. The reply signals completion.
@@ -42,42 +42,42 @@ pub(super) struct LeaseRequest {
 
 /// Work that the spool thread has not picked up yet.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingSpoolWork {
     /// Decides when the pending work is committed.
-    pub(super) policy: Mutex<CommitPolicy>,
+    pub(super) commit_policy: Mutex<CommitPolicy>,
     /// The acks, and when the first of them arrived.
-    acks: Mutex<Option<(Vec<Ack>, Instant)>>,
+    acks: Mutex<Option<(Vec<LeaseAck>, Instant)>>,
     /// Notified when a lease request is made or served.
-    pub(super) leasing: Notify,
+    pub(super) lease_activity: Notify,
     /// Send sequence numbers that a broker has confirmed, each with its queue.
     pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
-    pub(super) requests: Mutex<Vec<LeaseRequest>>,
+    pub(super) lease_requests: Mutex<Vec<LeaseRequest>>,
     losses: Mutex<BTreeMap<DropReason, InputLoss>>,
 }
 
-impl Pending {
+impl PendingSpoolWork {
     /// Adds an ack. Returns how many there are.
-    pub(super) fn add_ack(&self, ack: Ack) -> usize {
+    pub(super) fn add_ack(&self, ack: LeaseAck) -> usize {
         let mut guard = self.acks.lock();
         let (acks, _) = guard.get_or_insert_with(|| (Vec::new(), Instant::now()));
         acks.push(ack);
         acks.len()
     }
 
-    pub(super) fn take_acks(&self) -> Option<(Vec<Ack>, Instant)> {
+    pub(super) fn take_acks(&self) -> Option<(Vec<LeaseAck>, Instant)> {
         self.acks.lock().take()
     }
 
     /// Whether a source is waiting for batches in `lane` of `link`.
-    pub(super) fn has_asked(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
-        self.requests.lock().iter().any(|request| {
+    pub(super) fn has_lease_request(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
+        self.lease_requests.lock().iter().any(|request| {
             Arc::ptr_eq(&request.link, link) && request.lane == lane && !request.reply.is_closed()
         })
     }
 
     /// Removes and returns the requests that `is_due` selects. Discards cancelled requests.
-    pub(super) fn take_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
-        let mut requests = self.requests.lock();
+    pub(super) fn take_lease_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
+        let mut requests = self.lease_requests.lock();
         requests.retain(|request| !request.reply.is_closed());
         requests.extract_if(.., |request| is_due(request)).collect()
     }
@@ -90,7 +90,7 @@ impl Pending {
         let mut losses = self.losses.lock();
         let total = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
         total.lines += loss.lines;
-        total.came_at = total.came_at.join(loss.came_at);
+        total.arrived_at = total.arrived_at.union(loss.arrived_at);
     }
 
     pub(super) fn take_losses(&self) -> Vec<InputLoss> {
@@ -99,7 +99,7 @@ impl Pending {
 }
 
 /// Coalesces acks that have the same outcome and adjacent rows.
-pub(super) fn joined(mut acks: Vec<Ack<LinkIndex>>) -> Vec<Ack<LinkIndex>> {
+pub(super) fn coalesce_acks(mut acks: Vec<LeaseAck<LinkIndex>>) -> Vec<LeaseAck<LinkIndex>> {
     acks.sort_unstable_by_key(|ack| (ack.link, *ack.rows.start()));
 
     acks.dedup_by(|ack, previous| {
@@ -116,16 +116,19 @@ pub(super) fn joined(mut acks: Vec<Ack<LinkIndex>>) -> Vec<Ack<LinkIndex>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::ids;
+    use crate::tests::row_ids;
 
     #[test]
-    fn equal_verdicts_on_consecutive_leases_are_joined() {
-        let delivered =
-            |link, rows| Ack { link: LinkIndex(link), rows: ids(rows), outcome: Verdict::Delivered };
-        let aside = |rows| Ack {
+    fn equal_outcomes_of_consecutive_leases_are_coalesced() {
+        let delivered = |link, rows| LeaseAck {
+            link: LinkIndex(link),
+            rows: row_ids(rows),
+            outcome: DeliveryOutcome::Delivered,
+        };
+        let aside = |rows| LeaseAck {
             link: LinkIndex::FIRST,
-            rows: ids(rows),
-            outcome: Verdict::SetAside("bad".to_owned()),
+            rows: row_ids(rows),
+            outcome: DeliveryOutcome::SetAside("bad".to_owned()),
         };
         let acks = vec![
             delivered(0, 4..=4),
@@ -144,6 +147,6 @@ mod tests {
             delivered(1, 1..=1),
             delivered(1, 3..=3),
         ];
-        assert_eq!(joined(acks), expected);
+        assert_eq!(coalesce_acks(acks), expected);
     }
 }

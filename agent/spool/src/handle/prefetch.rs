@@ -6,20 +6,20 @@
 use std::time::Duration;
 
 use forwarder::Batch;
-use forwarder::window::{Answer, FIRST_BYTES, Window};
+use forwarder::window::{AckSample, FlowControlWindow, INITIAL_WINDOW_BYTES};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 /// Target time for a node to acknowledge its whole window. A consumer collects lines for 5 s before it requests
 /// Graphite's acknowledgement.
-const ALLOWED: Duration = Duration::from_secs(6);
+const TARGET_ACK_DELAY: Duration = Duration::from_secs(6);
 /// Deliveries that fill the window for this long stop counting against it. They may be in retry backoff at the node,
 /// and must not block other batches.
-const STUCK_AFTER: Duration = Duration::from_secs(30);
+const STUCK_DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limit that a subscription requested. It is at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Prefetch {
+pub enum PrefetchLimit {
     /// A number of deliveries.
     Count(usize),
     /// The total [`Batch::weight`] of the deliveries. The last delivery may exceed the limit, because a batch's weight
@@ -30,89 +30,96 @@ pub enum Prefetch {
 /// Tracks one subscription's usage of its limit. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct PrefetchWindow {
-    limit: Prefetch,
-    state: watch::Sender<State>,
+    limit: PrefetchLimit,
+    state: watch::Sender<PrefetchState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PrefetchState {
     /// Usage, in the unit of the limit.
-    used: usize,
+    usage: usize,
     /// Unacknowledged bytes.
-    bytes: usize,
+    unacked_bytes: usize,
     /// The part of the unacknowledged bytes that does not count against the window.
-    stuck: usize,
-    window: Window,
+    stuck_bytes: usize,
+    window: FlowControlWindow,
 }
 
 /// The part of a window that one delivery occupies until it is dropped.
 #[derive(Debug)]
-pub struct Prefetched {
+pub struct PrefetchPermit {
     /// Usage, in the unit of the limit.
-    amount: usize,
+    usage: usize,
     bytes: usize,
     /// Unacknowledged bytes, including this delivery.
-    in_flight: usize,
-    at: Instant,
-    state: watch::Sender<State>,
+    in_flight_bytes: usize,
+    sent_at: Instant,
+    state: watch::Sender<PrefetchState>,
 }
 
 impl PrefetchWindow {
     /// An empty window.
-    pub fn new(limit: Prefetch) -> Self {
+    pub fn new(limit: PrefetchLimit) -> Self {
         Self { limit, state: watch::Sender::default() }
     }
 
     /// Waits until another delivery may be sent. Cancel-safe.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         let mut changes = self.state.subscribe();
-        while !self.has_room(&changes.borrow_and_update()) {
-            if timeout(STUCK_AFTER, changes.changed()).await.is_err() {
-                self.state.send_modify(|state| state.stuck = state.bytes);
+        while !self.has_capacity(&changes.borrow_and_update()) {
+            if timeout(STUCK_DELIVERY_TIMEOUT, changes.changed()).await.is_err() {
+                self.state.send_modify(|state| state.stuck_bytes = state.unacked_bytes);
             }
         }
     }
 
-    fn has_room(&self, state: &State) -> bool {
+    fn has_capacity(&self, state: &PrefetchState) -> bool {
         match self.limit {
-            Prefetch::Count(limit) => state.used < limit,
-            Prefetch::Bytes(limit) => {
+            PrefetchLimit::Count(limit) => state.usage < limit,
+            PrefetchLimit::Bytes(limit) => {
                 // The node needs the next full batch while it waits for the receipt of the last one.
-                let max_bytes = state.stuck + state.window.bytes() + FIRST_BYTES;
-                state.used < limit && state.bytes < max_bytes
+                let max_bytes = state.stuck_bytes + state.window.bytes() + INITIAL_WINDOW_BYTES;
+                state.usage < limit && state.unacked_bytes < max_bytes
             }
         }
     }
 
     /// Counts the delivery of `batch`.
-    pub fn take(&self, batch: &Batch) -> Prefetched {
+    pub fn acquire_permit(&self, batch: &Batch) -> PrefetchPermit {
         let amount = match self.limit {
-            Prefetch::Count(_) => 1,
-            Prefetch::Bytes(_) => batch.weight(),
+            PrefetchLimit::Count(_) => 1,
+            PrefetchLimit::Bytes(_) => batch.weight(),
         };
         let bytes = batch.raw_bytes();
 
         self.state.send_modify(|state| {
-            state.used += amount;
-            state.bytes += bytes;
+            state.usage += amount;
+            state.unacked_bytes += bytes;
         });
 
-        let in_flight = self.state.borrow().bytes;
-        Prefetched { amount, bytes, in_flight, at: Instant::now(), state: self.state.clone() }
+        let in_flight = self.state.borrow().unacked_bytes;
+        PrefetchPermit {
+            usage: amount,
+            bytes,
+            in_flight_bytes: in_flight,
+            sent_at: Instant::now(),
+            state: self.state.clone(),
+        }
     }
 }
 
-impl Drop for Prefetched {
+impl Drop for PrefetchPermit {
     fn drop(&mut self) {
-        let sample = Answer { bytes: self.bytes, in_flight: self.in_flight, took: self.at.elapsed() };
+        let sample =
+            AckSample { bytes: self.bytes, in_flight: self.in_flight_bytes, latency: self.sent_at.elapsed() };
 
         self.state.send_modify(|state| {
-            state.used -= self.amount;
-            state.bytes -= self.bytes;
-            if sample.took >= STUCK_AFTER {
-                state.stuck = state.stuck.saturating_sub(self.bytes);
+            state.usage -= self.usage;
+            state.unacked_bytes -= self.bytes;
+            if sample.latency >= STUCK_DELIVERY_TIMEOUT {
+                state.stuck_bytes = state.stuck_bytes.saturating_sub(self.bytes);
             }
-            state.window.answered(sample, ALLOWED);
+            state.window.on_ack(sample, TARGET_ACK_DELAY);
         });
     }
 }
@@ -122,22 +129,22 @@ mod tests {
     use std::collections::VecDeque;
 
     use bytes::Bytes;
-    use forwarder::{Encoding, Part};
+    use forwarder::{BatchEncoding, BatchPart};
     use futures_util::FutureExt;
     use tokio::time::advance;
 
     use super::*;
 
-    const ASKED: Prefetch = Prefetch::Bytes(8 << 20);
+    const REQUESTED_LIMIT: PrefetchLimit = PrefetchLimit::Bytes(8 << 20);
 
     /// Fills the window with unacknowledged deliveries of `raw_bytes` each.
-    fn fill(window: &PrefetchWindow, raw_bytes: u32) -> VecDeque<Prefetched> {
-        let parts = vec![Part { seq: 1, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
-        let batch = Batch { label: None, encoding: Encoding::Plain, parts, accepted_ms: 0..=0 };
+    fn fill_window(window: &PrefetchWindow, raw_bytes: u32) -> VecDeque<PrefetchPermit> {
+        let parts = vec![BatchPart { seq: 1, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
+        let batch = Batch { origin: None, encoding: BatchEncoding::Plain, parts, accepted_ms: 0..=0 };
 
         let mut permits = VecDeque::new();
-        while window.room().now_or_never().is_some() {
-            permits.push_back(window.take(&batch));
+        while window.wait_for_capacity().now_or_never().is_some() {
+            permits.push_back(window.acquire_permit(&batch));
         }
         permits
     }
@@ -145,24 +152,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quick_responses_widen_a_window_up_to_the_number_or_weight_that_was_requested() {
         for (limit, raw_bytes, initial_count, final_count) in [
-            (Prefetch::Count(16), 60_000, 16, 16),
-            (Prefetch::Bytes(600_000), 88, 1000, 1000),
-            (Prefetch::Bytes(600_000), 59_488, 3, 10),
-            (Prefetch::Bytes(1), 60_000, 1, 1),
+            (PrefetchLimit::Count(16), 60_000, 16, 16),
+            (PrefetchLimit::Bytes(600_000), 88, 1000, 1000),
+            (PrefetchLimit::Bytes(600_000), 59_488, 3, 10),
+            (PrefetchLimit::Bytes(1), 60_000, 1, 1),
         ] {
             let window = PrefetchWindow::new(limit);
-            let counts = [(); 5].map(|()| fill(&window, raw_bytes).len());
+            let counts = [(); 5].map(|()| fill_window(&window, raw_bytes).len());
             assert_eq!((counts[0], counts[4]), (initial_count, final_count), "{limit:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_node_has_the_batches_of_a_few_seconds() {
-        let window = PrefetchWindow::new(ASKED);
+        let window = PrefetchWindow::new(REQUESTED_LIMIT);
         let mut permits = VecDeque::new();
 
         for _ in 0..100 {
-            permits.extend(fill(&window, 59_488));
+            permits.extend(fill_window(&window, 59_488));
             assert!(permits.len() <= 16, "{}", permits.len());
             advance(Duration::from_millis(500)).await;
             permits.pop_front();
@@ -173,10 +180,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batches_in_backoff_at_the_node_do_not_stop_the_others() {
-        let window = PrefetchWindow::new(ASKED);
-        let _stuck_permits = fill(&window, 59_488);
+        let window = PrefetchWindow::new(REQUESTED_LIMIT);
+        let _stuck_permits = fill_window(&window, 59_488);
 
-        window.room().await;
-        assert_eq!(fill(&window, 59_488).len(), 3);
+        window.wait_for_capacity().await;
+        assert_eq!(fill_window(&window, 59_488).len(), 3);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceEnd};
+use forwarder::{Lane, Lease, LeaseOwner, Receipt, Source, SourceError};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
-use crate::{SpoolHandle, Verdict};
+use crate::{DeliveryOutcome, SpoolHandle};
 
 /// Leases the batches that are queued in one lane of a link. Each lane has its own source.
 pub struct SpoolSource {
@@ -32,12 +32,12 @@ impl SpoolSource {
     /// backoffs, because an operator who resumes a link has usually fixed something.
     pub fn new(handle: SpoolHandle, link: LinkIndex, lane: Lane) -> Self {
         let leases = handle.leases(link);
-        leases.end_backoffs();
+        leases.end_all_backoffs();
         Self { handle, link, lane, leases, read_ahead: None }
     }
 
     /// Requests more batches if few are ready and no request is outstanding.
-    fn request(&mut self) -> Result<(), SourceEnd> {
+    fn request_read_ahead(&mut self) -> Result<(), SourceError> {
         let lane = self.leases.lane_to_lease(self.lane);
 
         // Forget a request that is complete, or that is for another lane.
@@ -48,41 +48,42 @@ impl SpoolSource {
             }
         }
 
-        if self.read_ahead.is_none() && self.leases.needs_more(lane) {
-            self.leases.wake_rested();
-            let response = self.handle.read_ahead(self.link, lane).map_err(|_| SourceEnd::Closed)?;
+        if self.read_ahead.is_none() && self.leases.needs_read_ahead(lane) {
+            self.leases.end_expired_backoffs();
+            let response =
+                self.handle.request_read_ahead(self.link, lane).map_err(|_| SourceError::Closed)?;
             self.read_ahead = Some(PendingReadAhead { lane, response });
         }
         Ok(())
     }
 
     /// Waits for the outstanding request. Returns early if a lease is released or a backoff expires. Cancel-safe.
-    async fn receive(&mut self) {
+    async fn wait_for_batches(&mut self) {
         let Some(request) = &mut self.read_ahead else { return };
 
-        let backoff_end = self.leases.wake_rested();
-        self.leases.wake_blameless();
+        let backoff_end = self.leases.end_expired_backoffs();
+        self.leases.end_backoff_of_non_suspect();
 
         tokio::select! {
             biased;
             _ = &mut request.response => self.read_ahead = None,
-            () = self.leases.given_back(self.lane) => self.handle.nudge(),
+            () = self.leases.wait_for_release(self.lane) => self.handle.wake_thread(),
             () = sleep_until(backoff_end.unwrap_or_else(Instant::now)), if backoff_end.is_some() => {}
         }
     }
 
-    fn end(&self, lease: Lease, outcome: Verdict) -> Result<(), SourceEnd> {
-        self.handle.end_lease(self.link, lease.key(), outcome).map_err(|_| SourceEnd::Closed)?;
+    fn end_lease(&self, lease: Lease, outcome: DeliveryOutcome) -> Result<(), SourceError> {
+        self.handle.end_lease(self.link, lease.key(), outcome).map_err(|_| SourceError::Closed)?;
         lease.end();
         Ok(())
     }
 }
 
 impl Source for SpoolSource {
-    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
         loop {
             // A request made before the next commit gets its batches without a disk read.
-            self.request()?;
+            self.request_read_ahead()?;
 
             if let Some((key, batch)) = self.leases.take_ready(self.lane) {
                 let owner: Arc<dyn LeaseOwner> = self.leases.clone();
@@ -91,11 +92,11 @@ impl Source for SpoolSource {
                 return Ok(lease);
             }
 
-            self.receive().await;
+            self.wait_for_batches().await;
         }
     }
 
-    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
         debug_assert_eq!(lease.key(), receipt.key());
 
         let config = &self.handle.links.configs[self.link];
@@ -104,35 +105,41 @@ impl Source for SpoolSource {
         {
             if config.awaits_acks {
                 let lane = lease.batch().lane();
-                return self.end(lease, Verdict::Retained(send_seq, lane));
+                return self.end_lease(lease, DeliveryOutcome::Retained(send_seq, lane));
             }
             self.handle.pending.send_seqs.lock().push((Arc::clone(queue), send_seq));
         }
 
-        self.end(lease, Verdict::Delivered)
+        self.end_lease(lease, DeliveryOutcome::Delivered)
     }
 
     /// The tail of a backlog needs its receipt immediately. A low-volume stream waits for more lines to share a
     /// receipt.
     fn needs_receipts(&self) -> bool {
-        self.lane != self.leases.newest_lane() && !self.leases.has_more(self.lane)
+        self.lane != self.leases.lane_for_new_batches() && !self.leases.has_unsent(self.lane)
     }
 
     fn back_off(&mut self, lease: Lease) {
         self.leases.back_off(lease.end());
     }
 
-    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        self.end(lease, Verdict::SetAside(reason.to_owned()))
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.end_lease(lease, DeliveryOutcome::SetAside(reason.to_owned()))
     }
 
-    async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+    async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
         let mut rejected_lines = Vec::new();
         lease
             .batch()
             .append_content(&mut rejected_lines)
-            .map_err(|error| SourceEnd::Lost(error.to_string()))?;
+            .map_err(|error| SourceError::Failed(error.to_string()))?;
 
-        self.end(lease, Verdict::TakenInPart { left: rejected_lines.into(), reason: reason.to_owned() })
+        self.end_lease(
+            lease,
+            DeliveryOutcome::PartiallyAccepted {
+                rejected_lines: rejected_lines.into(),
+                reason: reason.to_owned(),
+            },
+        )
     }
 }

@@ -15,42 +15,42 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use forwarder::{Clock, Wall};
-use line::Input;
+use forwarder::{Clock, WallTime};
+use line::InputKind;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::group::Group;
+use super::group::CommitGroup;
 use super::inbox::receive_until;
-use super::pending::{Ack, LeaseRequest, Pending, joined};
+use super::pending::{LeaseAck, LeaseRequest, PendingSpoolWork, coalesce_acks};
 use super::write_request::QueuedWrite;
-use super::{Command, CommitObserver, CommitTrigger, FullQueues, ReadConsistency};
-use crate::commit_policy::Write;
-use crate::space::reclaim::steps_after_commit;
+use super::{CommitObserver, CommitTrigger, FullQueues, ReadConsistency, SpoolThreadCommand};
+use crate::commit_policy::PendingWriteKind;
+use crate::space::reclaim::reclaim_steps_after_commit;
 use crate::tables::losses::InputLoss;
 use crate::{
-    CommitError, Delivery, DropReason, InsertOutcome, LinkIndex, Sealed, Spool, SpoolError, SpoolTransaction,
-    Verdict,
+    CommitError, DeliveryOutcome, DropReason, InsertOutcome, LinkIndex, SealedBatch, Spool, SpoolError,
+    SpoolTransaction, SubscriberDelivery,
 };
 
 /// A next hop counts as confirming for this long after its acks were written.
-const CONFIRMING_FOR: Duration = Duration::from_secs(1);
+const RECENT_ACK_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of commands that run after one transaction. Appends are limited by the write permits instead.
-const AFTER_MAX: usize = 64;
+const MAX_DEFERRED_COMMANDS: usize = 64;
 /// The inputs whose senders usually never resend a line.
-const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
+const FIRE_AND_FORGET_INPUTS: [InputKind; 3] = [InputKind::Udp, InputKind::Graphite, InputKind::Pickle];
 
 /// Owns the spool. Call [`SpoolThread::run`] on a dedicated thread.
 pub struct SpoolThread {
     pub(super) spool: Spool,
-    pub(super) inbox: mpsc::Receiver<Command>,
-    pub(super) pending: Arc<Pending>,
-    pub(super) group: Group,
+    pub(super) inbox: mpsc::Receiver<SpoolThreadCommand>,
+    pub(super) pending: Arc<PendingSpoolWork>,
+    pub(super) group: CommitGroup,
     /// Whether more background work is ready.
-    pub(super) has_slices: bool,
+    pub(super) has_background_work: bool,
     /// When acks were last written.
     pub(super) acked_at: Option<Instant>,
-    pub(super) full: watch::Sender<FullQueues>,
+    pub(super) full_queues: watch::Sender<FullQueues>,
     pub(super) failures: watch::Sender<()>,
     pub(super) metrics: Arc<dyn CommitObserver>,
     pub(super) clock: Clock,
@@ -61,11 +61,12 @@ impl SpoolThread {
     /// the caller must exit the process.
     pub fn run(mut self) -> Result<(), SpoolError> {
         loop {
-            let deadline = if self.has_slices { Some(Instant::now()) } else { self.commit_deadline() };
+            let deadline =
+                if self.has_background_work { Some(Instant::now()) } else { self.commit_deadline() };
             match receive_until(&mut self.inbox, deadline) {
                 Poll::Ready(Some(command)) => self.step(command)?,
                 Poll::Ready(None) => return self.finish(),
-                Poll::Pending => self.step(Command::Nudge)?,
+                Poll::Pending => self.step(SpoolThreadCommand::Wake)?,
             }
         }
     }
@@ -81,15 +82,15 @@ impl SpoolThread {
     }
 
     /// Like [`Self::run`], but as a task, for simulations on a paused clock. It blocks its runtime during each commit.
-    pub async fn run_here(mut self) -> Result<(), SpoolError> {
+    pub async fn run_as_task(mut self) -> Result<(), SpoolError> {
         loop {
             // Background work never awaits, so yield to the other tasks.
             tokio::task::yield_now().await;
 
-            let command = if self.has_slices {
-                Some(Command::Nudge)
+            let command = if self.has_background_work {
+                Some(SpoolThreadCommand::Wake)
             } else if let Some(deadline) = self.commit_deadline() {
-                timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(Command::Nudge))
+                timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(SpoolThreadCommand::Wake))
             } else {
                 self.inbox.recv().await
             };
@@ -100,12 +101,12 @@ impl SpoolThread {
     }
 
     fn commit_deadline(&self) -> Option<Instant> {
-        self.pending.policy.lock().deadline()
+        self.pending.commit_policy.lock().deadline()
     }
 
     /// Serves `first_command` and the commands queued behind it, then runs one slice of background work.
-    fn step(&mut self, first_command: Command) -> Result<(), SpoolError> {
-        let deferred_commands = self.collect(first_command);
+    fn step(&mut self, first_command: SpoolThreadCommand) -> Result<(), SpoolError> {
+        let deferred_commands = self.collect_commands(first_command);
         self.collect_acks();
 
         let is_commit_due = self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now());
@@ -120,14 +121,14 @@ impl SpoolThread {
             self.execute(command)?;
         }
 
-        self.lease()?;
+        self.serve_lease_requests()?;
         self.run_background_work()
     }
 
     fn run_background_work(&mut self) -> Result<(), SpoolError> {
-        let had_work = self.has_slices;
+        let had_work = self.has_background_work;
 
-        self.has_slices = match self.spool.work_a_slice(self.clock.now()) {
+        self.has_background_work = match self.spool.run_background_step(self.clock.now()) {
             Ok(has_more) => has_more,
             Err(error) => {
                 // A replaced file must be salvaged at once, but a full disk would only fail again.
@@ -137,35 +138,39 @@ impl SpoolThread {
             }
         };
 
-        if had_work || self.has_slices {
-            self.tell_full();
+        if had_work || self.has_background_work {
+            self.publish_full_queues();
         }
         Ok(())
     }
 
     /// Adds the appends among the queued commands to the group. Returns the commands that run after its commit.
-    fn collect(&mut self, first_command: Command) -> Vec<Command> {
+    fn collect_commands(&mut self, first_command: SpoolThreadCommand) -> Vec<SpoolThreadCommand> {
         let mut deferred_commands = Vec::new();
         let mut next_command = Some(first_command);
 
         while let Some(command) = next_command {
             match command {
-                Command::Append(write, permit) => {
-                    self.schedule(write.request.as_write(write.commit_status()));
+                SpoolThreadCommand::Append(write, permit) => {
+                    self.schedule_commit(write.request.write_kind(write.commit_status()));
                     self.group.writes.push(write);
                     self.group.permits.push(permit);
                 }
                 // A wake-up carries no data. Every step reads the pending acks and lease requests.
-                Command::Nudge => {}
-                Command::Hurry => self.schedule(Write::Awaited { stored_bytes: 0 }),
-                Command::Work(_, ReadConsistency::Exact) | Command::Close => {
-                    self.schedule(Write::Blocking);
+                SpoolThreadCommand::Wake => {}
+                SpoolThreadCommand::ExpediteCommit => {
+                    self.schedule_commit(PendingWriteKind::Awaited { stored_bytes: 0 })
+                }
+                SpoolThreadCommand::RunJob(_, ReadConsistency::Exact) | SpoolThreadCommand::Close => {
+                    self.schedule_commit(PendingWriteKind::Blocking);
                     deferred_commands.push(command);
                 }
-                Command::Work(_, ReadConsistency::Recent) | Command::Tick => deferred_commands.push(command),
+                SpoolThreadCommand::RunJob(_, ReadConsistency::Recent) | SpoolThreadCommand::Tick => {
+                    deferred_commands.push(command)
+                }
             }
 
-            if deferred_commands.len() >= AFTER_MAX {
+            if deferred_commands.len() >= MAX_DEFERRED_COMMANDS {
                 break;
             }
             next_command = self.inbox.try_recv().ok();
@@ -178,10 +183,10 @@ impl SpoolThread {
     fn collect_acks(&mut self) {
         if let Some((acks, since)) = self.pending.take_acks() {
             if acks.iter().any(|ack| self.is_ack_urgent(ack)) {
-                self.schedule(Write::Blocking);
+                self.schedule_commit(PendingWriteKind::Blocking);
             } else {
                 let count = self.group.acks.len() + acks.len();
-                self.schedule(Write::Acks { count, since });
+                self.schedule_commit(PendingWriteKind::Acks { count, since });
             }
             self.group.acks.extend(acks);
         }
@@ -191,32 +196,34 @@ impl SpoolThread {
         }
 
         // Acks free space. This also retries the acks that a full disk has rejected.
-        let needs_space = self.full.borrow().any() || self.spool.budget.is_shrinking();
+        let needs_space = self.full_queues.borrow().is_any_full() || self.spool.budget.is_shrinking();
         if needs_space {
-            self.schedule(Write::Blocking);
+            self.schedule_commit(PendingWriteKind::Blocking);
         }
     }
 
     /// Whether the next hop would reject the batches if a crash made the link resend them.
-    fn is_ack_urgent(&self, ack: &Ack) -> bool {
-        ack.link.index().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
+    fn is_ack_urgent(&self, ack: &LeaseAck) -> bool {
+        ack.link.index().is_some_and(|link| self.spool.config.links[link].rejects_duplicates)
     }
 
-    fn schedule(&self, write: Write) {
-        self.pending.policy.lock().add(write, Instant::now());
+    fn schedule_commit(&self, write: PendingWriteKind) {
+        self.pending.commit_policy.lock().add_write(write, Instant::now());
     }
 
-    fn execute(&mut self, command: Command) -> Result<(), SpoolError> {
+    fn execute(&mut self, command: SpoolThreadCommand) -> Result<(), SpoolError> {
         let result = match command {
-            Command::Work(work, _) => work(&mut self.spool),
-            Command::Tick => self.spool.tick(self.clock.read(), || !self.inbox.is_empty()),
-            Command::Close => {
+            SpoolThreadCommand::RunJob(work, _) => work(&mut self.spool),
+            SpoolThreadCommand::Tick => self.spool.tick(self.clock.read(), || !self.inbox.is_empty()),
+            SpoolThreadCommand::Close => {
                 self.inbox.close();
                 Ok(())
             }
-            Command::Append(..) | Command::Nudge | Command::Hurry => Ok(()),
+            SpoolThreadCommand::Append(..)
+            | SpoolThreadCommand::Wake
+            | SpoolThreadCommand::ExpediteCommit => Ok(()),
         };
-        self.tell_full();
+        self.publish_full_queues();
 
         if let Err(error) = result {
             self.recover(error)?;
@@ -231,40 +238,40 @@ impl SpoolThread {
         self.write_pending_losses()?;
 
         // If there is no space to recreate the file, this logs an error.
-        self.spool.put_back_if_gone(self.clock.now())
+        self.spool.recreate_file_if_deleted(self.clock.now())
     }
 
-    fn tell_full(&self) {
-        self.full.send_if_modified(|full_queues| full_queues.update(&self.spool));
+    fn publish_full_queues(&self) {
+        self.full_queues.send_if_modified(|full_queues| full_queues.update(&self.spool));
     }
 
     /// Commits or rejects everything in the group.
     fn commit_group(&mut self) -> Result<(), SpoolError> {
         let mut group = std::mem::take(&mut self.group);
         if self.spool.is_disk_full() {
-            self.refuse_requests(&mut group, &CommitError::Full);
+            self.reject_unshared_batches(&mut group, &CommitError::Full);
         }
-        self.refuse_overtaking(&mut group);
+        self.reject_overtaking_batches(&mut group);
 
-        self.pending.policy.lock().start_group();
+        self.pending.commit_policy.lock().start_group();
         if group.is_empty() {
             return Ok(());
         }
 
         let weight = group.writes.iter().map(|write| write.request.weight()).sum();
-        self.commit(&mut group)?;
+        self.commit_and_respond(&mut group)?;
 
-        self.reclaim(steps_after_commit(weight))?;
-        self.tell_full();
+        self.reclaim_space(reclaim_steps_after_commit(weight))?;
+        self.publish_full_queues();
         Ok(())
     }
 
     /// Frees space before the next commit, in at most `max_steps` steps. The links are served in between.
-    fn reclaim(&mut self, max_steps: usize) -> Result<(), SpoolError> {
+    fn reclaim_space(&mut self, max_steps: usize) -> Result<(), SpoolError> {
         for _ in 0..max_steps {
-            self.lease()?;
+            self.serve_lease_requests()?;
 
-            match self.spool.reclaim(0, self.clock.now()) {
+            match self.spool.reclaim_space(0, self.clock.now()) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => return self.recover(error),
@@ -275,9 +282,9 @@ impl SpoolThread {
 
     /// Commits a group and responds to its callers. On a recoverable error, rejects the new batches and writes the rest
     /// using the space released from the reserve.
-    fn commit(&mut self, group: &mut Group) -> Result<(), SpoolError> {
-        let Err(error) = self.write(group) else {
-            group.answer(&Ok(()));
+    fn commit_and_respond(&mut self, group: &mut CommitGroup) -> Result<(), SpoolError> {
+        let Err(error) = self.write_group(group) else {
+            group.respond_to_all(&Ok(()));
             return Ok(());
         };
 
@@ -288,16 +295,16 @@ impl SpoolThread {
 
         // The senders get the rejection even if the recovery fails.
         let recovery = self.recover(error);
-        self.refuse_requests(group, &rejection);
-        self.refuse_overtaking(group);
+        self.reject_unshared_batches(group, &rejection);
+        self.reject_overtaking_batches(group);
         recovery?;
 
         tracing::debug!("retrying the commit without the rejected batches");
-        match self.write(group) {
-            Ok(()) => group.answer(&Ok(())),
+        match self.write_group(group) {
+            Ok(()) => group.respond_to_all(&Ok(())),
             Err(SpoolError::Full(_)) => {
-                self.refuse(group, &CommitError::Full);
-                group.answer(&Err(CommitError::Full));
+                self.reject_batches(group, &CommitError::Full);
+                group.respond_to_all(&Err(CommitError::Full));
                 // The next commit retries the acks.
                 self.group.acks.append(&mut group.acks);
             }
@@ -306,7 +313,7 @@ impl SpoolThread {
         Ok(())
     }
 
-    /// Writes the losses in [`Pending`] to the loss list. If that fails, for example on a full disk, the next tick
+    /// Writes the losses in [`PendingSpoolWork`] to the loss list. If that fails, for example on a full disk, the next tick
     /// retries.
     fn write_pending_losses(&mut self) -> Result<(), SpoolError> {
         if self.spool.is_without_file() {
@@ -319,7 +326,7 @@ impl SpoolThread {
 
         let result = self.spool.transact(|transaction| {
             for loss in &losses {
-                transaction.lose(loss)?;
+                transaction.record_loss(loss)?;
             }
             Ok(())
         });
@@ -336,38 +343,38 @@ impl SpoolThread {
     /// Rejects the new batches, except those shared by several senders. Some lines in a shared batch would never be
     /// resent, so it may use the reserve. There are few such batches, because listeners stop reading while the disk is
     /// full.
-    fn refuse_requests(&self, group: &mut Group, rejection: &CommitError) {
+    fn reject_unshared_batches(&self, group: &mut CommitGroup, rejection: &CommitError) {
         let shared_writes: Vec<_> = group.writes.extract_if(.., |write| has_shared_lines(write)).collect();
-        self.refuse(group, rejection);
+        self.reject_batches(group, rejection);
         group.writes.extend(shared_writes);
     }
 
     /// Rejects all new batches in `group`, and records the lines that nobody will resend as lost.
-    fn refuse(&self, group: &mut Group, rejection: &CommitError) {
+    fn reject_batches(&self, group: &mut CommitGroup, rejection: &CommitError) {
         for write in &group.writes {
-            for batch in write.request.all_sealed() {
+            for batch in write.request.all_batches() {
                 self.pending.add_loss(InputLoss {
                     reason: DropReason::SpoolFull,
                     lines: u64::from(lines_lost_on_rejection(write, batch)),
-                    came_at: batch.accepted_at,
+                    arrived_at: batch.accepted_at,
                 });
             }
         }
 
-        let had_batches = group.answer_appending(rejection);
+        let had_batches = group.fail_writes_with_batches(rejection);
         if had_batches {
             self.failures.send_replace(());
         }
     }
 
     /// Rejects batches that would overtake a failed commit of the same session.
-    fn refuse_overtaking(&self, group: &mut Group) {
+    fn reject_overtaking_batches(&self, group: &mut CommitGroup) {
         for write in std::mem::take(&mut group.writes) {
             match write.commit_status().earlier_failure() {
-                Some(failure) if write.request.appends() => {
+                Some(failure) if write.request.has_batches() => {
                     tracing::debug!("rejecting a write that would overtake a failed commit");
-                    let mut rejected_group = Group { writes: vec![write], ..Group::default() };
-                    self.refuse(&mut rejected_group, &failure);
+                    let mut rejected_group = CommitGroup { writes: vec![write], ..CommitGroup::default() };
+                    self.reject_batches(&mut rejected_group, &failure);
                 }
                 _ => group.writes.push(write),
             }
@@ -375,30 +382,30 @@ impl SpoolThread {
     }
 
     /// Writes `group` in one transaction, without responding to its senders.
-    fn write(&mut self, group: &Group) -> Result<(), SpoolError> {
+    fn write_group(&mut self, group: &CommitGroup) -> Result<(), SpoolError> {
         let started_at = Instant::now();
-        let has_batches = group.writes.iter().any(|write| write.request.appends());
+        let has_batches = group.writes.iter().any(|write| write.request.has_batches());
         let has_acks = !group.acks.is_empty();
 
         // The few batches that are accepted on a full disk fit into the last preallocation.
         if has_batches && !self.spool.is_disk_full() {
-            self.spool.claim_growth()?;
+            self.spool.preallocate_growth()?;
         }
 
         let now = self.clock.now();
-        let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < CONFIRMING_FOR);
+        let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < RECENT_ACK_WINDOW);
         // The send sequence numbers stay queued until the transaction has succeeded.
         let send_seqs = if has_acks { self.pending.send_seqs.lock().clone() } else { Vec::new() };
         let decisions = self.spool.in_memory.retention.next_decisions();
 
         let batches = self.spool.transact(|transaction| {
-            transaction.decide(&decisions, now)?;
+            transaction.apply_ack_decisions(&decisions, now)?;
             for (queue, send_seq) in &send_seqs {
-                transaction.record_issued(queue, *send_seq);
+                transaction.record_confirmed_send_seq(queue, *send_seq);
             }
             for write in &group.writes {
-                if let Some(message) = &write.request.done {
-                    transaction.record(message);
+                if let Some(message) = &write.request.processed_message {
+                    transaction.record_processed_message(message);
                 }
             }
 
@@ -406,7 +413,7 @@ impl SpoolThread {
 
             // While a next hop is confirming batches, the new batches will also be deleted soon.
             if has_batches && (has_confirmations || has_recent_acks) {
-                transaction.spare_pages()?;
+                transaction.enable_inline_bodies()?;
             }
             append_batches(transaction, &group.writes)
         })?;
@@ -414,7 +421,7 @@ impl SpoolThread {
 
         let committed_at = Instant::now();
         if has_batches {
-            self.pending.policy.lock().committed_lines(committed_at);
+            self.pending.commit_policy.lock().on_lines_committed(committed_at);
         }
         if has_acks {
             self.acked_at = Some(committed_at);
@@ -425,20 +432,20 @@ impl SpoolThread {
     }
 
     fn record_commit_metrics(&mut self, duration: Duration, batches: &AppendedBatches<'_>) {
-        self.metrics.committed(duration.as_secs_f64());
+        self.metrics.on_commit(duration.as_secs_f64());
 
         for batch in &batches.new {
-            self.spool.maintenance.accepted_lines += i64::from(batch.originals);
-            self.metrics.accepted(&batch.inputs);
+            self.spool.maintenance.accepted_lines += i64::from(batch.original_lines);
+            self.metrics.on_batch_accepted(&batch.inputs);
         }
         for origin in &batches.duplicate_origins {
-            self.metrics.duplicate(origin);
+            self.metrics.on_duplicate(origin);
         }
     }
 
     /// Serves the lease requests for which a batch is waiting. The other requests stay queued.
-    fn lease(&mut self) -> Result<(), SpoolError> {
-        for request in self.pending.take_requests(|request| self.can_lease(request)) {
+    fn serve_lease_requests(&mut self) -> Result<(), SpoolError> {
+        for request in self.pending.take_lease_requests(|request| self.can_lease(request)) {
             let Some(link) = request.link.index() else { continue };
             if let Err(error) = self.spool.read_ahead(link, request.lane, self.clock.read()) {
                 self.recover(error)?;
@@ -446,7 +453,7 @@ impl SpoolThread {
 
             // If the request was cancelled, the batches stay ready for the next source.
             request.reply.send(()).ok();
-            self.pending.leasing.notify_waiters();
+            self.pending.lease_activity.notify_waiters();
         }
         Ok(())
     }
@@ -466,13 +473,13 @@ impl SpoolThread {
     fn recover(&mut self, error: SpoolError) -> Result<(), SpoolError> {
         match error {
             SpoolError::Full(_) => {
-                self.spool.give_up_reserve();
-                self.tell_full();
+                self.spool.release_disk_reserve();
+                self.publish_full_queues();
                 Ok(())
             }
             SpoolError::Corrupt(cause) => {
-                self.spool.replace_corrupt(self.clock.now(), cause)?;
-                if let Err(error) = self.spool.detect_setback(self.clock.now()) {
+                self.spool.replace_corrupt_file(self.clock.now(), cause)?;
+                if let Err(error) = self.spool.detect_lost_commits(self.clock.now()) {
                     self.recover(error)?;
                 }
                 Ok(())
@@ -486,18 +493,18 @@ impl SpoolThread {
 impl Drop for SpoolThread {
     fn drop(&mut self) {
         self.inbox.close();
-        drop(self.pending.take_requests(|_| true));
+        drop(self.pending.take_lease_requests(|_| true));
     }
 }
 
 /// Whether `write` has lines in a batch that several senders share.
 fn has_shared_lines(write: &QueuedWrite) -> bool {
     let request = &write.request;
-    request.trigger != CommitTrigger::Request && request.sealed.iter().any(|batch| batch.lines > 0)
+    request.trigger != CommitTrigger::Request && request.own_batches.iter().any(|batch| batch.lines > 0)
 }
 
 /// How many lines of `batch` are lost if `write` is rejected, because their sender is not waiting for the result.
-fn lines_lost_on_rejection(write: &QueuedWrite, batch: &Sealed) -> u32 {
+fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
     if write.request.trigger == CommitTrigger::Request {
         return 0;
     }
@@ -506,42 +513,42 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &Sealed) -> u32 {
     }
 
     // The inputs of copies are unknown, so all copies count as lost.
-    let unawaited_lines: u32 = MOSTLY_UNAWAITED.iter().map(|&input| batch.inputs[input as usize]).sum();
-    unawaited_lines + batch.lines - batch.originals
+    let unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS.iter().map(|&input| batch.inputs[input as usize]).sum();
+    unawaited_lines + batch.lines - batch.original_lines
 }
 
 /// The acks from links and subscribers in `group`, with their current link indices, sorted and coalesced.
-fn resolve_acks(group: &Group) -> Vec<Ack<LinkIndex>> {
+fn resolve_acks(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
     let mut acks = Vec::new();
 
     for ack in &group.acks {
         // A link has no index once a reload has stopped it.
         if let Some(link) = ack.link.index() {
-            acks.push(Ack { link, rows: ack.rows.clone(), outcome: ack.outcome.clone() });
+            acks.push(LeaseAck { link, rows: ack.rows.clone(), outcome: ack.outcome.clone() });
         }
     }
 
     for write in &group.writes {
-        for (link, rows) in write.request.ends.iter().filter_map(Delivery::acknowledged) {
-            acks.push(Ack { link, rows, outcome: Verdict::Delivered });
+        for (link, rows) in write.request.acked_deliveries.iter().filter_map(SubscriberDelivery::acked_rows) {
+            acks.push(LeaseAck { link, rows, outcome: DeliveryOutcome::Delivered });
         }
     }
 
-    joined(acks)
+    coalesce_acks(acks)
 }
 
 /// Writes `acks`, which are sorted by link. Returns whether any of them confirms a batch.
 fn write_acks(
     transaction: &mut SpoolTransaction<'_>,
-    acks: &[Ack<LinkIndex>],
-    now: Wall,
+    acks: &[LeaseAck<LinkIndex>],
+    now: WallTime,
 ) -> Result<bool, rusqlite::Error> {
     // Record the confirmation time once per link.
     let mut last_confirmed_link = None;
     for ack in acks {
-        let is_confirmation = !matches!(ack.outcome, Verdict::SetAside(_));
+        let is_confirmation = !matches!(ack.outcome, DeliveryOutcome::SetAside(_));
         if is_confirmation && last_confirmed_link != Some(ack.link) {
-            transaction.note_confirmed(ack.link, now)?;
+            transaction.record_confirmation_time(ack.link, now)?;
             last_confirmed_link = Some(ack.link);
         }
     }
@@ -553,7 +560,7 @@ fn write_acks(
 /// The batches that one transaction has stored or deduplicated.
 #[derive(Default)]
 struct AppendedBatches<'a> {
-    new: Vec<&'a Sealed>,
+    new: Vec<&'a SealedBatch>,
     /// One entry per duplicate batch.
     duplicate_origins: Vec<&'a str>,
 }
@@ -565,15 +572,15 @@ fn append_batches<'a>(
     let mut batches = AppendedBatches::default();
 
     for write in writes {
-        for batch in &write.request.sealed {
+        for batch in &write.request.own_batches {
             transaction.append(batch)?;
             batches.new.push(batch);
         }
 
         for peer_batch in &write.request.peer_batches {
-            match transaction.take(peer_batch)? {
-                InsertOutcome::New => batches.new.extend(peer_batch.sealed()),
-                InsertOutcome::Duplicate => batches.duplicate_origins.push(peer_batch.known_as()),
+            match transaction.append_peer_batch(peer_batch)? {
+                InsertOutcome::New => batches.new.extend(peer_batch.sealed_batches()),
+                InsertOutcome::Duplicate => batches.duplicate_origins.push(peer_batch.origin_for_metrics()),
             }
         }
     }

@@ -2,34 +2,34 @@
 
 use std::sync::Arc;
 
-use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
-use forwarder::source::subscription::Numbers;
+use forwarder::batch::{BATCH_OVERHEAD_BYTES, MAX_BATCH_RAW_BYTES};
+use forwarder::source::subscription::MessageRecord;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use super::Command;
-use crate::commit_policy::Write;
-use crate::{Commit, CommitError, Delivery, PeerBatch, Sealed, SpoolClosed};
+use super::SpoolThreadCommand;
+use crate::commit_policy::PendingWriteKind;
+use crate::{CommitError, CommitStatus, PeerBatch, SealedBatch, SpoolClosedError, SubscriberDelivery};
 
 /// Batches from another node count as part of a burst if their request weighs more than this.
-const BURST_THRESHOLD_BYTES: usize = BATCH_RAW_BYTES_MAX / 2;
+const BURST_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 
 /// Batches and acknowledgements that are committed atomically.
 #[derive(Debug, Default)]
-pub struct Entry {
+pub struct WriteRequest {
     /// Lines that this node ingested.
-    pub sealed: Vec<Sealed>,
+    pub own_batches: Vec<SealedBatch>,
     /// Batches from other nodes.
     pub peer_batches: Vec<PeerBatch>,
     /// Deliveries that subscribers have acknowledged.
-    pub(crate) ends: Vec<Delivery>,
+    pub(crate) acked_deliveries: Vec<SubscriberDelivery>,
     /// The sequence numbers of a message, which must be recorded before its ACK is sent.
-    pub(crate) done: Option<Box<Numbers>>,
+    pub(crate) processed_message: Option<Box<MessageRecord>>,
     /// Why the request is submitted now.
     pub trigger: CommitTrigger,
 }
 
-/// Why a [`Entry`] is handed to the spool now.
+/// Why a [`WriteRequest`] is handed to the spool now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CommitTrigger {
     /// A single sender is waiting for the result, and resends if the request is rejected.
@@ -43,87 +43,89 @@ pub enum CommitTrigger {
     FlushInterval,
 }
 
-impl From<Sealed> for Entry {
-    fn from(sealed: Sealed) -> Self {
+impl From<SealedBatch> for WriteRequest {
+    fn from(sealed: SealedBatch) -> Self {
         Self::from(vec![sealed])
     }
 }
 
-impl From<Vec<Sealed>> for Entry {
-    fn from(sealed: Vec<Sealed>) -> Self {
-        Self { sealed, ..Self::default() }
+impl From<Vec<SealedBatch>> for WriteRequest {
+    fn from(sealed: Vec<SealedBatch>) -> Self {
+        Self { own_batches: sealed, ..Self::default() }
     }
 }
 
-impl From<Vec<PeerBatch>> for Entry {
+impl From<Vec<PeerBatch>> for WriteRequest {
     fn from(peer_batches: Vec<PeerBatch>) -> Self {
         Self { peer_batches, ..Self::default() }
     }
 }
 
-impl From<Numbers> for Entry {
-    fn from(message: Numbers) -> Self {
-        Self { done: Some(Box::new(message)), ..Self::default() }
+impl From<MessageRecord> for WriteRequest {
+    fn from(message: MessageRecord) -> Self {
+        Self { processed_message: Some(Box::new(message)), ..Self::default() }
     }
 }
 
-impl Entry {
+impl WriteRequest {
     /// Adds deliveries that subscribers have acknowledged. Do not await between this call and
     /// [`SpoolHandle::append`](super::SpoolHandle::append): from here on, only a successful commit ends their leases,
     /// and only a failed commit releases the batches.
-    pub fn end(&mut self, deliveries: Vec<Delivery>) {
+    pub fn add_acks(&mut self, deliveries: Vec<SubscriberDelivery>) {
         for delivery in deliveries {
-            if let Some(delivery) = delivery.acknowledge() {
-                self.ends.push(delivery);
+            if let Some(delivery) = delivery.begin_ack() {
+                self.acked_deliveries.push(delivery);
             }
         }
     }
 
     /// Every batch that the request appends if none is a duplicate.
-    pub(super) fn all_sealed(&self) -> impl Iterator<Item = &Sealed> {
-        self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
+    pub(super) fn all_batches(&self) -> impl Iterator<Item = &SealedBatch> {
+        self.own_batches.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed_batches))
     }
 
     /// Classifies the request for the commit policy.
-    pub(super) fn as_write(&self, commit: &Commit) -> Write {
+    pub(super) fn write_kind(&self, commit: &CommitStatus) -> PendingWriteKind {
         if self.is_unawaited_relay() {
-            return Write::Relayed { weight: self.weight() };
+            return PendingWriteKind::Relayed { weight: self.weight() };
         }
 
-        let stored_bytes = self.all_sealed().map(Sealed::stored_bytes).sum();
+        let stored_bytes = self.all_batches().map(SealedBatch::stored_bytes).sum();
         let is_burst = !self.peer_batches.is_empty() && self.weight() > BURST_THRESHOLD_BYTES;
 
         match self.trigger {
-            CommitTrigger::Request if is_burst => Write::Burst { stored_bytes },
-            CommitTrigger::FlushInterval => Write::Flushed,
-            CommitTrigger::Full(since) if !commit.is_awaited() => Write::Full { stored_bytes, since },
-            _ => Write::Awaited { stored_bytes },
+            CommitTrigger::Request if is_burst => PendingWriteKind::Burst { stored_bytes },
+            CommitTrigger::FlushInterval => PendingWriteKind::Flushed,
+            CommitTrigger::Full(since) if !commit.is_awaited() => {
+                PendingWriteKind::Full { stored_bytes, since }
+            }
+            _ => PendingWriteKind::Awaited { stored_bytes },
         }
     }
 
     /// Whether the request comes from another node, which has marked its batches as unawaited.
     fn is_unawaited_relay(&self) -> bool {
-        if self.done.as_ref().is_some_and(|message| message.label.is_unawaited) {
+        if self.processed_message.as_ref().is_some_and(|message| message.origin.is_unawaited) {
             return true;
         }
 
-        let has_only_peer_batches = self.sealed.is_empty() && self.appends();
-        has_only_peer_batches && self.all_sealed().all(|batch| batch.is_unawaited)
+        let has_only_peer_batches = self.own_batches.is_empty() && self.has_batches();
+        has_only_peer_batches && self.all_batches().all(|batch| batch.is_unawaited)
     }
 
     /// The length of the content, plus a fixed overhead.
     pub(super) fn weight(&self) -> usize {
-        let raw_bytes: usize = self.all_sealed().map(|batch| batch.raw_bytes as usize).sum();
+        let raw_bytes: usize = self.all_batches().map(|batch| batch.raw_bytes as usize).sum();
         BATCH_OVERHEAD_BYTES + raw_bytes
     }
 
-    pub(super) fn appends(&self) -> bool {
-        self.all_sealed().next().is_some()
+    pub(super) fn has_batches(&self) -> bool {
+        self.all_batches().next().is_some()
     }
 
     pub(super) fn end_leases(self, is_committed: bool) {
-        for delivery in self.ends {
-            delivery.settle(is_committed);
+        for delivery in self.acked_deliveries {
+            delivery.finish_ack(is_committed);
         }
     }
 }
@@ -131,10 +133,10 @@ impl Entry {
 /// A permit to append one batch without waiting. A sealed batch contains lines from many senders, so it must not be
 /// lost when one task is cancelled.
 #[derive(Debug)]
-pub struct Slot {
+pub struct WritePermit {
     pub(super) memory: MemoryPermit,
     /// `None` if the spool thread has exited.
-    pub(super) inbox: Option<mpsc::OwnedPermit<Command>>,
+    pub(super) inbox: Option<mpsc::OwnedPermit<SpoolThreadCommand>>,
 }
 
 /// Counts one batch against the memory limit for uncommitted batches.
@@ -145,35 +147,35 @@ pub(super) struct MemoryPermit(
 
 /// A write request that is waiting for its commit.
 pub(super) struct QueuedWrite {
-    pub(super) request: Entry,
+    pub(super) request: WriteRequest,
     guard: CommitGuard,
 }
 
 impl QueuedWrite {
-    pub(super) fn new(request: Entry, guard: CommitGuard) -> Self {
+    pub(super) fn new(request: WriteRequest, guard: CommitGuard) -> Self {
         Self { request, guard }
     }
 
     /// The commit that the senders wait for.
-    pub(super) fn commit_status(&self) -> &Commit {
+    pub(super) fn commit_status(&self) -> &CommitStatus {
         &self.guard.0
     }
 
     /// Ends or releases the acknowledged leases, and reports `result` to the senders.
     pub(super) fn respond(self, result: Result<(), CommitError>) {
         self.request.end_leases(result.is_ok());
-        self.guard.0.settle(result);
+        self.guard.0.set_result(result);
     }
 }
 
 /// Guarantees that the senders of a commit get a result. If it is dropped without one, it reports that the spool is
 /// closed, so that no sender waits forever.
 #[derive(Debug)]
-pub(super) struct CommitGuard(pub(super) Arc<Commit>);
+pub(super) struct CommitGuard(pub(super) Arc<CommitStatus>);
 
 impl Drop for CommitGuard {
     fn drop(&mut self) {
         // This does nothing if there is a result already.
-        self.0.settle(Err(CommitError::Failed(SpoolClosed.to_string())));
+        self.0.set_result(Err(CommitError::Failed(SpoolClosedError.to_string())));
     }
 }

@@ -4,26 +4,26 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::{Inspection, file};
+use crate::{ReadOnlySpool, file};
 
 /// Maximum number of directories to examine. A host's spools share a parent directory that contains little else.
-const LOOKED_AT_MAX: usize = 1000;
+const MAX_SCANNED_DIRS: usize = 1000;
 
 /// A spool of the same node.
 #[derive(Debug, PartialEq, Eq)]
-struct Sibling {
+struct SiblingSpool {
     dir: PathBuf,
     /// Number of queued lines.
     backlog: i64,
 }
 
 /// Warns about each spool of `node` in a sibling directory of `dir`, if `dir` contains no spool yet.
-pub fn warn_of_siblings(dir: &Path, node: &str) {
-    if file::database(dir).exists() {
+pub fn warn_about_sibling_spools(dir: &Path, node: &str) {
+    if file::database_path(dir).exists() {
         return;
     }
 
-    for sibling in siblings(dir, node) {
+    for sibling in find_sibling_spools(dir, node) {
         tracing::warn!(
             dir = %dir.display(), other = %sibling.dir.display(), backlog = sibling.backlog,
             "this spool is new, but the agent `{node}` already has one in a sibling directory; to use that spool, correct `spool.dir` \
@@ -32,27 +32,27 @@ pub fn warn_of_siblings(dir: &Path, node: &str) {
     }
 }
 
-fn siblings(dir: &Path, node: &str) -> Vec<Sibling> {
+fn find_sibling_spools(dir: &Path, node: &str) -> Vec<SiblingSpool> {
     // Directories that cannot be read are skipped, because this is only a warning.
     let Ok(dir) = dir.canonicalize().or_else(|_| std::path::absolute(dir)) else { return Vec::new() };
     let Some(parent) = dir.parent() else { return Vec::new() };
     let Ok(entries) = fs::read_dir(parent) else { return Vec::new() };
 
     entries
-        .take(LOOKED_AT_MAX)
+        .take(MAX_SCANNED_DIRS)
         .filter_map(Result::ok)
         .map(|entry| entry.path())
         .filter(|path| *path != dir)
-        .filter_map(|path| sibling(path, node))
+        .filter_map(|path| read_sibling_spool(path, node))
         .collect()
 }
 
-fn sibling(dir: PathBuf, node: &str) -> Option<Sibling> {
-    let spool = Inspection::open(&dir).ok()?;
+fn read_sibling_spool(dir: PathBuf, node: &str) -> Option<SiblingSpool> {
+    let spool = ReadOnlySpool::open(&dir).ok()?;
     if spool.owner().ok()? != node {
         return None;
     }
 
-    let backlog = spool.links().ok()?.iter().map(|link| link.backlog.lines).sum();
-    Some(Sibling { dir, backlog })
+    let backlog = spool.link_reports().ok()?.iter().map(|link| link.backlog.lines).sum();
+    Some(SiblingSpool { dir, backlog })
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
-use forwarder::{Lane, LeaseOwner, Reading};
+use forwarder::{ClockReading, Lane, LeaseOwner};
 
-use crate::ids::{BatchId, LinkIndex};
-use crate::leases::recent::RecentBatches;
-use crate::leases::span::Span;
-use crate::leases::table::key_of;
+use crate::ids::{BatchRowId, LinkIndex};
+use crate::leases::recent::RecentBatchCache;
+use crate::leases::span::LeaseSpan;
+use crate::leases::table::lease_key;
 use crate::tables::deliveries;
-use crate::tables::leased_batch::{self, LeaseReply};
+use crate::tables::leased_batch::{self, LeaseResponse};
 use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// Total [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches use about a sixth of that
@@ -22,22 +22,27 @@ const SUFFICIENT_READ_AHEAD_BYTES: usize = READ_AHEAD_BYTES / 2;
 impl Spool {
     /// Reads batches ahead for one lane of `link`. Drops batches that have expired at `now`, so that a fast link cannot
     /// send them before the `max_age` sweep finds them.
-    pub(crate) fn read_ahead(&mut self, link: LinkIndex, lane: Lane, now: Reading) -> Result<(), SpoolError> {
+    pub(crate) fn read_ahead(
+        &mut self,
+        link: LinkIndex,
+        lane: Lane,
+        now: ClockReading,
+    ) -> Result<(), SpoolError> {
         let leases = Arc::clone(&self.links[link].leases);
-        let needed_before = leases.needed_before(lane);
+        let needed_before = leases.read_ahead_bound(lane);
 
         // Each released lease needs a separate read, and there may be thousands.
         let mut total_weight = 0;
         while total_weight < SUFFICIENT_READ_AHEAD_BYTES {
             let has_needed_rows = match needed_before {
-                BatchId::MAX => self.can_lease(link, lane),
-                row => leases.has_given_back_before(lane, row),
+                BatchRowId::MAX => self.can_lease(link, lane),
+                row => leases.has_released_before(lane, row),
             };
             if !has_needed_rows {
                 break;
             }
 
-            let has_reached_next_batch = self.approach(link, lane)?;
+            let has_reached_next_batch = self.decode_toward_next_batch(link, lane)?;
             if !has_reached_next_batch {
                 break;
             }
@@ -46,45 +51,45 @@ impl Spool {
             let weight: usize = batches.iter().map(read_ahead_weight).sum();
             total_weight += weight.max(BATCH_OVERHEAD_BYTES);
 
-            match self.drop_expired_of(link, &batches, now) {
-                Ok(false) => leases.keep_ready(lane, batches),
+            match self.drop_expired_in_leases(link, &batches, now) {
+                Ok(false) => leases.buffer_read_ahead(lane, batches),
                 // Some batches have expired. The next read finds the remaining ones.
-                Ok(true) => self.take_back(link, &batches),
+                Ok(true) => self.release_leases(link, &batches),
                 Err(error) => {
-                    self.take_back(link, &batches);
+                    self.release_leases(link, &batches);
                     return Err(error);
                 }
             }
         }
 
         // This thread has spare time for decompression only while it is not decoding blocks.
-        if self.config.links[link].is_plain && self.records.readers.table_bytes() == 0 {
+        if self.config.links[link].is_uncompressed && self.records.body_readers.dictionary_bytes() == 0 {
             leases.decode_ahead(lane);
         }
 
-        self.drop_damaged(now.wall)
+        self.drop_corrupt_batches(now.wall)
     }
 
     /// Decodes a slice of the block that contains the lane's next batch. Returns false if it has not reached that batch
     /// yet, for example after a restart. The source then repeats its request, so that commits never wait for a whole
     /// block.
-    fn approach(&mut self, link: LinkIndex, lane: Lane) -> Result<bool, SpoolError> {
+    fn decode_toward_next_batch(&mut self, link: LinkIndex, lane: Lane) -> Result<bool, SpoolError> {
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
         let span = leases.next_span(lane);
         let rows = &span.rows;
 
-        let is_cached = self.in_memory.recent.covers(&span);
-        let is_too_new_for_block = lane == Lane::Fresh && !self.records.compactor.has_reached(*rows.start());
+        let is_cached = self.in_memory.batch_cache.covers(&span);
+        let is_too_new_for_block = lane == Lane::Fresh && !self.records.compactor.is_eligible(*rows.start());
         if is_cached || is_too_new_for_block {
             return Ok(true);
         }
 
-        let next = deliveries::first_waiting_with_block(&self.db, *link_id, rows)?;
+        let next = deliveries::first_queued_with_block(&self.db, *link_id, rows)?;
         let Some((id, Some(block))) = next else { return Ok(true) };
 
-        let released_row = if span.is_given_back() { Some(id) } else { None };
-        let reader = self.records.readers.of_lane(*link_id, lane, released_row);
-        Ok(reader.approach(&self.db, block, id)?)
+        let released_row = if span.is_released_lease() { Some(id) } else { None };
+        let reader = self.records.body_readers.lane_reader(*link_id, lane, released_row);
+        Ok(reader.decode_slice_toward(&self.db, block, id)?)
     }
 
     /// Leases the oldest queued batches in a lane of `link`: first a set-aside batch that is due, then released
@@ -96,7 +101,7 @@ impl Spool {
         lane: Lane,
         max_bytes: usize,
     ) -> Result<Vec<LeasedBatch>, SpoolError> {
-        let newest_lane = self.links[link].leases.newest_lane();
+        let newest_lane = self.links[link].leases.lane_for_new_batches();
         if lane == newest_lane
             && let Some(retry) = self.lease_set_aside(link)?
         {
@@ -105,17 +110,17 @@ impl Spool {
 
         let span = self.links[link].leases.next_span(lane);
         // A released lease is removed from the table as a whole, so all its rows must be leased now.
-        let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { max_bytes });
-        let was_cached = self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply);
+        let mut reply = LeaseResponse::new(if span.is_released_lease() { usize::MAX } else { max_bytes });
+        let was_cached = self.in_memory.batch_cache.lease(link, &self.config.link_sets, &span, &mut reply);
         if !was_cached {
-            self.read_waiting(link, &span, &mut reply)?;
+            self.read_queued_batches(link, &span, &mut reply)?;
         }
-        let mut batches = reply.into_leased();
+        let mut batches = reply.into_batches();
 
         // An ordered link sends all its batches as fresh.
         let wire_lane = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         for LeasedBatch { batch, .. } in &mut batches {
-            if let Some(label) = &mut batch.label {
+            if let Some(label) = &mut batch.origin {
                 label.lane = wire_lane;
             }
         }
@@ -123,12 +128,12 @@ impl Spool {
         // Mark the batches as leased only after the read. Otherwise a failed read would leave them leased until the
         // next restart.
         let SpoolLink { id: link_id, leases, .. } = &self.links[link];
-        leases.leased(&span, &batches);
-        self.in_memory.recent.forget_leased(&self.links);
+        leases.record_leases(&span, &batches);
+        self.in_memory.batch_cache.evict_leased(&self.links);
 
-        if span.is_given_back() {
+        if span.is_released_lease() {
             // A limit may have dropped some of these batches. A late receipt can no longer arrive for them.
-            for id in BatchId::each(&span.rows) {
+            for id in BatchRowId::iter_range(&span.rows) {
                 self.in_memory.dropped_while_leased.remove(&(*link_id, id));
             }
         }
@@ -137,60 +142,60 @@ impl Spool {
 
     /// Moves batches that are no longer fresh to the backlog lane, and wakes the links that have a backlog. Call this
     /// about once per second.
-    pub(crate) fn move_borders(&mut self) {
+    pub(crate) fn advance_lane_borders(&mut self) {
         let now = tokio::time::Instant::now();
         let freshness = &mut self.maintenance.freshness;
-        freshness.note(self.records.next_id.previous(), now);
+        freshness.record_sample(self.records.next_id.previous(), now);
 
         for SpoolLink { leases, .. } in &self.links {
-            leases.grow_old(freshness.border(leases.last_committed(), now));
+            leases.advance_lane_border(freshness.last_backlog_row(leases.last_committed(), now));
             if leases.has_backlog() {
-                leases.wake();
+                leases.wake_sources();
             }
         }
     }
 
     /// Clears the cache of recent batches, as an idle second does. The next leases are read from the file.
-    pub fn forget_recent(&mut self) {
-        self.in_memory.recent = RecentBatches::default();
+    pub fn clear_batch_cache(&mut self) {
+        self.in_memory.batch_cache = RecentBatchCache::default();
     }
 
     /// Reads the batches in `span` that are queued for `link` from the file into `reply`.
-    fn read_waiting(
+    fn read_queued_batches(
         &mut self,
         link: LinkIndex,
-        span: &Span,
-        reply: &mut LeaseReply,
+        span: &LeaseSpan,
+        reply: &mut LeaseResponse,
     ) -> Result<(), SpoolError> {
         let link_id = self.links[link].id;
         let names = &mut self.records.names;
-        let released_row = if span.is_given_back() { Some(*span.rows.start()) } else { None };
-        let bodies = self.records.readers.of_lane(link_id, span.lane, released_row);
+        let released_row = if span.is_released_lease() { Some(*span.rows.start()) } else { None };
+        let bodies = self.records.body_readers.lane_reader(link_id, span.lane, released_row);
 
         // Returns whether to read on. A corrupt batch is `None`.
         let on_batch = |id, batch| match batch {
-            Some(batch) => reply.add(id, batch),
+            Some(batch) => reply.try_add(id, batch),
             None => {
-                self.in_memory.damaged.insert(id);
+                self.in_memory.corrupt_batches.insert(id);
                 true
             }
         };
-        leased_batch::read_waiting(
+        leased_batch::visit_queued_batches(
             &self.db,
             names,
             bodies,
             link_id,
             &span.rows,
-            |id| span.is_free(id),
+            |id| span.is_leasable(id),
             on_batch,
         )?;
         Ok(())
     }
 
     /// Releases batches that were just leased.
-    pub(crate) fn take_back(&self, link: LinkIndex, batches: &[LeasedBatch]) {
+    pub(crate) fn release_leases(&self, link: LinkIndex, batches: &[LeasedBatch]) {
         for batch in batches {
-            self.links[link].leases.release(key_of(batch.first));
+            self.links[link].leases.release(lease_key(batch.first));
         }
     }
 }

@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 
 use forwarder::Batch;
 
-use crate::ids::{BatchId, LinkIndex};
-use crate::leases::span::Span;
-use crate::tables::leased_batch::LeaseReply;
+use crate::ids::{BatchRowId, LinkIndex};
+use crate::leases::span::LeaseSpan;
+use crate::tables::leased_batch::LeaseResponse;
 use crate::{LinkSet, SpoolLink};
 
 /// Maximum cache size, as the total [`Batch::weight`].
-const BYTES_MAX: usize = 4 * 1024 * 1024;
+const MAX_CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// A batch that was appended.
 pub(crate) struct RecentBatch {
-    pub(crate) id: BatchId,
+    pub(crate) id: BatchRowId,
     /// The number of its link set in the configuration.
     pub(crate) link_set: usize,
     pub(crate) batch: Batch,
@@ -28,38 +28,38 @@ impl RecentBatch {
 }
 
 /// All batches committed since a given row.
-pub(crate) struct RecentBatches {
+pub(crate) struct RecentBatchCache {
     /// In row order.
     batches: VecDeque<RecentBatch>,
     bytes: usize,
     /// Every batch from this row onward is cached.
-    first: BatchId,
+    first: BatchRowId,
 }
 
-impl Default for RecentBatches {
+impl Default for RecentBatchCache {
     fn default() -> Self {
-        Self { batches: VecDeque::new(), bytes: 0, first: BatchId::MAX }
+        Self { batches: VecDeque::new(), bytes: 0, first: BatchRowId::MAX }
     }
 }
 
-impl RecentBatches {
+impl RecentBatchCache {
     /// Prepares for a transaction that appends starting at row `next`. Returns whether any of `links` is keeping up and
     /// can use the cache for the new batches.
-    pub(crate) fn prepare(&mut self, links: &[SpoolLink], next: BatchId) -> bool {
+    pub(crate) fn prepare_for_append(&mut self, links: &[SpoolLink], next: BatchRowId) -> bool {
         if self.batches.is_empty() {
             debug_assert_eq!(self.bytes, 0, "an empty cache has no weight");
             self.first = next;
         }
 
         for link in links {
-            link.leases.skip_to(next);
+            link.leases.advance_idle_cursor(next);
         }
         links.iter().any(|link| link.leases.cursor().next() >= self.first)
     }
 
     /// Adds the batches that the transaction appended. `None` clears the cache: either no link needs it, or some
     /// batches may have been removed from the file.
-    pub(crate) fn committed(&mut self, new_batches: Option<Vec<RecentBatch>>) {
+    pub(crate) fn on_commit(&mut self, new_batches: Option<Vec<RecentBatch>>) {
         let Some(new_batches) = new_batches else {
             *self = Self::default();
             return;
@@ -76,13 +76,13 @@ impl RecentBatches {
         self.bytes += new_batches.iter().map(RecentBatch::bytes).sum::<usize>();
         self.batches.extend(new_batches);
 
-        while self.bytes > BYTES_MAX {
-            self.forget_oldest();
+        while self.bytes > MAX_CACHE_BYTES {
+            self.evict_oldest();
         }
     }
 
     /// Whether all batches in `span` are cached.
-    pub(crate) fn covers(&self, span: &Span) -> bool {
+    pub(crate) fn covers(&self, span: &LeaseSpan) -> bool {
         span.is_open_ended() && *span.rows.start() >= self.first
     }
 
@@ -92,8 +92,8 @@ impl RecentBatches {
         &self,
         link: LinkIndex,
         link_sets: &[LinkSet],
-        span: &Span,
-        reply: &mut LeaseReply,
+        span: &LeaseSpan,
+        reply: &mut LeaseResponse,
     ) -> bool {
         if !self.covers(span) {
             return false;
@@ -102,13 +102,13 @@ impl RecentBatches {
         let start = self.batches.partition_point(|entry| entry.id < *span.rows.start());
         for entry in self.batches.range(start..) {
             let is_queued = link_sets[entry.link_set].links.contains(&link)
-                && span.takes(entry.batch.lane())
-                && span.is_free(entry.id);
+                && span.accepts_lane(entry.batch.lane())
+                && span.is_leasable(entry.id);
             if !is_queued {
                 continue;
             }
 
-            let has_capacity = reply.add(entry.id, entry.batch.clone());
+            let has_capacity = reply.try_add(entry.id, entry.batch.clone());
             if !has_capacity {
                 break;
             }
@@ -117,14 +117,14 @@ impl RecentBatches {
     }
 
     /// Evicts the batches that the cursors of all `links` have passed.
-    pub(crate) fn forget_leased(&mut self, links: &[SpoolLink]) {
-        let slowest_cursor = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchId::NONE);
+    pub(crate) fn evict_leased(&mut self, links: &[SpoolLink]) {
+        let slowest_cursor = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchRowId::NONE);
         while self.batches.front().is_some_and(|oldest| oldest.id <= slowest_cursor) {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some(oldest) = self.batches.pop_front() {
             self.bytes -= oldest.bytes();
             self.first = oldest.id.next();

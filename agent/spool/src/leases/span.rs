@@ -4,47 +4,47 @@ use std::ops::RangeInclusive;
 
 use forwarder::Lane;
 
-use crate::ids::BatchId;
+use crate::ids::BatchRowId;
 
 /// The rows to lease from next.
 #[derive(Debug)]
-pub(crate) struct Span {
-    pub(crate) rows: RangeInclusive<BatchId>,
+pub(crate) struct LeaseSpan {
+    pub(crate) rows: RangeInclusive<BatchRowId>,
     pub(crate) lane: Lane,
-    pub(super) kind: SpanKind,
+    pub(super) kind: LeaseSpanKind,
     /// Sorted inclusive ranges of rows that cannot be leased now.
-    pub(super) taken: Vec<(BatchId, BatchId)>,
+    pub(super) excluded_ranges: Vec<(BatchRowId, BatchRowId)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SpanKind {
+pub(super) enum LeaseSpanKind {
     /// The rows follow the cursor of the lane.
-    Next,
+    AfterCursor,
     /// The rows are one released lease.
-    GivenBack,
+    Released,
     /// The rows arrived recently, but an earlier node sent them in the backlog lane.
     Late,
 }
 
-impl Span {
+impl LeaseSpan {
     /// Whether the span has no last row.
     pub(crate) fn is_open_ended(&self) -> bool {
-        self.kind == SpanKind::Next && *self.rows.end() == BatchId::MAX
+        self.kind == LeaseSpanKind::AfterCursor && *self.rows.end() == BatchRowId::MAX
     }
 
     /// Whether the rows are one released lease.
-    pub(crate) fn is_given_back(&self) -> bool {
-        self.kind == SpanKind::GivenBack
+    pub(crate) fn is_released_lease(&self) -> bool {
+        self.kind == LeaseSpanKind::Released
     }
 
     /// Whether a batch that recently arrived in `lane` may belong to the span.
-    pub(crate) fn takes(&self, lane: Lane) -> bool {
+    pub(crate) fn accepts_lane(&self, lane: Lane) -> bool {
         self.lane == Lane::Backlog || lane == Lane::Fresh
     }
 
     /// Whether row `id` of the span may be leased.
-    pub(crate) fn is_free(&self, id: BatchId) -> bool {
-        let next = self.taken.partition_point(|&(_, last)| last < id);
-        self.taken.get(next).is_none_or(|&(first, _)| id < first)
+    pub(crate) fn is_leasable(&self, id: BatchRowId) -> bool {
+        let next = self.excluded_ranges.partition_point(|&(_, last)| last < id);
+        self.excluded_ranges.get(next).is_none_or(|&(first, _)| id < first)
     }
 }

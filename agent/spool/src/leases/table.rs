@@ -5,8 +5,8 @@ use std::ops::{Index, IndexMut};
 
 use forwarder::{Batch, Lane, LeaseKey, RetryQueue};
 
-use super::passing::Passing;
-use crate::ids::BatchId;
+use super::overtaking::OvertakingTracker;
+use crate::ids::BatchRowId;
 
 /// One value for each lane.
 #[derive(Debug, Clone, Copy, Default)]
@@ -38,7 +38,7 @@ impl<T> IndexMut<Lane> for LanePair<T> {
 /// A lease that is read ahead, in flight, released or in retry backoff. The maps are keyed by its first row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeasedRows {
-    pub(super) last: BatchId,
+    pub(super) last: BatchRowId,
     pub(super) lane: Lane,
 }
 
@@ -52,43 +52,47 @@ pub(super) struct ReadyBatch {
 /// The leases of one link by state.
 #[derive(Debug)]
 pub(super) struct LeaseTable {
-    /// Rows up to this one belong to the backlog, and later ones are fresh. `BatchId::MAX`: no row is fresh.
-    pub(super) border: BatchId,
+    /// Rows up to this one belong to the backlog, and later ones are fresh. `BatchRowId::MAX`: no row is fresh.
+    pub(super) border: BatchRowId,
     /// Every row of a lane up to its cursor has been leased since the file was opened or replaced, or was never queued
     /// for this link.
-    pub(super) cursors: LanePair<BatchId>,
+    pub(super) cursors: LanePair<BatchRowId>,
     /// Rows after the border that belong to the backlog anyway and have not been leased yet. Maps the first row of each
     /// range to its last.
-    pub(super) late: BTreeMap<BatchId, BatchId>,
+    pub(super) late_rows: BTreeMap<BatchRowId, BatchRowId>,
     /// Read-ahead batches, indexed by the lane that will send them.
-    pub(super) ready: LanePair<BTreeMap<BatchId, ReadyBatch>>,
+    pub(super) ready: LanePair<BTreeMap<BatchRowId, ReadyBatch>>,
     /// Leases that a source has picked up, and that await the next hop's response.
-    pub(super) out: BTreeMap<BatchId, LeasedRows>,
+    pub(super) in_flight: BTreeMap<BatchRowId, LeasedRows>,
     /// Leases that the next hop has responded to, but whose outcome is not committed yet.
-    pub(super) ended: BTreeMap<BatchId, LeasedRows>,
+    pub(super) awaiting_commit: BTreeMap<BatchRowId, LeasedRows>,
     /// Released leases, indexed by the lane that will resend them.
-    pub(super) given_back: LanePair<BTreeMap<BatchId, LeasedRows>>,
+    pub(super) released: LanePair<BTreeMap<BatchRowId, LeasedRows>>,
     /// Released leases that are in retry backoff.
-    pub(super) resting: RetryQueue<LeasedRows>,
-    pub(super) passing: Passing,
+    pub(super) retry_queue: RetryQueue<LeasedRows>,
+    pub(super) overtaking: OvertakingTracker,
     /// The rows that were set aside and are being sent again.
-    pub(super) retried: BTreeSet<BatchId>,
+    pub(super) retried_rows: BTreeSet<BatchRowId>,
 }
 
 impl LeaseTable {
     /// Whether the link keeps strict order, in which case it has no border.
     fn is_ordered(&self) -> bool {
-        self.border == BatchId::MAX
+        self.border == BatchRowId::MAX
     }
 
     /// Requeues a lease. If it is no longer fresh, it moves to the backlog lane.
-    pub(super) fn give_back(&mut self, first: BatchId, rows: LeasedRows) {
+    pub(super) fn release(&mut self, first: BatchRowId, rows: LeasedRows) {
         let lane = if first <= self.border { Lane::Backlog } else { rows.lane };
-        self.given_back[lane].insert(first, rows);
+        self.released[lane].insert(first, rows);
     }
 
     /// Releases the read-ahead batches in `lane` that `is_stale` selects. Returns whether there were any.
-    pub(super) fn recall(&mut self, lane: Lane, is_stale: impl Fn(BatchId, &ReadyBatch) -> bool) -> bool {
+    pub(super) fn recall_read_ahead(
+        &mut self,
+        lane: Lane,
+        is_stale: impl Fn(BatchRowId, &ReadyBatch) -> bool,
+    ) -> bool {
         let stale_leases: Vec<_> = self.ready[lane]
             .iter()
             .filter(|(first, ready)| is_stale(**first, ready))
@@ -97,54 +101,56 @@ impl LeaseTable {
 
         for &(first, rows) in &stale_leases {
             self.ready[lane].remove(&first);
-            self.give_back(first, rows);
+            self.release(first, rows);
         }
         !stale_leases.is_empty()
     }
 
     /// Whether there are unsent overtaking rows.
-    pub(super) fn has_passing(&self) -> bool {
+    pub(super) fn has_overtaking_rows(&self) -> bool {
         // An ordered link uses the fresh lane only for overtaking.
-        let is_fresh_lane_empty = self.given_back.fresh.is_empty() && self.ready.fresh.is_empty();
+        let is_fresh_lane_empty = self.released.fresh.is_empty() && self.ready.fresh.is_empty();
         self.is_ordered() && !is_fresh_lane_empty
     }
 
     /// Puts overtaking rows back in id order, because the rows from `first` onward are queued again. `last` is the last
     /// queued row.
-    pub(super) fn stop_passing(&mut self, first: BatchId, last: BatchId) {
-        self.passing.restart(first, last);
-        if self.has_passing() {
-            self.recall(Lane::Fresh, |_, _| true);
-            self.given_back.backlog.append(&mut self.given_back.fresh);
+    pub(super) fn cancel_overtaking(&mut self, first: BatchRowId, last: BatchRowId) {
+        self.overtaking.reset(first, last);
+        if self.has_overtaking_rows() {
+            self.recall_read_ahead(Lane::Fresh, |_, _| true);
+            self.released.backlog.append(&mut self.released.fresh);
         }
     }
 
     /// Whether the cursor of `lane` has reached the lane's last row. In strict order, the fresh lane has no rows.
-    pub(super) fn is_cursor_at_end(&self, lane: Lane, last_committed: BatchId) -> bool {
+    pub(super) fn is_cursor_at_end(&self, lane: Lane, last_committed: BatchRowId) -> bool {
         let last_row = match lane {
             Lane::Backlog => self.border.min(last_committed),
-            Lane::Fresh if self.is_ordered() => BatchId::NONE,
+            Lane::Fresh if self.is_ordered() => BatchRowId::NONE,
             Lane::Fresh => last_committed,
         };
         self.cursors[lane] >= last_row
     }
 
     /// The oldest released lease in `lane`.
-    pub(super) fn first_given_back(&self, lane: Lane) -> Option<(BatchId, BatchId)> {
-        self.given_back[lane].first_key_value().map(|(&first, rows)| (first, rows.last))
+    pub(super) fn oldest_released(&self, lane: Lane) -> Option<(BatchRowId, BatchRowId)> {
+        self.released[lane].first_key_value().map(|(&first, rows)| (first, rows.last))
     }
 
     /// Whether the link keeps strict order and a released batch must be sent before the ready batches.
     pub(super) fn is_out_of_order(&self, lane: Lane) -> bool {
-        let Some((first_released, _)) = self.first_given_back(lane) else { return false };
+        let Some((first_released, _)) = self.oldest_released(lane) else { return false };
         let Some(&first_ready) = self.ready[lane].keys().next() else { return false };
         self.is_ordered() && first_released < first_ready
     }
 
     /// The lane and first row of the read-ahead batch that contains row `id`.
-    pub(super) fn ready_with(&self, id: BatchId) -> Option<(Lane, BatchId)> {
+    pub(super) fn find_ready_batch(&self, id: BatchRowId) -> Option<(Lane, BatchRowId)> {
         for lane in Lane::ALL {
-            if let Some((first, _)) = touching(&self.ready[lane], id, id, |ready| ready.rows.last).next() {
+            if let Some((first, _)) =
+                overlapping_ranges(&self.ready[lane], id, id, |ready| ready.rows.last).next()
+            {
                 return Some((lane, first));
             }
         }
@@ -152,35 +158,44 @@ impl LeaseTable {
     }
 
     /// Whether row `id` is leased, or its outcome is not committed yet.
-    pub(super) fn is_out(&self, id: BatchId) -> bool {
-        [&self.out, &self.ended]
+    pub(super) fn is_in_flight(&self, id: BatchRowId) -> bool {
+        [&self.in_flight, &self.awaiting_commit]
             .into_iter()
-            .any(|leases| touching(leases, id, id, |rows| rows.last).next().is_some())
+            .any(|leases| overlapping_ranges(leases, id, id, |rows| rows.last).next().is_some())
     }
 
     /// The first and last row of each lease that overlaps `start..=end`.
-    pub(super) fn leases(&self, start: BatchId, end: BatchId) -> impl Iterator<Item = (BatchId, BatchId)> {
+    pub(super) fn overlapping_leases(
+        &self,
+        start: BatchRowId,
+        end: BatchRowId,
+    ) -> impl Iterator<Item = (BatchRowId, BatchRowId)> {
         let in_flight_or_released =
-            [&self.out, &self.ended, &self.given_back.fresh, &self.given_back.backlog]
+            [&self.in_flight, &self.awaiting_commit, &self.released.fresh, &self.released.backlog]
                 .into_iter()
-                .flat_map(move |leases| touching(leases, start, end, |rows| rows.last));
+                .flat_map(move |leases| overlapping_ranges(leases, start, end, |rows| rows.last));
         let read_ahead = [&self.ready.fresh, &self.ready.backlog]
             .into_iter()
-            .flat_map(move |batches| touching(batches, start, end, |batch| batch.rows.last));
+            .flat_map(move |batches| overlapping_ranges(batches, start, end, |batch| batch.rows.last));
         let in_backoff = self
-            .resting
+            .retry_queue
             .iter()
-            .map(|(key, rows)| (row_of(key), rows.last))
+            .map(|(key, rows)| (first_row_of_lease(key), rows.last))
             .filter(move |&(first, last)| first <= end && last >= start);
 
         in_flight_or_released.chain(read_ahead).chain(in_backoff)
     }
 
     /// The sorted ranges overlapping `start..=end` that `lane` must skip.
-    pub(super) fn taken(&self, lane: Lane, start: BatchId, end: BatchId) -> Vec<(BatchId, BatchId)> {
-        let mut ranges: Vec<_> = self.leases(start, end).collect();
+    pub(super) fn excluded_ranges(
+        &self,
+        lane: Lane,
+        start: BatchRowId,
+        end: BatchRowId,
+    ) -> Vec<(BatchRowId, BatchRowId)> {
+        let mut ranges: Vec<_> = self.overlapping_leases(start, end).collect();
         if lane == Lane::Fresh {
-            ranges.extend(touching(&self.late, start, end, |&last| last));
+            ranges.extend(overlapping_ranges(&self.late_rows, start, end, |&last| last));
         }
 
         ranges.sort_unstable();
@@ -190,12 +205,12 @@ impl LeaseTable {
 
 /// The first and last row of each range that overlaps `start..=end`, in descending order. The `ranges` must be disjoint.
 /// It does not scan the other ranges, of which there may be 30,000.
-fn touching<T>(
-    ranges: &BTreeMap<BatchId, T>,
-    start: BatchId,
-    end: BatchId,
-    last_row: fn(&T) -> BatchId,
-) -> impl Iterator<Item = (BatchId, BatchId)> {
+fn overlapping_ranges<T>(
+    ranges: &BTreeMap<BatchRowId, T>,
+    start: BatchRowId,
+    end: BatchRowId,
+    last_row: fn(&T) -> BatchRowId,
+) -> impl Iterator<Item = (BatchRowId, BatchRowId)> {
     ranges
         .range(..=end)
         .rev()
@@ -204,12 +219,12 @@ fn touching<T>(
 }
 
 /// The key of the lease that begins with row `first`.
-pub(crate) fn key_of(first: BatchId) -> LeaseKey {
+pub(crate) fn lease_key(first: BatchRowId) -> LeaseKey {
     LeaseKey(first.0.unsigned_abs())
 }
 
 /// The first row of the lease with this `key`.
-pub(super) fn row_of(key: LeaseKey) -> BatchId {
+pub(super) fn first_row_of_lease(key: LeaseKey) -> BatchRowId {
     // All keys come from `key_of`, and row ids are positive.
-    key.0.try_into().map_or(BatchId::MAX, BatchId)
+    key.0.try_into().map_or(BatchRowId::MAX, BatchRowId)
 }

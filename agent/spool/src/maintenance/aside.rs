@@ -7,158 +7,173 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::sink::prometheus::SampleFault;
+use forwarder::sink::prometheus::SampleError;
 use forwarder::{BackoffPolicy, Lane};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use crate::ids::DeliveryState::Aside;
-use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::ids::DeliveryState::SetAside;
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::{leased_batch, set_aside};
-use crate::transaction::AsideChange;
+use crate::transaction::SetAsideChange;
 use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// The exponential backoff between retries of set-aside batches.
-const WAITS: BackoffPolicy = BackoffPolicy {
-    first: Duration::from_secs(10 * 60),
-    longest: Duration::from_secs(24 * 3600),
+const SET_ASIDE_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial_delay: Duration::from_secs(10 * 60),
+    max_delay: Duration::from_secs(24 * 3600),
     ..BackoffPolicy::LINK
 };
 
 /// The backoff for batches that a database rejected. It is short because an operator who changes a database setting
 /// expects the samples to arrive soon.
-const DATABASE_WAITS: BackoffPolicy =
-    BackoffPolicy { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..BackoffPolicy::LINK };
+const DATABASE_REJECTION_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial_delay: Duration::from_secs(5),
+    max_delay: Duration::from_secs(30),
+    ..BackoffPolicy::LINK
+};
 /// Set-aside batches returned to the backlog per transaction.
-const RETRIED_AT_ONCE: i64 = 1000;
+const MAX_REQUEUES_PER_TRANSACTION: i64 = 1000;
 
 /// The retry schedule of one link's set-aside batches, per reason. Pure: the caller passes the time.
 #[derive(Debug, Default)]
-pub(crate) struct AsideRetries(HashMap<String, ReasonRetry>);
+pub(crate) struct SetAsideRetrySchedule(HashMap<String, SetAsideRetry>);
 
 #[derive(Debug)]
-struct ReasonRetry {
+struct SetAsideRetry {
     /// Number of retries that the next hop rejected.
-    refusals: u32,
-    due: Instant,
+    rejections: u32,
+    due_at: Instant,
     /// Whether a retry is waiting for the next hop's response.
-    is_tried: bool,
+    is_in_flight: bool,
     /// Number of retries.
-    tries: u32,
+    attempts: u32,
 }
 
-fn waits(reason: &str) -> BackoffPolicy {
-    if SampleFault::of_reason(reason).is_some() { DATABASE_WAITS } else { WAITS }
+fn backoff_for_reason(reason: &str) -> BackoffPolicy {
+    if SampleError::from_reason(reason).is_some() { DATABASE_REJECTION_BACKOFF } else { SET_ASIDE_BACKOFF }
 }
 
-impl AsideRetries {
+impl SetAsideRetrySchedule {
     /// Records that the next hop rejected a batch for this reason, on the first attempt or on a retry.
-    pub(crate) fn set_aside(&mut self, reason: &str, now: Instant) {
-        let backoff = waits(reason);
-        let first_retry = ReasonRetry { refusals: 0, due: now + backoff.first, is_tried: false, tries: 0 };
+    pub(crate) fn on_rejection(&mut self, reason: &str, now: Instant) {
+        let backoff = backoff_for_reason(reason);
+        let first_retry = SetAsideRetry {
+            rejections: 0,
+            due_at: now + backoff.initial_delay,
+            is_in_flight: false,
+            attempts: 0,
+        };
         let retry = self.0.entry(reason.to_owned()).or_insert(first_retry);
 
         // Only a rejected retry lengthens the backoff.
-        if retry.is_tried {
-            retry.is_tried = false;
-            retry.refusals += 1;
-            retry.due = now + backoff.length(retry.refusals);
+        if retry.is_in_flight {
+            retry.is_in_flight = false;
+            retry.rejections += 1;
+            retry.due_at = now + backoff.delay_after(retry.rejections);
         }
     }
 
     /// Keeps the due times from before a reload if they are earlier. Otherwise frequent reloads would prevent every
     /// retry.
-    pub(crate) fn keep_earlier(&mut self, old_schedule: &Self) {
+    pub(crate) fn keep_earlier_due_times(&mut self, old_schedule: &Self) {
         for (reason, retry) in &mut self.0 {
             if let Some(old_retry) = old_schedule.0.get(reason) {
-                retry.due = retry.due.min(old_retry.due);
-                retry.tries = old_retry.tries;
+                retry.due_at = retry.due_at.min(old_retry.due_at);
+                retry.attempts = old_retry.attempts;
             }
         }
     }
 
     /// A reason whose next retry is due.
-    pub(crate) fn due(&self, now: Instant) -> Option<&str> {
-        self.0.iter().find(|(_, retry)| retry.due <= now).map(|(reason, _)| reason.as_str())
+    pub(crate) fn due_reason(&self, now: Instant) -> Option<&str> {
+        self.0.iter().find(|(_, retry)| retry.due_at <= now).map(|(reason, _)| reason.as_str())
     }
 
     /// Records a retry. If the session is lost before the next hop responds, another batch is sent after the same
     /// delay.
-    pub(crate) fn tried(&mut self, reason: &str, now: Instant) {
+    pub(crate) fn on_retry(&mut self, reason: &str, now: Instant) {
         if let Some(retry) = self.0.get_mut(reason) {
-            retry.due = now + waits(reason).length(retry.refusals);
-            retry.is_tried = true;
-            retry.tries = retry.tries.saturating_add(1);
+            retry.due_at = now + backoff_for_reason(reason).delay_after(retry.rejections);
+            retry.is_in_flight = true;
+            retry.attempts = retry.attempts.saturating_add(1);
         }
     }
 
     /// The relative position of the next batch to retry, from 0 (oldest) to 1 (newest). A golden-ratio sequence spreads
     /// the positions, so that a few permanently rejected batches do not block the healthy ones.
-    fn next_place(&self, reason: &str) -> f64 {
+    fn next_probe_position(&self, reason: &str) -> f64 {
         const GOLDEN_RATIO: f64 = 0.618_033_988_75;
-        self.0.get(reason).map_or(0.0, |retry| (f64::from(retry.tries) * GOLDEN_RATIO).fract())
+        self.0.get(reason).map_or(0.0, |retry| (f64::from(retry.attempts) * GOLDEN_RATIO).fract())
     }
 
     /// Removes this reason, because its batches are gone or are returning to the backlog.
-    pub(crate) fn forget(&mut self, reason: &str) {
+    pub(crate) fn remove_reason(&mut self, reason: &str) {
         self.0.remove(reason);
     }
 }
 
 /// Set-aside batches that are returning to the backlog, because the next hop accepted one with the same reason.
 #[derive(Debug)]
-pub(crate) struct ReturningBatches {
+pub(crate) struct SetAsideRequeue {
     link: LinkIndex,
     reason: String,
     /// Batches up to this row have returned already.
-    after: BatchId,
+    after: BatchRowId,
 }
 
 impl Spool {
     /// Whether a lane of `link` has a queued batch, or a set-aside batch that is due for a retry.
     pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
-        leases.has_waiting(lane) || (lane == leases.newest_lane() && retries.due(Instant::now()).is_some())
+        leases.has_queued(lane)
+            || (lane == leases.lane_for_new_batches() && retries.due_reason(Instant::now()).is_some())
     }
 
     /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
     pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
         let now = Instant::now();
         let SpoolLink { id: link_id, leases, retries } = &mut self.links[link];
-        let Some(reason) = retries.due(now).map(str::to_owned) else { return Ok(None) };
+        let Some(reason) = retries.due_reason(now).map(str::to_owned) else { return Ok(None) };
 
-        let Some(id) = select_probe_batch(&self.db, *link_id, &reason, retries.next_place(&reason))? else {
-            retries.forget(&reason);
+        let Some(id) = select_probe_batch(&self.db, *link_id, &reason, retries.next_probe_position(&reason))?
+        else {
+            retries.remove_reason(&reason);
             return Ok(None);
         };
-        retries.tried(&reason, now);
+        retries.on_retry(&reason, now);
 
-        let is_in_flight = !leases.recall(id);
+        let is_in_flight = !leases.try_recall(id);
         if is_in_flight {
             return Ok(None);
         }
 
         let names = &mut self.records.names;
-        let bodies = &mut self.records.readers.other;
-        let Some(batch) = leased_batch::read_one(&self.db, names, bodies, *link_id, Aside, id)? else {
-            self.in_memory.damaged.insert(id);
+        let bodies = &mut self.records.body_readers.general;
+        let Some(batch) = leased_batch::read_single_batch(&self.db, names, bodies, *link_id, SetAside, id)?
+        else {
+            self.in_memory.corrupt_batches.insert(id);
             return Ok(None);
         };
 
-        leases.lease_again(id);
+        leases.lease_for_retry(id);
         tracing::debug!(batch = %id, link = self.config.links[link].name, "retrying a set-aside batch");
         Ok(Some(LeasedBatch { first: id, last: id, batch }))
     }
 
     /// Updates the retry schedules after a commit.
-    pub(crate) fn note_asides(&mut self, changes: Vec<(LinkIndex, AsideChange)>) {
+    pub(crate) fn apply_set_aside_changes(&mut self, changes: Vec<(LinkIndex, SetAsideChange)>) {
         for (link, change) in changes {
             let retries = &mut self.links[link].retries;
             match change {
-                AsideChange::SetAside(reason) => retries.set_aside(&reason, Instant::now()),
-                AsideChange::Delivered(reason) => {
-                    retries.forget(&reason);
-                    self.maintenance.returning.push(ReturningBatches { link, reason, after: BatchId::NONE });
+                SetAsideChange::SetAside(reason) => retries.on_rejection(&reason, Instant::now()),
+                SetAsideChange::Delivered(reason) => {
+                    retries.remove_reason(&reason);
+                    self.maintenance.pending_requeues.push(SetAsideRequeue {
+                        link,
+                        reason,
+                        after: BatchRowId::NONE,
+                    });
                 }
             }
         }
@@ -166,46 +181,52 @@ impl Spool {
 
     /// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
     /// only that batch.
-    pub(crate) fn wait_again(&mut self, link_id: LinkId, ids: &[BatchId]) -> Result<(), SpoolError> {
+    pub(crate) fn requeue(&mut self, link_id: LinkRowId, ids: &[BatchRowId]) -> Result<(), SpoolError> {
         self.transact(|transaction| {
             for &id in ids {
-                transaction.move_delivery(link_id, link_id, Aside, id)?;
+                transaction.move_delivery(link_id, link_id, SetAside, id)?;
             }
             Ok(())
         })?;
 
-        self.note_requeued(ids.first().copied());
+        self.on_batches_requeued(ids.first().copied());
         if let Some(link) = self.links.iter().find(|link| link.id == link_id) {
-            link.leases.wait_again(ids);
+            link.leases.requeue(ids);
         }
         Ok(())
     }
 
     /// Records that old batches have joined a backlog. Those from `first_set_aside` onward were set aside, so they are
     /// not compacted yet.
-    pub(crate) fn note_requeued(&mut self, first_set_aside: Option<BatchId>) {
+    pub(crate) fn on_batches_requeued(&mut self, first_set_aside: Option<BatchRowId>) {
         if let Some(first) = first_set_aside {
             self.records.compactor.rescan_from(first);
         }
-        self.budget.forget_links();
-        self.measure();
+        self.budget.reset_link_state();
+        self.measure_usage();
     }
 
     /// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
-    fn return_to_backlog(&mut self, requeue: &ReturningBatches) -> Result<Option<BatchId>, SpoolError> {
+    fn return_to_backlog(&mut self, requeue: &SetAsideRequeue) -> Result<Option<BatchRowId>, SpoolError> {
         let link = self.links[requeue.link].id;
-        let ids = set_aside::find(&self.db, link, Some(&requeue.reason), requeue.after, RETRIED_AT_ONCE)?;
-        self.wait_again(link, &ids)?;
+        let ids = set_aside::find_set_aside(
+            &self.db,
+            link,
+            Some(&requeue.reason),
+            requeue.after,
+            MAX_REQUEUES_PER_TRANSACTION,
+        )?;
+        self.requeue(link, &ids)?;
         Ok(ids.last().copied())
     }
 
     /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
     pub(crate) fn tick_set_aside(&mut self) -> Result<(), SpoolError> {
-        let Some(requeue) = self.maintenance.returning.pop() else { return Ok(()) };
+        let Some(requeue) = self.maintenance.pending_requeues.pop() else { return Ok(()) };
 
         // Each batch is requeued once. If it is rejected again, it stays set aside.
         if let Some(after) = self.return_to_backlog(&requeue)? {
-            self.maintenance.returning.push(ReturningBatches { after, ..requeue });
+            self.maintenance.pending_requeues.push(SetAsideRequeue { after, ..requeue });
         }
         Ok(())
     }
@@ -214,24 +235,24 @@ impl Spool {
 /// Selects one of the batches that `link` has set aside for `reason`, near the relative `position` from 0 to 1.
 fn select_probe_batch(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: &str,
     position: f64,
-) -> Result<Option<BatchId>, rusqlite::Error> {
-    let (first, last) = set_aside::bounds(db, link, reason)?;
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    let (first, last) = set_aside::id_bounds_for_reason(db, link, reason)?;
     #[expect(clippy::cast_possible_truncation, reason = "the position is between two row ids")]
     let offset = (position * (last - first + 1) as f64) as i64;
-    let candidate = set_aside::next(db, link, Some(reason), (first + offset).previous())?;
+    let candidate = set_aside::next_set_aside(db, link, Some(reason), (first + offset).previous())?;
 
     // Future samples become valid in timestamp order, and sending a later one first would put the rest out of order.
-    if SampleFault::of_reason(reason) == Some(SampleFault::InFuture) {
-        return set_aside::earliest(db, link, reason);
+    if SampleError::from_reason(reason) == Some(SampleError::InFuture) {
+        return set_aside::batch_with_earliest_sample(db, link, reason);
     }
 
     match candidate {
         Some(id) => Ok(Some(id)),
         // Wrap around to the oldest batch.
-        None => set_aside::next(db, link, Some(reason), BatchId::NONE),
+        None => set_aside::next_set_aside(db, link, Some(reason), BatchRowId::NONE),
     }
 }
 
@@ -243,36 +264,36 @@ mod tests {
 
     #[test]
     fn the_wait_before_a_retry_doubles_from_ten_minutes_to_a_day() {
-        let mut retries = AsideRetries::default();
+        let mut retries = SetAsideRetrySchedule::default();
         let mut now = Instant::now();
-        retries.set_aside("loop", now);
+        retries.on_rejection("loop", now);
 
         for minutes in [10, 20, 40, 80, 160, 320, 640, 1280, 1440, 1440] {
             // More batches with the same reason change nothing.
-            retries.set_aside("loop", now + MINUTE);
+            retries.on_rejection("loop", now + MINUTE);
             let due = now + MINUTE * minutes;
-            assert_eq!(retries.due(due - MINUTE), None);
-            assert_eq!(retries.due(due), Some("loop"));
+            assert_eq!(retries.due_reason(due - MINUTE), None);
+            assert_eq!(retries.due_reason(due), Some("loop"));
 
-            retries.tried("loop", due);
-            assert_eq!(retries.due(due), None, "only one batch is sent at first");
+            retries.on_retry("loop", due);
+            assert_eq!(retries.due_reason(due), None, "only one batch is sent at first");
 
-            retries.set_aside("loop", due);
+            retries.on_rejection("loop", due);
             now = due;
         }
 
-        retries.forget("loop");
-        assert_eq!(retries.due(now + MINUTE * 10_000), None);
+        retries.remove_reason("loop");
+        assert_eq!(retries.due_reason(now + MINUTE * 10_000), None);
     }
 
     #[test]
     fn without_a_response_the_backoff_does_not_grow() {
-        let mut retries = AsideRetries::default();
+        let mut retries = SetAsideRetrySchedule::default();
         let now = Instant::now();
 
-        retries.set_aside("loop", now);
-        retries.tried("loop", now + MINUTE * 10);
+        retries.on_rejection("loop", now);
+        retries.on_retry("loop", now + MINUTE * 10);
 
-        assert_eq!(retries.due(now + MINUTE * 20), Some("loop"));
+        assert_eq!(retries.due_reason(now + MINUTE * 20), Some("loop"));
     }
 }

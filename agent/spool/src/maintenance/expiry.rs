@@ -10,85 +10,85 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::{Reading, Wall};
+use forwarder::{ClockReading, WallTime};
 use tokio::time::Instant;
 
-use crate::ids::DeliveryState::{self, Aside, Waiting};
-use crate::ids::{BatchId, LinkIndex};
+use crate::ids::DeliveryState::{self, Queued, SetAside};
+use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::{deliveries, owner};
 use crate::{DropReason, LeasedBatch, Spool, SpoolError};
 
 /// A clock step larger than this counts as a jump.
-const JUMP: Duration = Duration::from_secs(60);
+const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(60);
 /// Batches checked per slice. The expired ones are dropped in one transaction. No lease has more rows than this.
-const SLICE: usize = forwarder::batch::BATCH_PARTS_MAX;
+const BATCHES_PER_SLICE: usize = forwarder::batch::MAX_BATCH_PARTS;
 /// The sweep of a link pauses for a second after this many slices without an expired batch.
-const SWEPT_SLICES: usize = 10;
+const MAX_CLEAN_SLICES_PER_TICK: usize = 10;
 /// Approximate time budget for dropping batches, per link and second.
-const DROPS_FOR: Duration = Duration::from_millis(20);
+const EXPIRY_TIME_PER_TICK: Duration = Duration::from_millis(20);
 
 /// The range of timestamps, in seconds, that show a batch to be newer than `cutoff`. Future timestamps are excluded,
 /// because they would keep a batch forever.
-pub(super) fn young_timestamps(cutoff: Wall, now: Wall) -> RangeInclusive<i64> {
-    cutoff.seconds() + 1..=(now + JUMP).seconds()
+pub(super) fn unexpired_timestamps(cutoff: WallTime, now: WallTime) -> RangeInclusive<i64> {
+    cutoff.seconds() + 1..=(now + CLOCK_JUMP_THRESHOLD).seconds()
 }
 
 /// One tick's search for the expired batches of one link.
-struct Sweep {
+struct ExpirySweep {
     link: LinkIndex,
     /// Batches from before this time are expired.
-    before: Wall,
-    now: Wall,
-    until: Instant,
-    /// The last row checked. It starts at [`BatchId::NONE`] and wraps around at the end of the backlog.
-    after: BatchId,
+    cutoff: WallTime,
+    now: WallTime,
+    deadline: Instant,
+    /// The last row checked. It starts at [`BatchRowId::NONE`] and wraps around at the end of the backlog.
+    cursor: BatchRowId,
 }
 
 impl Spool {
     /// Drops the batches that are too old for their link. Call this about once per second.
-    pub(crate) fn drop_expired(&mut self, now: Reading) -> Result<(), SpoolError> {
-        self.note_clock_jump(now)?;
+    pub(crate) fn drop_expired(&mut self, now: ClockReading) -> Result<(), SpoolError> {
+        self.detect_clock_jump(now)?;
 
         for link in LinkIndex::all(self.links.len()) {
-            let Some(cutoff) = self.expired_before(link, now.wall) else { continue };
-            self.links[link].leases.recall_older(cutoff);
+            let Some(cutoff) = self.expiry_cutoff(link, now.wall) else { continue };
+            self.links[link].leases.recall_older_than(cutoff);
 
             // Always check the head of the backlog, where old batches usually are.
             let previous_cursor =
-                self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(BatchId::NONE);
-            let mut sweep = Sweep {
+                self.maintenance.expiry_cursors.get(&link).copied().unwrap_or(BatchRowId::NONE);
+            let mut sweep = ExpirySweep {
                 link,
-                before: cutoff,
+                cutoff,
                 now: now.wall,
-                until: Instant::now() + DROPS_FOR,
-                after: BatchId::NONE,
+                deadline: Instant::now() + EXPIRY_TIME_PER_TICK,
+                cursor: BatchRowId::NONE,
             };
-            self.sweep(&mut sweep, 1)?;
+            self.run_expiry_sweep(&mut sweep, 1)?;
 
             // If the backlog is longer, resume where the last tick stopped.
-            if sweep.after > BatchId::NONE {
-                sweep.after = sweep.after.max(previous_cursor);
-                self.sweep(&mut sweep, SWEPT_SLICES)?;
+            if sweep.cursor > BatchRowId::NONE {
+                sweep.cursor = sweep.cursor.max(previous_cursor);
+                self.run_expiry_sweep(&mut sweep, MAX_CLEAN_SLICES_PER_TICK)?;
             }
-            self.maintenance.swept_for_expired.insert(link, sweep.after);
+            self.maintenance.expiry_cursors.insert(link, sweep.cursor);
         }
         Ok(())
     }
 
     /// Drops the expired rows of batches that were just leased for `link`. Returns whether there were any.
-    pub(crate) fn drop_expired_of(
+    pub(crate) fn drop_expired_in_leases(
         &mut self,
         link: LinkIndex,
         leases: &[LeasedBatch],
-        now: Reading,
+        now: ClockReading,
     ) -> Result<bool, SpoolError> {
-        let Some(cutoff) = self.expired_before(link, now.wall) else { return Ok(false) };
+        let Some(cutoff) = self.expiry_cutoff(link, now.wall) else { return Ok(false) };
 
         let mut expired_ids = Vec::new();
-        for lease in leases.iter().filter(|lease| lease.batch.accepted().first < cutoff) {
-            self.note_clock_jump(now)?;
+        for lease in leases.iter().filter(|lease| lease.batch.accepted_period().first < cutoff) {
+            self.detect_clock_jump(now)?;
 
-            for state in [Waiting, Aside] {
+            for state in [Queued, SetAside] {
                 let rows = self.find_expired(link, state, lease.first..=lease.last, cutoff, now.wall)?;
                 for (id, is_expired) in rows {
                     if is_expired {
@@ -98,23 +98,23 @@ impl Spool {
             }
         }
 
-        self.expire(link, &expired_ids, now.wall)?;
+        self.drop_as_expired(link, &expired_ids, now.wall)?;
         Ok(!expired_ids.is_empty())
     }
 
-    fn note_clock_jump(&mut self, now: Reading) -> Result<(), SpoolError> {
-        let step = now.stepped - self.maintenance.stepped;
-        self.maintenance.stepped = now.stepped;
+    fn detect_clock_jump(&mut self, now: ClockReading) -> Result<(), SpoolError> {
+        let step = now.wall_offset - self.maintenance.total_clock_step;
+        self.maintenance.total_clock_step = now.wall_offset;
 
-        if step.abs() > JUMP {
-            self.maintenance.jumped_at = Some(now.steady());
-            owner::note_clock_jump(&self.db, self.records.next_id.previous())?;
+        if step.abs() > CLOCK_JUMP_THRESHOLD {
+            self.maintenance.clock_jumped_at = Some(now.steady());
+            owner::record_clock_jump(&self.db, self.records.next_id.previous())?;
         }
         Ok(())
     }
 
     /// Batches of `link` from before this time are expired. `None` if the link has no `max_age`.
-    fn expired_before(&self, link: LinkIndex, now: Wall) -> Option<Wall> {
+    fn expiry_cutoff(&self, link: LinkIndex, now: WallTime) -> Option<WallTime> {
         let max_age = self.config.links[link].max_age?;
         Some(now - max_age)
     }
@@ -124,15 +124,28 @@ impl Spool {
         &self,
         link: LinkIndex,
         state: DeliveryState,
-        rows: RangeInclusive<BatchId>,
-        cutoff: Wall,
-        now: Wall,
-    ) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
-        let recent_range = young_timestamps(cutoff, now);
-        deliveries::find_expired(&self.db, self.links[link].id, state, &rows, cutoff, &recent_range, SLICE)
+        rows: RangeInclusive<BatchRowId>,
+        cutoff: WallTime,
+        now: WallTime,
+    ) -> Result<Vec<(BatchRowId, bool)>, rusqlite::Error> {
+        let recent_range = unexpired_timestamps(cutoff, now);
+        deliveries::find_expired(
+            &self.db,
+            self.links[link].id,
+            state,
+            &rows,
+            cutoff,
+            &recent_range,
+            BATCHES_PER_SLICE,
+        )
     }
 
-    fn expire(&mut self, link: LinkIndex, ids: &[BatchId], now: Wall) -> Result<(), SpoolError> {
+    fn drop_as_expired(
+        &mut self,
+        link: LinkIndex,
+        ids: &[BatchRowId],
+        now: WallTime,
+    ) -> Result<(), SpoolError> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -147,35 +160,39 @@ impl Spool {
     }
 
     /// Drops expired batches until the backlog ends, time runs out, or `max_clean_slices` slices contained none.
-    fn sweep(&mut self, sweep: &mut Sweep, max_clean_slices: usize) -> Result<(), SpoolError> {
+    fn run_expiry_sweep(
+        &mut self,
+        sweep: &mut ExpirySweep,
+        max_clean_slices: usize,
+    ) -> Result<(), SpoolError> {
         let mut clean_slices = 0;
         loop {
-            let has_expired_batches = self.sweep_slice(sweep)?;
+            let has_expired_batches = self.expire_next_slice(sweep)?;
             if !has_expired_batches {
                 clean_slices += 1;
             }
 
-            let has_wrapped = sweep.after == BatchId::NONE;
-            if clean_slices == max_clean_slices || has_wrapped || Instant::now() >= sweep.until {
+            let has_wrapped = sweep.cursor == BatchRowId::NONE;
+            if clean_slices == max_clean_slices || has_wrapped || Instant::now() >= sweep.deadline {
                 return Ok(());
             }
         }
     }
 
     /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
-    fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
-        let Sweep { link, before: cutoff, now, after, .. } = *sweep;
-        let rows = self.find_expired(link, Waiting, after.next()..=BatchId::MAX, cutoff, now)?;
+    fn expire_next_slice(&mut self, sweep: &mut ExpirySweep) -> Result<bool, SpoolError> {
+        let ExpirySweep { link, cutoff, now, cursor: after, .. } = *sweep;
+        let rows = self.find_expired(link, Queued, after.next()..=BatchRowId::MAX, cutoff, now)?;
 
         // A short slice is the end of the backlog, so the sweep wraps around.
-        sweep.after = rows.get(SLICE - 1).map_or(BatchId::NONE, |&(id, _)| id);
+        sweep.cursor = rows.get(BATCHES_PER_SLICE - 1).map_or(BatchRowId::NONE, |&(id, _)| id);
 
-        let ids_to_drop: Vec<BatchId> = rows
+        let ids_to_drop: Vec<BatchRowId> = rows
             .iter()
-            .filter(|&&(id, is_expired)| is_expired && !self.links[link].leases.is_out(id))
+            .filter(|&&(id, is_expired)| is_expired && !self.links[link].leases.is_in_flight(id))
             .map(|&(id, _)| id)
             .collect();
-        self.expire(link, &ids_to_drop, now)?;
+        self.drop_as_expired(link, &ids_to_drop, now)?;
 
         Ok(rows.iter().any(|&(_, is_expired)| is_expired))
     }
@@ -183,7 +200,7 @@ impl Spool {
 
 #[cfg(test)]
 mod tests {
-    use forwarder::Offset;
+    use forwarder::ClockOffset;
 
     use super::*;
     use crate::SpoolConfig;
@@ -192,11 +209,12 @@ mod tests {
     fn only_a_jump_of_more_than_a_minute_counts() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool =
-            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap();
+            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), WallTime(0)).unwrap();
         let mut has_jumped = |second: i64, ms| {
-            let now = Reading { wall: Wall(ms), stepped: Offset(ms - 1000 - second * 1000) };
-            spool.note_clock_jump(now).unwrap();
-            spool.maintenance.jumped_at == Some(now.steady())
+            let now =
+                ClockReading { wall: WallTime(ms), wall_offset: ClockOffset(ms - 1000 - second * 1000) };
+            spool.detect_clock_jump(now).unwrap();
+            spool.maintenance.clock_jumped_at == Some(now.steady())
         };
 
         assert!(!has_jumped(0, 1_000));

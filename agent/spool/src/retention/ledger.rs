@@ -8,48 +8,48 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::sink::stomp::HEARTBEAT_EVERY;
+use forwarder::sink::stomp::HEARTBEAT_CHECK_INTERVAL;
 use forwarder::wire::{AckRequest, SendSeq};
-use forwarder::{Epoch, Lane, Wall};
+use forwarder::{Epoch, Lane, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::NumberSet;
-use crate::ids::BatchId;
+use crate::SeqRangeSet;
+use crate::ids::BatchRowId;
 use crate::tables::unacknowledged::UnacknowledgedBatch;
 
 /// The first grace period. It gives the broker time to redeliver, and the readers time to repeat an acknowledgement. It
 /// doubles with each resend.
-const GRACE: Duration = Duration::from_secs(14);
-const GRACE_MAX: Duration = Duration::from_secs(120);
+const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(14);
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// Keeps the doubling from overflowing.
 const MAX_GRACE_DOUBLINGS: u32 = 8;
 
 /// Maximum number of messages in memory. The rest are loaded once earlier messages are resolved.
-const MESSAGES_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+const MAX_LOADED_MESSAGES: usize = if cfg!(test) { 64 } else { 32 * 1024 };
 /// More messages are loaded only while the ledger has fewer than this.
-const LOAD_THRESHOLD: usize = MESSAGES_MAX / 4 * 3;
+const LOAD_THRESHOLD: usize = MAX_LOADED_MESSAGES / 4 * 3;
 
 /// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Acknowledgement {
     /// The messages that are in a database or in a reader's spool.
-    pub done: NumberSet,
+    pub done: SeqRangeSet,
     /// The messages that are not lost, but not acknowledged yet either.
-    pub pending: NumberSet,
+    pub pending: SeqRangeSet,
     /// For each [`Lane`], the messages and heartbeats that have just arrived. Only the latest of each run matters.
-    pub arrived: [NumberSet; 2],
+    pub arrived: [SeqRangeSet; 2],
 }
 
 impl Acknowledgement {
     /// Maximum number of ranges in a merged report. Readers repeat what is dropped.
-    const RANGES_MAX: usize = 128 * 1024;
+    const MAX_RANGES: usize = 128 * 1024;
 
     pub(crate) fn merge(&mut self, other: &Self) {
         let sets = [&mut self.done, &mut self.pending].into_iter().chain(&mut self.arrived);
         for (set, other_set) in sets.zip(other.all_sets()) {
-            if set.range_count() >= Self::RANGES_MAX {
+            if set.range_count() >= Self::MAX_RANGES {
                 return;
             }
             *set = set.union(other_set);
@@ -58,17 +58,17 @@ impl Acknowledgement {
 
     /// The runs that the report mentions.
     pub fn runs(&self) -> impl Iterator<Item = Epoch> {
-        self.all_sets().flat_map(NumberSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
+        self.all_sets().flat_map(SeqRangeSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
     }
 
-    fn all_sets(&self) -> impl Iterator<Item = &NumberSet> {
+    fn all_sets(&self) -> impl Iterator<Item = &SeqRangeSet> {
         [&self.done, &self.pending].into_iter().chain(&self.arrived)
     }
 }
 
 /// The outcome of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum AckOutcome {
     Acknowledged,
     /// It has left the broker, and all readers are replying without reporting it.
     Lost,
@@ -80,67 +80,67 @@ pub(crate) enum Outcome {
 
 /// The outcome of one message, whose batches are among `rows`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Decision {
+pub(crate) struct AckDecision {
     pub(crate) send_seq: SendSeq,
-    pub(crate) rows: RangeInclusive<BatchId>,
-    pub(crate) outcome: Outcome,
+    pub(crate) rows: RangeInclusive<BatchRowId>,
+    pub(crate) outcome: AckOutcome,
 }
 
 /// The unacknowledged messages of one link.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct UnackedLedger {
     /// By run and send sequence number. No run is empty.
-    runs: BTreeMap<Epoch, BTreeMap<u64, Message>>,
+    runs: BTreeMap<Epoch, BTreeMap<u64, RetainedMessage>>,
     /// The first batch that may be missing from `runs`.
-    unloaded: Option<BatchId>,
+    first_unloaded: Option<BatchRowId>,
     /// For each lane, when a message last arrived at a reader.
-    arrived_at: [Option<Instant>; 2],
+    last_arrival_at: [Option<Instant>; 2],
 }
 
 #[derive(Debug)]
-struct Message {
-    rows: RangeInclusive<BatchId>,
+struct RetainedMessage {
+    rows: RangeInclusive<BatchRowId>,
     lane: Lane,
     resends: u32,
-    confirmed_at: Wall,
+    confirmed_at: WallTime,
     /// For how long later messages have been overtaking it. `None` if it is not suspect.
     suspect_for: Option<Duration>,
 }
 
-impl Message {
+impl RetainedMessage {
     fn is_lost(&self) -> bool {
         let Some(suspect_for) = self.suspect_for else { return false };
 
         let backoff_factor = 1 << self.resends.min(MAX_GRACE_DOUBLINGS);
-        let grace_period = GRACE_MAX.min(GRACE * backoff_factor);
+        let grace_period = MAX_GRACE_PERIOD.min(INITIAL_GRACE_PERIOD * backoff_factor);
         suspect_for >= grace_period
     }
 }
 
-impl Ledger {
+impl UnackedLedger {
     /// A ledger whose messages are all still in the file.
-    pub(crate) fn unloaded() -> Self {
-        Self { unloaded: Some(BatchId::FIRST), ..Self::default() }
+    pub(crate) fn new_unloaded() -> Self {
+        Self { first_unloaded: Some(BatchRowId::FIRST), ..Self::default() }
     }
 
     fn len(&self) -> usize {
         self.runs.values().map(BTreeMap::len).sum()
     }
 
-    fn messages(&self) -> impl Iterator<Item = &Message> {
+    fn messages(&self) -> impl Iterator<Item = &RetainedMessage> {
         self.runs.values().flat_map(BTreeMap::values)
     }
 
     /// Adds a batch to its message, or leaves it in the file if the ledger is full.
     pub(crate) fn add(&mut self, batch: &UnacknowledgedBatch) {
         let &UnacknowledgedBatch { id, send_seq, lane, resends, confirmed_at, .. } = batch;
-        if self.len() >= MESSAGES_MAX {
-            self.unloaded = Some(self.unloaded.map_or(id, |first| first.min(id)));
+        if self.len() >= MAX_LOADED_MESSAGES {
+            self.first_unloaded = Some(self.first_unloaded.map_or(id, |first| first.min(id)));
             return;
         }
 
         let messages = self.runs.entry(send_seq.run).or_default();
-        let new_message = Message { rows: id..=id, lane, resends, confirmed_at, suspect_for: None };
+        let new_message = RetainedMessage { rows: id..=id, lane, resends, confirmed_at, suspect_for: None };
         let message = messages.entry(send_seq.number).or_insert(new_message);
 
         let first_row = id.min(*message.rows.start());
@@ -149,17 +149,17 @@ impl Ledger {
     }
 
     /// The batch at which loading continues, if there is space for more messages.
-    pub(crate) fn load_from(&self) -> Option<BatchId> {
-        let first_unloaded = self.unloaded?;
+    pub(crate) fn next_batch_to_load(&self) -> Option<BatchRowId> {
+        let first_unloaded = self.first_unloaded?;
         if self.len() >= LOAD_THRESHOLD {
             return None;
         }
         Some(first_unloaded)
     }
 
-    /// Adds the `batches` from [`Self::load_from`] on. The file may have more from `next` on.
-    pub(crate) fn load(&mut self, batches: &[UnacknowledgedBatch], next: Option<BatchId>) {
-        self.unloaded = next;
+    /// Adds the `batches` from [`Self::next_batch_to_load`] on. The file may have more from `next` on.
+    pub(crate) fn load(&mut self, batches: &[UnacknowledgedBatch], next: Option<BatchRowId>) {
+        self.first_unloaded = next;
         for batch in batches {
             self.add(batch);
         }
@@ -167,15 +167,15 @@ impl Ledger {
 
     /// Removes and returns the messages that `report` shows to be acknowledged or lost. `current_run` comes after all
     /// other runs.
-    pub(crate) fn judge(
+    pub(crate) fn resolve_messages(
         &mut self,
         report: &Acknowledgement,
         current_run: Option<Epoch>,
         has_silent_reader: bool,
         now: Instant,
-    ) -> Vec<Decision> {
+    ) -> Vec<AckDecision> {
         for lane in Lane::ALL {
-            self.suspect_overtaken(lane, &report.arrived[lane as usize], current_run, now);
+            self.mark_overtaken_as_suspect(lane, &report.arrived[lane as usize], current_run, now);
         }
 
         let mut decisions = Vec::new();
@@ -185,21 +185,21 @@ impl Ledger {
 
             messages.retain(|&number, message| {
                 // A message that a reader reports as pending is not lost.
-                if message.suspect_for.is_some() && contains(pending_ranges, number) {
+                if message.suspect_for.is_some() && ranges_contain(pending_ranges, number) {
                     message.suspect_for = None;
                 }
 
-                let outcome = if contains(acknowledged_ranges, number) {
-                    Outcome::Acknowledged
+                let outcome = if ranges_contain(acknowledged_ranges, number) {
+                    AckOutcome::Acknowledged
                 } else if !message.is_lost() {
                     return true;
                 } else if has_silent_reader {
-                    Outcome::Unreported
+                    AckOutcome::Unreported
                 } else {
-                    Outcome::Lost
+                    AckOutcome::Lost
                 };
 
-                decisions.push(Decision {
+                decisions.push(AckDecision {
                     send_seq: SendSeq { run, number },
                     rows: message.rows.clone(),
                     outcome,
@@ -213,23 +213,23 @@ impl Ledger {
     }
 
     /// Starts or advances the grace period of the messages in `lane` that the `arrivals` have overtaken.
-    fn suspect_overtaken(
+    fn mark_overtaken_as_suspect(
         &mut self,
         lane: Lane,
-        arrivals: &NumberSet,
+        arrivals: &SeqRangeSet,
         current_run: Option<Epoch>,
         now: Instant,
     ) {
         let has_current_run_arrived = current_run.is_some_and(|run| arrivals.highest(run).is_some());
 
         // A long silence counts as only one heartbeat interval.
-        let elapsed = match self.arrived_at[lane as usize] {
-            Some(last_arrival) => HEARTBEAT_EVERY.min(now - last_arrival),
+        let elapsed = match self.last_arrival_at[lane as usize] {
+            Some(last_arrival) => HEARTBEAT_CHECK_INTERVAL.min(now - last_arrival),
             None => Duration::ZERO,
         };
 
         // Readers repeat their acknowledgements only for the runs that a request names.
-        for (&run, messages) in self.runs.iter_mut().take(AckRequest::RUNS_MAX) {
+        for (&run, messages) in self.runs.iter_mut().take(AckRequest::MAX_RUNS) {
             let is_superseded = has_current_run_arrived && Some(run) != current_run;
             let overtaken_below = if is_superseded {
                 u64::MAX
@@ -238,7 +238,7 @@ impl Ledger {
             } else {
                 continue;
             };
-            self.arrived_at[lane as usize] = Some(now);
+            self.last_arrival_at[lane as usize] = Some(now);
 
             for (_, message) in messages.range_mut(..overtaken_below) {
                 if message.lane != lane {
@@ -253,20 +253,24 @@ impl Ledger {
     }
 
     /// Removes and returns all loaded messages.
-    pub(crate) fn decide_all(&mut self, outcome: Outcome) -> Vec<Decision> {
+    pub(crate) fn resolve_all_as(&mut self, outcome: AckOutcome) -> Vec<AckDecision> {
         let mut decisions = Vec::new();
         for (run, messages) in std::mem::take(&mut self.runs) {
             for (number, message) in messages {
-                decisions.push(Decision { send_seq: SendSeq { run, number }, rows: message.rows, outcome });
+                decisions.push(AckDecision {
+                    send_seq: SendSeq { run, number },
+                    rows: message.rows,
+                    outcome,
+                });
             }
         }
         decisions
     }
 
     /// The oldest message of each run that fits into a request.
-    pub(crate) fn oldest(&self) -> Vec<SendSeq> {
+    pub(crate) fn oldest_per_run(&self) -> Vec<SendSeq> {
         let mut send_seqs = Vec::new();
-        for (&run, messages) in self.runs.iter().take(AckRequest::RUNS_MAX) {
+        for (&run, messages) in self.runs.iter().take(AckRequest::MAX_RUNS) {
             if let Some(&number) = messages.keys().next() {
                 send_seqs.push(SendSeq { run, number });
             }
@@ -279,14 +283,14 @@ impl Ledger {
         Lane::ALL.into_iter().filter(|&lane| self.messages().any(|message| message.lane == lane)).collect()
     }
 
-    pub(crate) fn oldest_confirmation(&self) -> Option<Wall> {
+    pub(crate) fn oldest_confirmation(&self) -> Option<WallTime> {
         let oldest_per_run = self.runs.values().filter_map(|messages| messages.values().next());
         oldest_per_run.map(|message| message.confirmed_at).min()
     }
 }
 
 /// Whether one of the sorted `ranges` contains `number`.
-fn contains(ranges: &[(u64, u64)], number: u64) -> bool {
+fn ranges_contain(ranges: &[(u64, u64)], number: u64) -> bool {
     let index = ranges.partition_point(|&(_, last)| last < number);
     ranges.get(index).is_some_and(|&(first, _)| first <= number)
 }

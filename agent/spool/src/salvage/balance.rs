@@ -9,82 +9,86 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::Connection;
 
-use crate::ids::LinkId;
-use crate::tables::losses::{self, Dropped};
+use crate::ids::LinkRowId;
+use crate::tables::losses::{self, DroppedMetrics};
 use crate::tables::salvage::UNKNOWN_ORIGIN;
-use crate::tables::tally::{self, Account, Tallies};
-use crate::{Amount, DropReason};
+use crate::tables::tally::{self, TallyAccount, TallyChanges};
+use crate::{BatchTotals, DropReason};
 
 /// The tallies of one link and origin before the correction.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct LinkTallies {
     /// `None` if it could not be read.
-    accepted: Option<Amount>,
-    delivered: Amount,
+    accepted: Option<BatchTotals>,
+    delivered: BatchTotals,
     /// The sum of all other accounts.
-    rest: Amount,
+    other_accounts: BatchTotals,
 }
 
 /// The tallies by link and origin.
-type TalliesByLink = BTreeMap<(LinkId, Arc<str>), LinkTallies>;
+type TalliesByLink = BTreeMap<(LinkRowId, Arc<str>), LinkTallies>;
 
 /// The amounts to add to the accounts so that [`LinkTallies`] balance.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Correction {
-    accepted: Amount,
-    delivered: Amount,
-    dropped: Amount,
+struct TallyCorrection {
+    accepted: BatchTotals,
+    delivered: BatchTotals,
+    dropped: BatchTotals,
 }
 
 /// Balances each link's tallies in `tx`, the transaction that finishes a salvage. `accepted_at` approximates when the
 /// lost metrics were accepted. Returns the total loss across all links.
-pub(crate) fn balance(tx: &Connection, now: Wall, accepted_at: Period) -> Result<Amount, rusqlite::Error> {
-    let tallies = read(tx)?;
-    let mut unattributed_by_link: BTreeMap<LinkId, Amount> = tallies
+pub(crate) fn balance_tallies(
+    tx: &Connection,
+    now: WallTime,
+    accepted_at: TimeRange,
+) -> Result<BatchTotals, rusqlite::Error> {
+    let tallies = read_tallies(tx)?;
+    let mut unattributed_by_link: BTreeMap<LinkRowId, BatchTotals> = tallies
         .iter()
         .filter(|((_, origin), _)| origin.as_ref() == UNKNOWN_ORIGIN)
         .map(|((link, _), link_tallies)| (*link, link_tallies.correction().accepted))
         .collect();
 
-    let mut changes = Tallies::default();
-    let mut total_loss = Amount::default();
-    let mut accepted_by_origin: BTreeMap<&Arc<str>, Amount> = BTreeMap::new();
+    let mut changes = TallyChanges::default();
+    let mut total_loss = BatchTotals::default();
+    let mut accepted_by_origin: BTreeMap<&Arc<str>, BatchTotals> = BTreeMap::new();
     for ((link, origin), link_tallies) in &tallies {
-        if *link == LinkId::NODE {
+        if *link == LinkRowId::NODE {
             continue;
         }
         let mut correction = link_tallies.correction();
 
         // What this origin is missing may have been copied under the unknown origin.
         let unattributed = unattributed_by_link.entry(*link).or_default();
-        let recovered_amount = correction.dropped.each(*unattributed, i64::min);
+        let recovered_amount = correction.dropped.combine_fields(*unattributed, i64::min);
         *unattributed = unattributed.minus(recovered_amount);
         correction.accepted = correction.accepted.minus(recovered_amount);
         correction.dropped = correction.dropped.minus(recovered_amount);
 
-        changes.add(*link, origin, Account::Accepted, correction.accepted);
-        changes.add(*link, origin, Account::Delivered, correction.delivered);
-        changes.add(*link, origin, Account::Dropped(DropReason::Corrupt), correction.dropped);
+        changes.add(*link, origin, TallyAccount::Accepted, correction.accepted);
+        changes.add(*link, origin, TallyAccount::Delivered, correction.delivered);
+        changes.add(*link, origin, TallyAccount::Dropped(DropReason::Corrupt), correction.dropped);
 
         if correction.dropped.lines > 0 {
-            let loss = Dropped {
+            let loss = DroppedMetrics {
                 origin: Arc::clone(origin),
                 reason: DropReason::Corrupt,
                 amount: correction.dropped,
                 accepted_at,
-                at: now,
+                dropped_at: now,
             };
-            losses::add(tx, *link, &loss)?;
+            losses::record_drop(tx, *link, &loss)?;
         }
         total_loss = total_loss.plus(correction.dropped);
 
         // A batch for several links counts once for the node.
         let link_total = link_tallies.accepted.unwrap_or_default().plus(correction.accepted);
         let origin_total = accepted_by_origin.entry(origin).or_default();
-        *origin_total = origin_total.each(link_total, i64::max);
+        *origin_total = origin_total.combine_fields(link_total, i64::max);
     }
 
     restore_node_totals(&tallies, accepted_by_origin, &mut changes);
@@ -95,58 +99,58 @@ pub(crate) fn balance(tx: &Connection, now: Wall, accepted_at: Period) -> Result
 /// Replaces the node's unreadable accepted totals with the totals that were derived from its links.
 fn restore_node_totals(
     tallies: &TalliesByLink,
-    accepted_by_origin: BTreeMap<&Arc<str>, Amount>,
-    changes: &mut Tallies,
+    accepted_by_origin: BTreeMap<&Arc<str>, BatchTotals>,
+    changes: &mut TallyChanges,
 ) {
     let has_node_totals =
-        tallies.iter().any(|((link, _), totals)| *link == LinkId::NODE && totals.accepted.is_some());
+        tallies.iter().any(|((link, _), totals)| *link == LinkRowId::NODE && totals.accepted.is_some());
 
     for (origin, amount) in accepted_by_origin {
         if has_node_totals && origin.as_ref() == UNKNOWN_ORIGIN {
             continue;
         }
 
-        let node_totals = tallies.get(&(LinkId::NODE, Arc::clone(origin)));
+        let node_totals = tallies.get(&(LinkRowId::NODE, Arc::clone(origin)));
         if node_totals.is_none_or(|totals| totals.accepted.is_none()) {
-            changes.add(LinkId::NODE, origin, Account::Accepted, amount);
+            changes.add(LinkRowId::NODE, origin, TallyAccount::Accepted, amount);
         }
     }
 }
 
-fn read(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
+fn read_tallies(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
     let mut tallies = TalliesByLink::new();
-    tally::each(tx, |link, origin, account_name, amount| {
-        if Account::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == account_name) {
+    tally::visit_tallies(tx, |link, origin, account_name, amount| {
+        if TallyAccount::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == account_name) {
             return;
         }
 
         let link_tallies = tallies.entry((link, origin)).or_default();
-        if account_name == Account::Accepted.as_str() {
+        if account_name == TallyAccount::Accepted.as_str() {
             link_tallies.accepted = Some(amount);
-        } else if account_name == Account::Delivered.as_str() {
+        } else if account_name == TallyAccount::Delivered.as_str() {
             link_tallies.delivered = amount;
         } else {
-            link_tallies.rest = link_tallies.rest.plus(amount);
+            link_tallies.other_accounts = link_tallies.other_accounts.plus(amount);
         }
     })?;
     Ok(tallies)
 }
 
 impl LinkTallies {
-    fn correction(self) -> Correction {
-        let accounted_total = self.delivered.plus(self.rest);
+    fn correction(self) -> TallyCorrection {
+        let accounted_total = self.delivered.plus(self.other_accounts);
         let Some(accepted) = self.accepted else {
-            return Correction { accepted: accounted_total, ..Correction::default() };
+            return TallyCorrection { accepted: accounted_total, ..TallyCorrection::default() };
         };
 
-        let zero = Amount::default();
+        let zero = BatchTotals::default();
         let difference = accepted.minus(accounted_total);
-        let dropped = difference.each(zero, i64::max);
-        let deficit = difference.each(zero, i64::min);
+        let dropped = difference.combine_fields(zero, i64::max);
+        let deficit = difference.combine_fields(zero, i64::min);
 
         // Delivered never goes below zero. Any remaining difference means that accepted was too low, so raise it.
-        let delivered = deficit.each(zero.minus(self.delivered), i64::max);
-        Correction { accepted: delivered.plus(dropped).minus(difference), delivered, dropped }
+        let delivered = deficit.combine_fields(zero.minus(self.delivered), i64::max);
+        TallyCorrection { accepted: delivered.plus(dropped).minus(difference), delivered, dropped }
     }
 }
 
@@ -154,17 +158,20 @@ impl LinkTallies {
 mod tests {
     use super::*;
 
-    fn lines(lines: i64) -> Amount {
-        Amount { lines, ..Amount::default() }
+    fn lines(lines: i64) -> BatchTotals {
+        BatchTotals { lines, ..BatchTotals::default() }
     }
 
-    fn check(accepted: Option<i64>, delivered: i64, rest: i64, expected: (i64, i64, i64)) {
-        let link_tallies =
-            LinkTallies { accepted: accepted.map(lines), delivered: lines(delivered), rest: lines(rest) };
+    fn assert_correction(accepted: Option<i64>, delivered: i64, rest: i64, expected: (i64, i64, i64)) {
+        let link_tallies = LinkTallies {
+            accepted: accepted.map(lines),
+            delivered: lines(delivered),
+            other_accounts: lines(rest),
+        };
         let correction = link_tallies.correction();
 
         let (accepted_change, delivered_change, dropped) = expected;
-        let expected = Correction {
+        let expected = TallyCorrection {
             accepted: lines(accepted_change),
             delivered: lines(delivered_change),
             dropped: lines(dropped),
@@ -179,13 +186,13 @@ mod tests {
 
     #[test]
     fn the_correction_balances_the_counters_and_makes_none_negative() {
-        check(Some(10), 4, 6, (0, 0, 0));
-        check(Some(10), 4, 5, (0, 0, 1));
-        check(Some(10), 4, 8, (0, -2, 0));
-        check(Some(10), 4, 10, (0, -4, 0));
-        check(Some(10), 4, 11, (1, -4, 0));
-        check(Some(10), 0, 11, (1, 0, 0));
-        check(None, 4, 6, (10, 0, 0));
-        check(None, 0, 0, (0, 0, 0));
+        assert_correction(Some(10), 4, 6, (0, 0, 0));
+        assert_correction(Some(10), 4, 5, (0, 0, 1));
+        assert_correction(Some(10), 4, 8, (0, -2, 0));
+        assert_correction(Some(10), 4, 10, (0, -4, 0));
+        assert_correction(Some(10), 4, 11, (1, -4, 0));
+        assert_correction(Some(10), 0, 11, (1, 0, 0));
+        assert_correction(None, 4, 6, (10, 0, 0));
+        assert_correction(None, 0, 0, (0, 0, 0));
     }
 }

@@ -3,98 +3,98 @@
 use std::sync::Arc;
 
 use forwarder::crc::crc32c;
-use forwarder::{Epoch, Period, Wall};
+use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::body::{Content, NewNumbers};
-use super::routing::{self, KnownLink};
-use crate::ids::DeliveryState::{Held, Waiting};
-use crate::ids::{BatchId, LinkId};
+use super::body::{BodyMetadata, SalvageSeqAllocator};
+use super::routing::{self, LinkWithConfig};
+use crate::ids::DeliveryState::{Held, Queued};
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::bodies::{self, BodyReader};
 use crate::tables::held::{self, ReplayHistory};
-use crate::tables::losses::{self, Dropped};
-use crate::tables::names::Names;
+use crate::tables::losses::{self, DroppedMetrics};
+use crate::tables::names::NameTables;
 use crate::tables::salvage::UNKNOWN_ORIGIN;
-use crate::tables::salvage::batch_row::{BodyColumns, Identity, Row};
-use crate::tables::salvage::damaged::{self, DeliveryRow};
-use crate::tables::tally::{self, Account, Tallies};
+use crate::tables::salvage::batch_row::{BatchIdentitySource, BodyColumns, SalvagedBatchRow};
+use crate::tables::salvage::corrupt_file::{self, DeliveryRow};
+use crate::tables::tally::{self, TallyAccount, TallyChanges};
 use crate::tables::{deliveries, encoding, links, seen, segments};
-use crate::{Amount, DropReason};
+use crate::{BatchTotals, DropReason};
 
 /// A batch in the corrupt file.
-pub(super) enum FoundBatch {
+pub(super) enum SalvagedBatch {
     /// Its body is intact.
-    Whole(Row, Vec<u8>),
+    Intact(SalvagedBatchRow, Vec<u8>),
     /// Its body is corrupt.
-    Lost(Row),
+    CorruptBody(SalvagedBatchRow),
 }
 
 /// The batch's row is corrupt.
-pub(super) struct Damaged;
+pub(super) struct CorruptRowError;
 
-impl From<rusqlite::Error> for Damaged {
+impl From<rusqlite::Error> for CorruptRowError {
     fn from(_: rusqlite::Error) -> Self {
         Self
     }
 }
 
 /// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
-pub(super) fn is_only_held(corrupt_db: &Connection, tx: &Connection, id: BatchId) -> bool {
-    let Ok(links) = links::ids(tx) else { return false };
-    let is_held = damaged::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
-    is_held && links.iter().all(|&link| matches!(damaged::read_delivery(corrupt_db, link, id), Ok(None)))
+pub(super) fn is_only_held(corrupt_db: &Connection, tx: &Connection, id: BatchRowId) -> bool {
+    let Ok(links) = links::all_ids(tx) else { return false };
+    let is_held = corrupt_file::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
+    is_held && links.iter().all(|&link| matches!(corrupt_file::read_delivery(corrupt_db, link, id), Ok(None)))
 }
 
 /// Reads batch `id`; `None` if there is none.
-pub(super) fn read(
+pub(super) fn read_batch(
     corrupt_db: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     bodies: &mut BodyReader,
-) -> Result<Option<FoundBatch>, Damaged> {
-    let Some((mut row, BodyColumns { checksum, inline })) = Row::read(corrupt_db, id)? else {
+) -> Result<Option<SalvagedBatch>, CorruptRowError> {
+    let Some((mut row, BodyColumns { checksum, inline })) = SalvagedBatchRow::read(corrupt_db, id)? else {
         return Ok(None);
     };
 
-    let stored_body = damaged::read_body(corrupt_db, id).or(inline);
+    let stored_body = corrupt_file::read_body(corrupt_db, id).or(inline);
     if let Some(body) = stored_body
         && crc32c(&body) == checksum
     {
         row.block = None;
-        return Ok(Some(FoundBatch::Whole(row, body)));
+        return Ok(Some(SalvagedBatch::Intact(row, body)));
     }
 
     // The batch may have been compacted into a block.
-    match bodies.unchecked(corrupt_db, id, row.block, None) {
-        Ok(Some(body)) => Ok(Some(FoundBatch::Whole(row, Vec::from(body)))),
-        Ok(None) | Err(_) => Ok(Some(FoundBatch::Lost(row))),
+    match bodies.read_unverified(corrupt_db, id, row.block, None) {
+        Ok(Some(body)) => Ok(Some(SalvagedBatch::Intact(row, Vec::from(body)))),
+        Ok(None) | Err(_) => Ok(Some(SalvagedBatch::CorruptBody(row))),
     }
 }
 
 /// A batch that was copied into the new file.
-pub(super) struct Copied {
+pub(super) struct CopiedBatch {
     pub(super) lines: u64,
-    pub(super) accepted_at: Period,
+    pub(super) accepted_at: TimeRange,
     pub(super) bytes: u64,
-    pub(super) waits_for: Vec<LinkId>,
-    pub(super) set_aside: Vec<(LinkId, String)>,
+    pub(super) queued_links: Vec<LinkRowId>,
+    pub(super) set_aside: Vec<(LinkRowId, String)>,
 }
 
-impl Row {
+impl SalvagedBatchRow {
     /// Reconstructs the row of batch `id` from its body, if the body is intact. The acceptance time is set to `now`, so
     /// that `max_age` drops nothing based on a guess.
-    pub(super) fn of_body(
+    pub(super) fn reconstruct_from_body(
         corrupt_db: &Connection,
-        id: BatchId,
-        new_seqs: &mut NewNumbers,
-        now: Wall,
-    ) -> Option<FoundBatch> {
-        let body = damaged::read_body(corrupt_db, id)?;
-        let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&body)?;
+        id: BatchRowId,
+        new_seqs: &mut SalvageSeqAllocator,
+        now: WallTime,
+    ) -> Option<SalvagedBatch> {
+        let body = corrupt_file::read_body(corrupt_db, id)?;
+        let BodyMetadata { encoding, lines, raw_bytes, timestamps } = BodyMetadata::from_body(&body)?;
         let lines = i64::from(lines);
         let stored_bytes = i64::try_from(body.len()).ok()?;
         let (min_timestamp, max_timestamp) = timestamps;
-        let (epoch, seq) = new_seqs.draw();
+        let (epoch, seq) = new_seqs.allocate();
 
         // In column order. The queue and the identity are filled in when the row is copied.
         let columns = [
@@ -105,7 +105,7 @@ impl Row {
             lines,
             raw_bytes.into(),
             stored_bytes,
-            encoding::to_row(encoding),
+            encoding::to_column_value(encoding),
             crc32c(&body).into(),
             now.0, // accepted_first_ms
             now.0, // accepted_last_ms
@@ -115,102 +115,108 @@ impl Row {
         let row = Self {
             id,
             columns: columns.into_iter().map(Value::Integer).collect(),
-            identity: Identity::New(epoch),
+            identity: BatchIdentitySource::New(epoch),
             seq: seq.into(),
-            part_of: None,
+            original_id: None,
             queue: None,
             block: None,
             lines,
             stored_bytes,
-            accepted_at: Period::at(now),
+            accepted_at: TimeRange::from_instant(now),
         };
-        Some(FoundBatch::Whole(row, body))
+        Some(SalvagedBatch::Intact(row, body))
     }
 
     /// Copies the batch with its `body` and deliveries in transaction `tx`. For a compacted batch, also copies its
     /// block.
-    pub(super) fn copy(
+    pub(super) fn copy_to_new_file(
         mut self,
         body: &[u8],
         corrupt_db: &Connection,
         salvage_epoch: Epoch,
         tx: &Connection,
-        links: &[KnownLink<'_>],
-        tallies: &mut Tallies,
-    ) -> Result<Copied, rusqlite::Error> {
-        let (origin, epoch) = self.identity(corrupt_db, salvage_epoch, tx)?;
-        let identity = Names::row_of(tx, &origin, epoch)?;
-        let deliveries = routing::find(corrupt_db, tx, links, self.id, self.queue, Some(body))?;
+        links: &[LinkWithConfig<'_>],
+        tallies: &mut TallyChanges,
+    ) -> Result<CopiedBatch, rusqlite::Error> {
+        let (origin, epoch) = self.resolve_identity(corrupt_db, salvage_epoch, tx)?;
+        let identity = NameTables::find_or_insert_identity(tx, &origin, epoch)?;
+        let deliveries = routing::recover_deliveries(corrupt_db, tx, links, self.id, self.queue, Some(body))?;
         if self.queue.is_none()
             && let Some(delivery) = deliveries.first()
         {
-            self.use_queue_of(tx, delivery.link)?;
+            self.set_queue_from_link(tx, delivery.link)?;
         }
 
         self.insert(tx, identity)?;
         match self.block {
-            Some(block) => segments::copy(corrupt_db, tx, block)?,
-            None => bodies::insert(tx, self.id, body)?,
+            Some(block) => segments::salvage_block(corrupt_db, tx, block)?,
+            None => bodies::insert_body(tx, self.id, body)?,
         }
 
         let mut waits_for = Vec::new();
         let mut set_aside = Vec::new();
         for DeliveryRow { link, state, reason } in deliveries {
             deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
-            if let Some(time) = damaged::replayed_at(corrupt_db, link, self.id) {
+            if let Some(time) = corrupt_file::replayed_at(corrupt_db, link, self.id) {
                 let history = ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() };
-                held::set_history(tx, link, self.id, history)?;
+                held::set_replay_history(tx, link, self.id, history)?;
             }
-            tallies.transfer(link, &origin, Account::Salvage, Account::of(state), self.amount());
+            tallies.transfer(
+                link,
+                &origin,
+                TallyAccount::Salvage,
+                TallyAccount::from_state(state),
+                self.amount(),
+            );
 
-            if state == Waiting {
+            if state == Queued {
                 waits_for.push(link);
             } else if let Some(reason) = reason {
                 set_aside.push((link, reason));
             }
         }
 
-        Ok(Copied {
+        Ok(CopiedBatch {
             lines: self.lines.unsigned_abs(),
             accepted_at: self.accepted_at,
             bytes: body.len() as u64,
-            waits_for,
+            queued_links: waits_for,
             set_aside,
         })
     }
 
     /// Records the batch as lost in transaction `tx`, and exempts its sequence number from deduplication so that a
     /// resend is accepted. Returns the lost lines, summed over all links.
-    pub(super) fn lose(
+    pub(super) fn record_loss(
         &self,
         corrupt_db: &Connection,
         salvage_epoch: Epoch,
         tx: &Connection,
-        links: &[KnownLink<'_>],
-        tallies: &mut Tallies,
-        now: Wall,
+        links: &[LinkWithConfig<'_>],
+        tallies: &mut TallyChanges,
+        now: WallTime,
     ) -> Result<i64, rusqlite::Error> {
-        let (origin, epoch) = self.identity(corrupt_db, salvage_epoch, tx)?;
+        let (origin, epoch) = self.resolve_identity(corrupt_db, salvage_epoch, tx)?;
         let (epoch, seq) = self.original_epoch_and_seq().unwrap_or((epoch, self.seq));
-        seen::note_lost(tx, epoch, seq)?;
+        seen::mark_batch_lost(tx, epoch, seq)?;
 
-        let deliveries = routing::find(corrupt_db, tx, links, self.id, self.queue, None)?;
-        let loss = Dropped {
+        let deliveries = routing::recover_deliveries(corrupt_db, tx, links, self.id, self.queue, None)?;
+        let loss = DroppedMetrics {
             origin,
             reason: DropReason::Corrupt,
             amount: self.amount(),
             accepted_at: self.accepted_at,
-            at: now,
+            dropped_at: now,
         };
         for &DeliveryRow { link, .. } in &deliveries {
             tallies.transfer(
                 link,
                 &loss.origin,
-                Account::Salvage,
-                Account::Dropped(loss.reason),
+                TallyAccount::Salvage,
+                TallyAccount::Dropped(loss.reason),
                 loss.amount,
             );
-            losses::add(tx, link, &loss)?;
+            losses::record_drop(tx, link, &loss)?;
         }
 
         Ok(self.lines * i64::try_from(deliveries.len()).unwrap_or(i64::MAX))
@@ -218,7 +224,7 @@ impl Row {
 
     /// The epoch and sequence number under which the batch arrived, if this node renumbered it.
     fn original_epoch_and_seq(&self) -> Option<(Epoch, u64)> {
-        let (origin_and_epoch, seq) = self.part_of.as_deref()?.rsplit_once(':')?;
+        let (origin_and_epoch, seq) = self.original_id.as_deref()?.rsplit_once(':')?;
         let (_origin, epoch) = origin_and_epoch.rsplit_once(':')?;
         Some((Epoch::parse(epoch)?, seq.parse().ok()?))
     }
@@ -227,23 +233,23 @@ impl Row {
         self.stored_bytes.unsigned_abs()
     }
 
-    fn amount(&self) -> Amount {
-        Amount { batches: 1, lines: self.lines, bytes: self.stored_bytes }
+    fn amount(&self) -> BatchTotals {
+        BatchTotals { batches: 1, lines: self.lines, bytes: self.stored_bytes }
     }
 
     /// The batch's origin and epoch. If they are unreadable, the batch gets an epoch derived from `salvage_epoch`, so
     /// that it is never mistaken for another node's batch. Its origin is then the only origin in the tallies, or
     /// `unknown` if there is not exactly one.
-    fn identity(
+    fn resolve_identity(
         &self,
         corrupt_db: &Connection,
         salvage_epoch: Epoch,
         tx: &Connection,
     ) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
         let epoch = match self.identity {
-            Identity::New(epoch) => epoch,
-            Identity::Stored(id) => {
-                if let Ok(identity) = damaged::read_identity(corrupt_db, id) {
+            BatchIdentitySource::New(epoch) => epoch,
+            BatchIdentitySource::Stored(id) => {
+                if let Ok(identity) = corrupt_file::read_identity(corrupt_db, id) {
                     return Ok(identity);
                 }
                 let epoch_bits = u128::from_be_bytes(salvage_epoch.0) ^ u128::from(id.unsigned_abs());

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::WhenFull;
+use topology::model::OverflowPolicy;
 
-use super::limits::{SpoolLimits, Usage};
+use super::limits::{SpoolLimits, SpoolUsage};
 use crate::ids::LinkIndex;
 
 /// The space budget of one spool.
@@ -12,7 +12,7 @@ use crate::ids::LinkIndex;
 pub(crate) struct SpaceBudget {
     pub(crate) limits: SpoolLimits,
     /// The usage, as last measured.
-    pub(crate) usage: Usage,
+    pub(crate) usage: SpoolUsage,
     /// Bytes by which the usage may have grown since that measurement.
     pub(crate) unmeasured_bytes: u64,
     /// Whether the disk is full, so that the reserve is released.
@@ -22,7 +22,7 @@ pub(crate) struct SpaceBudget {
     /// Whether a move into a ring may exceed the limit by two slices. That causes no drops until the shards have drained.
     pub(crate) is_headroom_lent: bool,
     /// New file bytes per link that have not been checked against the link's own limit yet.
-    pub(super) incoming: BTreeMap<LinkIndex, u64>,
+    pub(super) unchecked_link_bytes: BTreeMap<LinkIndex, u64>,
     /// The size to which a link's held batches, unacknowledged batches or backlog must shrink.
     pub(super) link_targets: BTreeMap<LinkLimit, u64>,
 }
@@ -37,7 +37,7 @@ pub(super) enum LinkLimit {
 
 /// Why a background task or a command wants to write one slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum WritePurpose {
     /// Records that can be written later.
     Bookkeeping,
     /// Compaction, which writes a new form of some batches before it frees the old one.
@@ -63,7 +63,7 @@ pub(super) enum DiskSpace {
 
 /// Whether compaction can free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Compaction {
+pub(super) enum CompactionReadiness {
     Ready,
     /// It has to wait for a process that is reading the file.
     Blocked,
@@ -72,7 +72,7 @@ pub(super) enum Compaction {
 
 /// One slice of work that frees space. Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reclaim {
+pub(super) enum ReclaimStep {
     Compact,
     EvictHeld(u64),
     ShrinkLink(LinkLimit, u64),
@@ -84,12 +84,12 @@ impl SpaceBudget {
     pub(crate) fn new(limits: SpoolLimits, is_disk_full: bool) -> Self {
         Self {
             limits,
-            usage: Usage::default(),
+            usage: SpoolUsage::default(),
             unmeasured_bytes: 0,
             is_disk_full,
             may_drop: false,
             is_headroom_lent: false,
-            incoming: BTreeMap::new(),
+            unchecked_link_bytes: BTreeMap::new(),
             link_targets: BTreeMap::new(),
         }
     }
@@ -105,7 +105,7 @@ impl SpaceBudget {
 
     /// Whether the disk is full, or `wanted_bytes` more would exceed the soft limit.
     pub(crate) fn is_low(&self, wanted_bytes: u64) -> bool {
-        self.is_disk_full || self.limits.soft_excess_bytes(self.usage_with(wanted_bytes)) > 0
+        self.is_disk_full || self.limits.soft_excess_bytes(self.usage_with_extra_bytes(wanted_bytes)) > 0
     }
 
     /// Whether the next steps may drop batches.
@@ -114,20 +114,20 @@ impl SpaceBudget {
     }
 
     /// Whether a reader is preventing the WAL from being reused.
-    pub(crate) fn is_log_long(&self) -> bool {
-        self.usage.wal_bytes > 2 * self.limits.log_bytes()
+    pub(crate) fn is_wal_oversized(&self) -> bool {
+        self.usage.wal_bytes > 2 * self.limits.normal_wal_bytes()
     }
 
     /// Whether a decision could depend on a new measurement.
     pub(crate) fn needs_measurement(&self) -> bool {
-        let is_stale = self.unmeasured_bytes > self.limits.margin_bytes() / 4;
+        let is_stale = self.unmeasured_bytes > self.limits.headroom_bytes() / 4;
         is_stale || self.is_low(self.unmeasured_bytes) || self.is_full()
     }
 
     /// Records that new metrics added `bytes` to the backlog of `link`.
-    pub(crate) fn ingested(&mut self, link: LinkIndex, bytes: u64) {
+    pub(crate) fn record_ingested(&mut self, link: LinkIndex, bytes: u64) {
         self.may_drop = true;
-        *self.incoming.entry(link).or_default() += bytes;
+        *self.unchecked_link_bytes.entry(link).or_default() += bytes;
     }
 
     /// Applies the `limit` of a link whose backlog has just grown by `new_bytes`. The link drops at most twice that
@@ -139,72 +139,74 @@ impl SpaceBudget {
     }
 
     /// Forgets the state of the links, because they were renumbered or an operator has added to their backlogs.
-    pub(crate) fn forget_links(&mut self) {
-        self.incoming.clear();
+    pub(crate) fn reset_link_state(&mut self) {
+        self.unchecked_link_bytes.clear();
         self.link_targets.clear();
     }
 
     /// Whether one slice may be written for `purpose`.
-    pub(super) fn grants(&self, purpose: Purpose, disk: DiskSpace) -> bool {
-        let slice_bytes = self.limits.slice_bytes();
-        let slice_fits = self.limits.fits_with_held(self.usage_with(slice_bytes));
+    pub(super) fn allows_write(&self, purpose: WritePurpose, disk: DiskSpace) -> bool {
+        let slice_bytes = self.limits.max_slice_bytes();
+        let slice_fits = self.limits.fits_with_held(self.usage_with_extra_bytes(slice_bytes));
         let is_disk_ample = disk == DiskSpace::Ample;
-        let can_write = disk != DiskSpace::Exhausted && !self.limits.is_full_of_log(self.usage);
+        let can_write = disk != DiskSpace::Exhausted && !self.limits.is_filled_by_wal(self.usage);
 
         match purpose {
-            Purpose::Bookkeeping => !self.is_disk_full,
-            Purpose::Rewrite => can_write && !self.is_log_long(),
-            Purpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
-            Purpose::Replay { is_drained } => {
+            WritePurpose::Bookkeeping => !self.is_disk_full,
+            WritePurpose::Rewrite => can_write && !self.is_wal_oversized(),
+            WritePurpose::Requeue => can_write && self.limits.fits_with_held(self.usage),
+            WritePurpose::Replay { is_drained } => {
                 let has_spare_space = is_disk_ample && !self.is_low(slice_bytes);
                 can_write && slice_fits && (is_drained || has_spare_space)
             }
-            Purpose::Transfer { is_drained } => can_write && (is_drained || (is_disk_ample && slice_fits)),
+            WritePurpose::Transfer { is_drained } => {
+                can_write && (is_drained || (is_disk_ample && slice_fits))
+            }
         }
     }
 
     /// The next step when space is low or a link is over its limit: compact, evict held batches, then drop.
-    pub(super) fn next_step(
+    pub(super) fn next_reclaim_step(
         &self,
         wanted_bytes: u64,
-        compaction: Compaction,
+        compaction: CompactionReadiness,
         can_evict: bool,
         link_excess: Option<(LinkLimit, u64)>,
-    ) -> Option<Reclaim> {
+    ) -> Option<ReclaimStep> {
         let Self { limits, usage, .. } = *self;
 
         match compaction {
-            Compaction::Ready => return Some(Reclaim::Compact),
-            Compaction::Blocked => return None,
-            Compaction::Exhausted => {}
+            CompactionReadiness::Ready => return Some(ReclaimStep::Compact),
+            CompactionReadiness::Blocked => return None,
+            CompactionReadiness::Exhausted => {}
         }
 
         if can_evict && self.is_disk_full {
-            return Some(Reclaim::EvictHeld(limits.slice_bytes()));
+            return Some(ReclaimStep::EvictHeld(limits.max_slice_bytes()));
         }
         if can_evict && self.is_low(wanted_bytes) {
-            let soft_excess = limits.soft_excess_bytes(self.usage_with(wanted_bytes));
-            return Some(Reclaim::EvictHeld(limits.reclaim_step_bytes(soft_excess)));
+            let soft_excess = limits.soft_excess_bytes(self.usage_with_extra_bytes(wanted_bytes));
+            return Some(ReclaimStep::EvictHeld(limits.reclaim_step_bytes(soft_excess)));
         }
 
         if let Some((limit, bytes)) = link_excess {
-            return Some(Reclaim::ShrinkLink(limit, bytes.min(limits.slice_bytes())));
+            return Some(ReclaimStep::ShrinkLink(limit, bytes.min(limits.max_slice_bytes())));
         }
 
         let set_aside_excess = limits.set_aside_excess_bytes(usage);
         if set_aside_excess > 0 {
-            return Some(Reclaim::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
+            return Some(ReclaimStep::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
         }
 
-        let lent_bytes = if self.is_headroom_lent { 2 * limits.slice_bytes() } else { 0 };
+        let lent_bytes = if self.is_headroom_lent { 2 * limits.max_slice_bytes() } else { 0 };
         let excess = self.excess_bytes().saturating_sub(lent_bytes);
-        if limits.when_full == WhenFull::DropOldest && self.may_drop && excess > 0 {
-            return Some(Reclaim::DropOldest(limits.reclaim_step_bytes(excess)));
+        if limits.when_full == OverflowPolicy::DropOldest && self.may_drop && excess > 0 {
+            return Some(ReclaimStep::DropOldest(limits.reclaim_step_bytes(excess)));
         }
         None
     }
 
-    fn usage_with(&self, more_bytes: u64) -> Usage {
-        Usage { pages_bytes: self.usage.pages_bytes + more_bytes, ..self.usage }
+    fn usage_with_extra_bytes(&self, more_bytes: u64) -> SpoolUsage {
+        SpoolUsage { pages_bytes: self.usage.pages_bytes + more_bytes, ..self.usage }
     }
 }

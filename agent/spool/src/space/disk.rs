@@ -3,18 +3,18 @@
 use std::io;
 
 use crate::file::reserve::disk_free_bytes;
-use crate::file::{lacks_inodes, lacks_room};
+use crate::file::{is_out_of_inodes, is_out_of_space};
 use crate::space::budget::{DiskSpace, SpaceBudget};
 use crate::space::limits::SpoolLimits;
 use crate::sqlite::{self, checkpoint};
 use crate::{Spool, SpoolConfig, SpoolError};
 
 /// Space preallocated for the WAL at startup. It is enough for the confirmations of one group commit.
-const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
+const PREALLOCATED_WAL_BYTES: u64 = 1024 * 1024;
 /// Maximum database growth from a full WAL plus one more group commit.
-const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
+const PREALLOCATED_GROWTH_BYTES: u64 = 8 * 1024 * 1024;
 /// Free space for new batches that a full disk must regain, so that the next batch does not fill it again.
-const NEW_BATCHES_BYTES: u64 = 2 * 1024 * 1024;
+const RESUME_HEADROOM_BYTES: u64 = 2 * 1024 * 1024;
 
 impl Spool {
     /// The file length that the pages in use need. Free pages count as available space.
@@ -24,23 +24,23 @@ impl Spool {
     }
 
     /// The database length to preallocate before appending batches.
-    fn claimed_bytes(&self) -> u64 {
-        self.occupied_bytes() + GROWTH_CLAIMED_BYTES.min(self.budget.limits.reserve_bytes)
+    fn preallocation_bytes(&self) -> u64 {
+        self.occupied_bytes() + PREALLOCATED_GROWTH_BYTES.min(self.budget.limits.reserve_bytes)
     }
 
     /// Preallocates everything that the spool needs to accept metrics again. Under a quota, trying is the only way to
     /// find out whether there is enough space.
-    fn claim_all(&mut self) -> io::Result<()> {
-        self.disk.reserve.retake()?;
-        self.disk.file.claim_log(self.budget.limits.log_bytes())?;
-        self.disk.file.claim_database(self.claimed_bytes() + NEW_BATCHES_BYTES)
+    fn preallocate_all(&mut self) -> io::Result<()> {
+        self.disk.reserve.reclaim()?;
+        self.disk.file.preallocate_wal(self.budget.limits.normal_wal_bytes())?;
+        self.disk.file.preallocate_database(self.preallocation_bytes() + RESUME_HEADROOM_BYTES)
     }
 
     /// Preallocates space for one slice of a large operation. On a full disk, the slice may borrow from the released
     /// reserve as long as a whole WAL still fits.
-    pub(super) fn claim_slice(&mut self) -> DiskSpace {
-        if !self.budget.is_disk_full && self.claim_growth().is_err() {
-            self.give_up_reserve();
+    pub(super) fn preallocate_slice(&mut self) -> DiskSpace {
+        if !self.budget.is_disk_full && self.preallocate_growth().is_err() {
+            self.release_disk_reserve();
         }
 
         let SpaceBudget { limits, usage, is_disk_full, .. } = self.budget;
@@ -53,15 +53,15 @@ impl Spool {
             return if is_ample { DiskSpace::Ample } else { DiskSpace::Low };
         }
 
-        let database_bytes = usage.pages_bytes + 2 * limits.slice_bytes();
-        if free_bytes < file.unclaimed_bytes(database_bytes, limits.log_bytes()) {
+        let database_bytes = usage.pages_bytes + 2 * limits.max_slice_bytes();
+        if free_bytes < file.bytes_to_preallocate(database_bytes, limits.normal_wal_bytes()) {
             return DiskSpace::Exhausted;
         }
 
-        if file.claim_log(limits.log_bytes()).is_err() {
+        if file.preallocate_wal(limits.normal_wal_bytes()).is_err() {
             return DiskSpace::Exhausted;
         }
-        match file.claim_database(database_bytes) {
+        match file.preallocate_database(database_bytes) {
             Ok(()) => DiskSpace::Low,
             Err(_) => DiskSpace::Exhausted,
         }
@@ -69,7 +69,7 @@ impl Spool {
 
     /// Releases the reserve on a full disk, so that confirmations, deletes and checkpoints succeed. The spool accepts
     /// nothing more until [`Spool::regain_disk_space`] finds free space.
-    pub(crate) fn give_up_reserve(&mut self) {
+    pub(crate) fn release_disk_reserve(&mut self) {
         if !self.budget.is_disk_full {
             self.budget.is_disk_full = true;
             let release_result = self.disk.reserve.release();
@@ -82,31 +82,31 @@ impl Spool {
     }
 
     /// Preallocates space for the WAL, so that confirmations can be written even on a full disk.
-    pub(crate) fn claim_log(&self) {
+    pub(crate) fn preallocate_wal(&self) {
         // If this fails, the spool releases its reserve when it needs the space.
-        drop(self.disk.file.claim_log(LOG_CLAIMED_BYTES));
+        drop(self.disk.file.preallocate_wal(PREALLOCATED_WAL_BYTES));
     }
 
     /// Preallocates the space that the database needs for the next checkpoint, or returns [`SpoolError::Full`]. Nothing
     /// may be appended without that space, because the WAL could never be emptied again.
-    pub(crate) fn claim_growth(&self) -> Result<(), SpoolError> {
-        match self.disk.file.claim_database(self.claimed_bytes()) {
-            Err(error) if lacks_room(&error) => Err(SpoolError::Full(sqlite::disk_full())),
+    pub(crate) fn preallocate_growth(&self) -> Result<(), SpoolError> {
+        match self.disk.file.preallocate_database(self.preallocation_bytes()) {
+            Err(error) if is_out_of_space(&error) => Err(SpoolError::Full(sqlite::disk_full_error())),
             // SQLite reports any other error when it writes.
             _ => Ok(()),
         }
     }
 
     /// Bytes that must be freed before the spool accepts metrics again. `None` if the disk is not full.
-    pub(crate) fn disk_lacks_bytes(&self) -> Option<u64> {
+    pub(crate) fn disk_shortfall_bytes(&self) -> Option<u64> {
         if !self.budget.is_disk_full {
             return None;
         }
 
-        let database_bytes = self.claimed_bytes() + NEW_BATCHES_BYTES;
+        let database_bytes = self.preallocation_bytes() + RESUME_HEADROOM_BYTES;
         let unallocated_bytes =
-            self.disk.file.unclaimed_bytes(database_bytes, self.budget.limits.log_bytes());
-        let needed_bytes = self.disk.reserve.needed_bytes() + unallocated_bytes;
+            self.disk.file.bytes_to_preallocate(database_bytes, self.budget.limits.normal_wal_bytes());
+        let needed_bytes = self.disk.reserve.bytes_needed_to_reclaim() + unallocated_bytes;
 
         let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
         Some(needed_bytes.saturating_sub(free_bytes))
@@ -122,20 +122,20 @@ impl Spool {
 
         let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
         if self.budget.is_disk_full {
-            self.disk.reserve.note_free(free_bytes);
-            if self.disk_lacks_bytes() != Some(0) {
+            self.disk.reserve.record_free_space(free_bytes);
+            if self.disk_shortfall_bytes() != Some(0) {
                 return Ok(());
             }
 
-            if let Err(error) = self.claim_all()
-                && lacks_room(&error)
+            if let Err(error) = self.preallocate_all()
+                && is_out_of_space(&error)
             {
                 drop(self.disk.reserve.delete());
                 return Ok(());
             }
 
             self.budget.is_disk_full = false;
-            self.log_room();
+            self.log_disk_space_recovered();
         }
 
         self.raise_default_limit(free_bytes)?;
@@ -155,13 +155,13 @@ impl Spool {
             return Ok(());
         }
 
-        sqlite::set_up(&mut self.db, limits.log_bytes())?;
+        sqlite::configure_connection(&mut self.db, limits.normal_wal_bytes())?;
         self.budget.limits = limits;
-        self.disk.reserve.resize(limits.reserve_bytes);
+        self.disk.reserve.set_target_bytes(limits.reserve_bytes);
         Ok(())
     }
 
-    pub(crate) fn log_room(&self) {
+    pub(crate) fn log_disk_space_recovered(&self) {
         tracing::info!(dir = %self.config.dir.display(), "the spool's disk has free space again");
     }
 
@@ -181,7 +181,7 @@ pub(crate) fn log_full_disk(release_result: io::Result<()>, config: &SpoolConfig
     };
 
     match release_result {
-        Ok(()) if lacks_inodes(&config.dir) => {
+        Ok(()) if is_out_of_inodes(&config.dir) => {
             tracing::error!(%dir, "the spool's disk has no free inodes; delete some files (check with `df -i`)")
         }
         Ok(()) => tracing::error!(%dir, "the spool's disk is full: {effect}; free some space"),

@@ -1,14 +1,14 @@
 //! The thresholds that follow from `max_size`, and how a usage compares with them. Pure: the caller passes the sizes.
 
-use topology::model::{SPOOL_BYTES_DEFAULT, WhenFull};
+use topology::model::{DEFAULT_SPOOL_BYTES, OverflowPolicy};
 
 use crate::sqlite::PAGE_BYTES;
 
 const MIB: u64 = 1024 * 1024;
 /// Disk space in reserve, so that confirm, delete and checkpoint succeed on a full disk.
-const RESERVE_BYTES: u64 = 64 * MIB;
+const MAX_RESERVE_BYTES: u64 = 64 * MIB;
 /// Headroom for batches that are still in flight when the spool stops accepting metrics.
-const MARGIN_BYTES: u64 = 8 * MIB;
+const MAX_HEADROOM_BYTES: u64 = 8 * MIB;
 /// The most that one slice of a large operation adds to a spool of any size.
 const MAX_SLICE_BYTES: u64 = 2 * MIB;
 /// The bounds of the normal WAL size.
@@ -21,15 +21,15 @@ pub struct SpoolLimits {
     /// Limit on pages in use plus write-ahead log.
     pub(crate) max_size_bytes: u64,
     /// When the pages in use exceed this, the spool stops accepting metrics or drops the oldest batches.
-    pub(crate) close_at_bytes: u64,
+    pub(crate) full_at_bytes: u64,
     /// The size of the reserve file.
     pub(crate) reserve_bytes: u64,
-    pub(crate) when_full: WhenFull,
+    pub(crate) when_full: OverflowPolicy,
 }
 
 /// The disk usage of a spool, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct SpoolUsage {
     /// Pages in use.
     pub(crate) pages_bytes: u64,
     /// The write-ahead log.
@@ -46,9 +46,9 @@ pub struct Usage {
     pub(crate) records_bytes: u64,
     /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
     /// Otherwise a full spool would accept nothing until a whole block had been sent over a slow link.
-    pub(crate) spent_bytes: u64,
+    pub(crate) dead_bytes: u64,
     /// The largest share of `spent_bytes` in one block.
-    pub(crate) spent_in_one_block: u64,
+    pub(crate) max_dead_bytes_in_block: u64,
 }
 
 impl SpoolLimits {
@@ -57,60 +57,60 @@ impl SpoolLimits {
     /// disk.
     pub(crate) fn new(
         max_size_bytes: Option<u64>,
-        when_full: WhenFull,
+        when_full: OverflowPolicy,
         disk_free_bytes: u64,
         used_bytes: u64,
     ) -> Self {
         let max_size_bytes = max_size_bytes.unwrap_or_else(|| {
-            let default_bytes = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
-            let headroom_bytes = MARGIN_BYTES.min(used_bytes / 6) + 2 * log_bytes(used_bytes);
+            let default_bytes = DEFAULT_SPOOL_BYTES.min(disk_free_bytes / 2);
+            let headroom_bytes = MAX_HEADROOM_BYTES.min(used_bytes / 6) + 2 * normal_wal_bytes(used_bytes);
             default_bytes.max(used_bytes + headroom_bytes)
         });
 
         Self {
             max_size_bytes,
-            close_at_bytes: close_at_bytes(max_size_bytes),
-            reserve_bytes: RESERVE_BYTES.min(max_size_bytes / 4),
+            full_at_bytes: full_at_bytes(max_size_bytes),
+            reserve_bytes: MAX_RESERVE_BYTES.min(max_size_bytes / 4),
             when_full,
         }
     }
 
     /// The limits for a configured `max_size`.
-    pub fn of_size(max_size_bytes: u64, when_full: WhenFull) -> Self {
+    pub fn with_max_size(max_size_bytes: u64, when_full: OverflowPolicy) -> Self {
         Self::new(Some(max_size_bytes), when_full, 0, 0)
     }
 
     /// The headroom between `close_at_bytes` and the limit, for the WAL and in-flight batches.
-    pub(crate) fn margin_bytes(&self) -> u64 {
-        self.max_size_bytes - self.close_at_bytes
+    pub(crate) fn headroom_bytes(&self) -> u64 {
+        self.max_size_bytes - self.full_at_bytes
     }
 
     /// The normal WAL size. Reaching it triggers a checkpoint.
-    pub(crate) fn log_bytes(&self) -> u64 {
-        log_bytes(self.max_size_bytes)
+    pub(crate) fn normal_wal_bytes(&self) -> u64 {
+        normal_wal_bytes(self.max_size_bytes)
     }
 
     /// Maximum combined size of the growing blocks of all links.
-    pub(crate) fn blocks_bytes(&self) -> u64 {
+    pub(crate) fn max_open_blocks_bytes(&self) -> u64 {
         self.max_size_bytes / 128
     }
 
     /// The most that one slice of a large operation may add to the file.
-    pub(crate) fn slice_bytes(&self) -> u64 {
+    pub(crate) fn max_slice_bytes(&self) -> u64 {
         (self.max_size_bytes / 32).min(MAX_SLICE_BYTES)
     }
 
     /// How much one step frees if the spool is `excess_bytes` over a limit.
     pub(super) fn reclaim_step_bytes(&self, excess_bytes: u64) -> u64 {
         // Free a little more than necessary, so that not every commit is followed by another one.
-        let extra_bytes = self.slice_bytes() / 32;
-        (excess_bytes + extra_bytes).min(self.slice_bytes())
+        let extra_bytes = self.max_slice_bytes() / 32;
+        (excess_bytes + extra_bytes).min(self.max_slice_bytes())
     }
 
     /// Bytes that count against the limit and cannot be freed without losing metrics. The WAL does not count, because
     /// dropping batches makes it grow.
-    pub fn needed_bytes(&self, usage: Usage) -> u64 {
-        let counted_bytes = self.counted_bytes(usage);
+    pub fn unevictable_bytes(&self, usage: SpoolUsage) -> u64 {
+        let counted_bytes = self.bytes_against_limit(usage);
         if usage.held_bytes == 0 {
             return counted_bytes;
         }
@@ -123,101 +123,102 @@ impl SpoolLimits {
         counted_bytes.min(undelivered_bytes)
     }
 
-    /// The part of [`Self::needed_bytes`] that belongs to unacknowledged batches.
-    pub(crate) fn unacknowledged_share(&self, usage: Usage) -> u64 {
+    /// The part of [`Self::unevictable_bytes`] that belongs to unacknowledged batches.
+    pub(crate) fn unacknowledged_share(&self, usage: SpoolUsage) -> u64 {
         let unacknowledged = u128::from(usage.unacknowledged_bytes);
         let undelivered =
             unacknowledged + u128::from(usage.backlog_bytes) + u128::from(usage.set_aside_bytes);
-        let share = u128::from(self.needed_bytes(usage)) * unacknowledged / undelivered.max(1);
+        let share = u128::from(self.unevictable_bytes(usage)) * unacknowledged / undelivered.max(1);
         u64::try_from(share).unwrap_or(u64::MAX)
     }
 
     /// Bytes by which the undelivered batches can grow before the spool overflows.
-    pub(crate) fn free_bytes(&self, usage: Usage) -> u64 {
-        self.close_at_bytes.saturating_sub(self.needed_bytes(usage))
+    pub(crate) fn free_bytes(&self, usage: SpoolUsage) -> u64 {
+        self.full_at_bytes.saturating_sub(self.unevictable_bytes(usage))
     }
 
-    /// The part of [`Self::needed_bytes`] that does not fit.
-    pub fn excess_bytes(&self, usage: Usage) -> u64 {
-        self.needed_bytes(usage).saturating_sub(self.close_at_bytes)
+    /// The part of [`Self::unevictable_bytes`] that does not fit.
+    pub fn excess_bytes(&self, usage: SpoolUsage) -> u64 {
+        self.unevictable_bytes(usage).saturating_sub(self.full_at_bytes)
     }
 
     /// Bytes of set-aside batches to drop. They may use their allowance plus any space that the backlog leaves free.
     /// Always 0 with `when_full: refuse`.
-    pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
-        let allowed_bytes = self.set_aside_room_bytes() + self.free_bytes(usage);
+    pub(crate) fn set_aside_excess_bytes(&self, usage: SpoolUsage) -> u64 {
+        let allowed_bytes = self.set_aside_allowance_bytes() + self.free_bytes(usage);
         self.exempt_set_aside_bytes(usage).saturating_sub(allowed_bytes)
     }
 
     /// Bytes above the soft limit, where the spool starts to compact everything and to evict held batches. It is an
     /// eighth of `max_size` below `close_at_bytes`, so that the space is free before new metrics need it.
-    pub fn soft_excess_bytes(&self, usage: Usage) -> u64 {
-        let soft_limit = self.close_at_bytes.saturating_sub(self.max_size_bytes / 8);
+    pub fn soft_excess_bytes(&self, usage: SpoolUsage) -> u64 {
+        let soft_limit = self.full_at_bytes.saturating_sub(self.max_size_bytes / 8);
         self.live_bytes(usage).saturating_sub(soft_limit)
     }
 
     /// Bytes that evicting all held batches would free.
-    pub fn evictable_bytes(&self, usage: Usage) -> u64 {
-        self.counted_bytes(usage) - self.needed_bytes(usage)
+    pub fn evictable_bytes(&self, usage: SpoolUsage) -> u64 {
+        self.bytes_against_limit(usage) - self.unevictable_bytes(usage)
     }
 
     /// Whether the pages in use are within the limit even if the held batches count.
-    pub(crate) fn fits_with_held(&self, usage: Usage) -> bool {
-        self.counted_bytes(usage) <= self.close_at_bytes
+    pub(crate) fn fits_with_held(&self, usage: SpoolUsage) -> bool {
+        self.bytes_against_limit(usage) <= self.full_at_bytes
     }
 
     /// Bytes of pages that count against the limit, including held batches.
-    fn counted_bytes(&self, usage: Usage) -> u64 {
+    fn bytes_against_limit(&self, usage: SpoolUsage) -> u64 {
         self.live_bytes(usage).saturating_sub(self.exempt_set_aside_bytes(usage))
     }
 
     /// Bytes of pages without the records and the deleted parts of blocks.
-    fn live_bytes(&self, usage: Usage) -> u64 {
+    fn live_bytes(&self, usage: SpoolUsage) -> u64 {
         // A block that was written under a higher limit may be larger than all blocks together are now.
-        let max_dead_bytes = self.blocks_bytes().max(self.margin_bytes() / 3).max(usage.spent_in_one_block);
-        let dead_bytes = usage.spent_bytes.min(max_dead_bytes);
+        let max_dead_bytes =
+            self.max_open_blocks_bytes().max(self.headroom_bytes() / 3).max(usage.max_dead_bytes_in_block);
+        let dead_bytes = usage.dead_bytes.min(max_dead_bytes);
         usage.pages_bytes.saturating_sub(usage.records_bytes + dead_bytes)
     }
 
     /// Bytes of set-aside batches that do not displace the backlog.
-    fn exempt_set_aside_bytes(&self, usage: Usage) -> u64 {
+    fn exempt_set_aside_bytes(&self, usage: SpoolUsage) -> u64 {
         match self.when_full {
-            WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
+            OverflowPolicy::Refuse => usage.set_aside_bytes.min(self.set_aside_allowance_bytes()),
             // The spool drops the set-aside batches that do not fit.
-            WhenFull::DropOldest => usage.set_aside_bytes,
+            OverflowPolicy::DropOldest => usage.set_aside_bytes,
         }
     }
 
     /// The allowance for set-aside batches on top of the limit.
-    fn set_aside_room_bytes(&self) -> u64 {
+    fn set_aside_allowance_bytes(&self) -> u64 {
         self.max_size_bytes / 8
     }
 
     /// Whether an oversized WAL fills the remaining space. This happens only while another process is reading the file.
-    pub(crate) fn is_full_of_log(&self, usage: Usage) -> bool {
-        if usage.wal_bytes <= self.log_bytes() {
+    pub(crate) fn is_filled_by_wal(&self, usage: SpoolUsage) -> bool {
+        if usage.wal_bytes <= self.normal_wal_bytes() {
             return false;
         }
 
-        let pages_bytes = self.counted_bytes(usage).min(self.close_at_bytes);
+        let pages_bytes = self.bytes_against_limit(usage).min(self.full_at_bytes);
         pages_bytes + usage.wal_bytes >= self.max_size_bytes
     }
 
     /// Whether the spool has stopped accepting metrics.
-    pub(crate) fn is_full(&self, usage: Usage) -> bool {
-        let is_over_limit = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
-        is_over_limit || self.is_full_of_log(usage)
+    pub(crate) fn is_full(&self, usage: SpoolUsage) -> bool {
+        let is_over_limit = self.when_full == OverflowPolicy::Refuse && self.excess_bytes(usage) > 0;
+        is_over_limit || self.is_filled_by_wal(usage)
     }
 }
 
 /// The part of `max_size_bytes` that remains after the WAL and the headroom for in-flight batches.
-fn close_at_bytes(max_size_bytes: u64) -> u64 {
-    let in_flight_bytes = MARGIN_BYTES.min(max_size_bytes / 8);
-    max_size_bytes.saturating_sub(in_flight_bytes + log_bytes(max_size_bytes))
+fn full_at_bytes(max_size_bytes: u64) -> u64 {
+    let in_flight_bytes = MAX_HEADROOM_BYTES.min(max_size_bytes / 8);
+    max_size_bytes.saturating_sub(in_flight_bytes + normal_wal_bytes(max_size_bytes))
 }
 
 /// The normal WAL size: 4 MiB, or less for a small spool.
-fn log_bytes(max_size_bytes: u64) -> u64 {
+fn normal_wal_bytes(max_size_bytes: u64) -> u64 {
     (max_size_bytes / 16).clamp(MIN_WAL_BYTES, MAX_WAL_BYTES)
 }
 
@@ -227,21 +228,21 @@ mod tests {
 
     #[test]
     fn the_default_limit_is_4_gib_or_half_of_the_free_space() {
-        let large_disk = SpoolLimits::new(None, WhenFull::Refuse, 100 * 1024 * MIB, 0);
+        let large_disk = SpoolLimits::new(None, OverflowPolicy::Refuse, 100 * 1024 * MIB, 0);
         assert_eq!(large_disk.max_size_bytes, 4 * 1024 * MIB);
 
-        let small_disk = SpoolLimits::new(None, WhenFull::Refuse, 1024 * MIB, 0);
+        let small_disk = SpoolLimits::new(None, OverflowPolicy::Refuse, 1024 * MIB, 0);
         assert_eq!(small_disk.max_size_bytes, 512 * MIB);
 
-        let explicit_limit = SpoolLimits::new(Some(900 * MIB), WhenFull::Refuse, 1024 * MIB, 0);
+        let explicit_limit = SpoolLimits::new(Some(900 * MIB), OverflowPolicy::Refuse, 1024 * MIB, 0);
         assert_eq!(explicit_limit.max_size_bytes, 900 * MIB);
     }
 
     #[test]
     fn a_limit_that_follows_the_disk_has_space_for_the_existing_backlog() {
         for used_bytes in [MIB, 100 * MIB, 3000 * MIB] {
-            let limits = SpoolLimits::new(None, WhenFull::DropOldest, used_bytes, used_bytes);
-            let usage = Usage { pages_bytes: used_bytes, ..Usage::default() };
+            let limits = SpoolLimits::new(None, OverflowPolicy::DropOldest, used_bytes, used_bytes);
+            let usage = SpoolUsage { pages_bytes: used_bytes, ..SpoolUsage::default() };
             assert_eq!(limits.excess_bytes(usage), 0, "{used_bytes} bytes");
         }
     }
@@ -249,31 +250,35 @@ mod tests {
     #[test]
     fn the_spool_rejects_early_enough_for_in_flight_batches() {
         for size_mib in [16, 64, 1024, 20 * 1024] {
-            let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
-            assert!(limits.close_at_bytes + limits.log_bytes() < limits.max_size_bytes);
-            assert!(limits.close_at_bytes >= limits.max_size_bytes / 16 * 13);
+            let limits = SpoolLimits::new(Some(size_mib * MIB), OverflowPolicy::Refuse, 0, 0);
+            assert!(limits.full_at_bytes + limits.normal_wal_bytes() < limits.max_size_bytes);
+            assert!(limits.full_at_bytes >= limits.max_size_bytes / 16 * 13);
         }
     }
 
     #[test]
     fn metrics_that_have_left_the_blocks_of_all_links_free_space() {
         for size_mib in [16, 512, 4096, 100 * 1024] {
-            let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
-            let spent_bytes = limits.blocks_bytes();
-            let usage =
-                Usage { pages_bytes: limits.close_at_bytes + spent_bytes, spent_bytes, ..Usage::default() };
+            let limits = SpoolLimits::new(Some(size_mib * MIB), OverflowPolicy::Refuse, 0, 0);
+            let spent_bytes = limits.max_open_blocks_bytes();
+            let usage = SpoolUsage {
+                pages_bytes: limits.full_at_bytes + spent_bytes,
+                dead_bytes: spent_bytes,
+                ..SpoolUsage::default()
+            };
             assert!(!limits.is_full(usage), "{size_mib} MiB");
         }
     }
 
     #[test]
-    fn a_long_log_makes_a_spool_reject_and_never_drop() {
-        for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
+    fn an_oversized_wal_makes_a_spool_reject_and_never_drop() {
+        for when_full in [OverflowPolicy::Refuse, OverflowPolicy::DropOldest] {
             let limits = SpoolLimits::new(Some(64 * MIB), when_full, 0, 0);
-            let usage = |pages_bytes, wal_bytes| Usage { pages_bytes, wal_bytes, ..Usage::default() };
-            let pages_bytes = limits.close_at_bytes;
+            let usage =
+                |pages_bytes, wal_bytes| SpoolUsage { pages_bytes, wal_bytes, ..SpoolUsage::default() };
+            let pages_bytes = limits.full_at_bytes;
 
-            let normal_wal = usage(pages_bytes, limits.log_bytes());
+            let normal_wal = usage(pages_bytes, limits.normal_wal_bytes());
             assert_eq!(limits.excess_bytes(normal_wal), 0);
             assert!(!limits.is_full(normal_wal));
 
@@ -281,16 +286,16 @@ mod tests {
             assert_eq!(limits.excess_bytes(oversized_wal), 0);
             assert!(limits.is_full(oversized_wal));
             assert!(
-                limits.is_full(Usage { held_bytes: pages_bytes, ..oversized_wal }),
+                limits.is_full(SpoolUsage { held_bytes: pages_bytes, ..oversized_wal }),
                 "eviction frees no disk space"
             );
 
-            let lowered_limit = usage(2 * limits.max_size_bytes, limits.log_bytes() + PAGE_BYTES);
-            assert!(!limits.is_full_of_log(lowered_limit), "an ordinary WAL after the limit was lowered");
+            let lowered_limit = usage(2 * limits.max_size_bytes, limits.normal_wal_bytes() + PAGE_BYTES);
+            assert!(!limits.is_filled_by_wal(lowered_limit), "an ordinary WAL after the limit was lowered");
 
             let over_limit = usage(pages_bytes + 10, 0);
             assert_eq!(limits.excess_bytes(over_limit), 10);
-            assert_eq!(limits.is_full(over_limit), when_full == WhenFull::Refuse);
+            assert_eq!(limits.is_full(over_limit), when_full == OverflowPolicy::Refuse);
         }
     }
 }

@@ -8,33 +8,33 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forwarder::{Lane, Wall};
+use forwarder::{Lane, WallTime};
 use tokio::time::Instant;
-use topology::model::WhenFull;
+use topology::model::OverflowPolicy;
 
-use crate::ids::{BatchId, LinkId, LinkIndex};
-use crate::sqlite::{self, FREE_PAGES_KEPT, PAGE_BYTES};
-use crate::tables::tally::{self, Account};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::sqlite::{self, PAGE_BYTES, RETAINED_FREE_PAGES};
+use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{batches, deliveries, links, unacknowledged};
-use crate::{Amount, LinkReport, Report, Spool, SpoolError};
+use crate::{BatchTotals, LinkReport, Spool, SpoolError, SpoolReport};
 
 /// Overflow starts when the free space falls below this, or below an eighth of a small spool.
-const HEADROOM_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const MAX_OVERFLOW_HEADROOM_BYTES: u64 = 64 * 1024 * 1024;
 /// The minimum interval between two checks for overflow.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+const OVERFLOW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// One eviction chooses from this many of each link's oldest unacknowledged batches.
 const CANDIDATES_PER_LINK: usize = 1024;
 /// Maximum number of batches that one transaction evicts.
-const EVICTED_AT_ONCE: usize = 256;
+const MAX_EVICTIONS_PER_TRANSACTION: usize = 256;
 /// A spool keeps one tombstone per this many bytes of `max_size`, so that they use about 5% of it.
 const BYTES_PER_TOMBSTONE: u64 = 1024;
 /// Each watermark update reads all tombstones, which takes about 20 ms for this many.
-const TOMBSTONES_MAX: u64 = 128 * 1024;
+const MAX_TOMBSTONES: u64 = 128 * 1024;
 
 impl Spool {
     /// Updates [`crate::Outstanding::is_overflowing`] for all links.
-    pub(crate) fn update_overflow(&mut self, now: Wall) -> Result<(), SpoolError> {
-        if self.maintenance.overflow_updated_at.is_some_and(|time| time.elapsed() < UPDATE_INTERVAL) {
+    pub(crate) fn update_overflow(&mut self, now: WallTime) -> Result<(), SpoolError> {
+        if self.maintenance.overflow_updated_at.is_some_and(|time| time.elapsed() < OVERFLOW_CHECK_INTERVAL) {
             return Ok(());
         }
         self.maintenance.overflow_updated_at = Some(Instant::now());
@@ -43,26 +43,32 @@ impl Spool {
             let leases = &self.links[index].leases;
 
             let mut is_overflowing = false;
-            if config.awaits_acks && Lane::ALL.into_iter().any(|lane| leases.has_more(lane)) {
+            if config.awaits_acks && Lane::ALL.into_iter().any(|lane| leases.has_unsent(lane)) {
                 let report = self.report()?;
                 if let Some(link) = report.links.iter().find(|link| link.name == config.name) {
                     is_overflowing = self.is_overflowing(index, link, &report, now);
                 }
             }
 
-            leases.outstanding.lock().is_overflowing = is_overflowing;
+            leases.unacked_summary.lock().is_overflowing = is_overflowing;
         }
         Ok(())
     }
 
-    fn is_overflowing(&self, index: LinkIndex, link: &LinkReport, spool: &Report, now: Wall) -> bool {
+    fn is_overflowing(
+        &self,
+        index: LinkIndex,
+        link: &LinkReport,
+        spool: &SpoolReport,
+        now: WallTime,
+    ) -> bool {
         // The link's own limits would soon drop its backlog.
         if let Some(max_age) = self.config.links[index].max_age
             && link.oldest_ms.is_some_and(|oldest| now.since(oldest) > max_age / 2)
         {
             return true;
         }
-        if self.link_bytes_max(index).is_some_and(|limit| link.backlog.file_bytes() > limit / 2) {
+        if self.max_link_bytes(index).is_some_and(|limit| link.backlog.estimated_file_bytes() > limit / 2) {
             return true;
         }
 
@@ -71,20 +77,21 @@ impl Spool {
         }
 
         // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the estimate.
-        let headroom = HEADROOM_BYTES_MAX.min(spool.limit_bytes / 8);
+        let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
         let shortfall = headroom.saturating_sub(spool.free_bytes());
-        spool.is_full || link.unacknowledged.file_bytes() < 2 * shortfall
+        spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall
     }
 
     /// A draining agent has no producers to block, but its self-metrics could still cause drops.
     fn needs_space_for_new_metrics(&self) -> bool {
-        !self.in_memory.retention.shared.lock().is_draining || self.config.when_full == WhenFull::DropOldest
+        !self.in_memory.retention.shared.lock().is_draining
+            || self.config.when_full == OverflowPolicy::DropOldest
     }
 
     /// The `max_size` of `link` or of its queue, whichever is smaller.
-    pub(super) fn link_bytes_max(&self, link: LinkIndex) -> Option<u64> {
-        let queue = &self.config.queues[self.config.link_sets[self.config.set_of(link)].queue];
-        match (self.config.links[link].max_size_bytes, queue.refuse_at_bytes) {
+    pub(super) fn max_link_bytes(&self, link: LinkIndex) -> Option<u64> {
+        let queue = &self.config.queues[self.config.link_sets[self.config.link_set_index(link)].queue];
+        match (self.config.links[link].max_size_bytes, queue.reject_at_bytes) {
             (Some(link_limit), Some(queue_limit)) => Some(link_limit.min(queue_limit)),
             (Some(limit), None) | (None, Some(limit)) => Some(limit),
             (None, None) => None,
@@ -92,23 +99,23 @@ impl Spool {
     }
 
     /// The space that the backlog of `link` leaves for its unacknowledged batches, if the link has a limit.
-    pub(super) fn unacknowledged_bytes_max(&self, link: LinkIndex) -> Result<Option<u64>, SpoolError> {
+    pub(super) fn max_unacknowledged_bytes(&self, link: LinkIndex) -> Result<Option<u64>, SpoolError> {
         if !self.config.links[link].awaits_acks {
             return Ok(None);
         }
-        let Some(limit) = self.link_bytes_max(link) else { return Ok(None) };
+        let Some(limit) = self.max_link_bytes(link) else { return Ok(None) };
 
         let remaining_bytes = limit.saturating_sub(self.backlog_bytes(link)?);
-        Ok(Some(remaining_bytes.max(self.budget.limits.slice_bytes())))
+        Ok(Some(remaining_bytes.max(self.budget.limits.max_slice_bytes())))
     }
 
     /// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
-    pub(super) fn evict_overflow_of(
+    pub(super) fn evict_overflow_for_link(
         &mut self,
         link: LinkIndex,
         bytes: u64,
-        now: Wall,
-    ) -> Result<Amount, SpoolError> {
+        now: WallTime,
+    ) -> Result<BatchTotals, SpoolError> {
         let links = [self.links[link].id];
         let candidates = self.oldest_unacknowledged(&links)?;
         self.evict_unacknowledged(&links, candidates, bytes, now)
@@ -116,14 +123,14 @@ impl Spool {
 
     /// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
     /// whether it evicted any.
-    pub(super) fn evict_overflow(&mut self, now: Wall) -> Result<bool, SpoolError> {
+    pub(super) fn evict_overflow(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // Only the running agent knows the limits.
-        if self.config.is_from_file || self.budget.usage.unacknowledged_bytes == 0 {
+        if self.config.is_from_spool_file || self.budget.usage.unacknowledged_bytes == 0 {
             return Ok(false);
         }
 
-        let missing_bytes = self.missing_bytes()?;
-        let slice_bytes = self.budget.limits.slice_bytes();
+        let missing_bytes = self.bytes_to_free()?;
+        let slice_bytes = self.budget.limits.max_slice_bytes();
         let can_free_enough =
             self.budget.limits.unacknowledged_share(self.budget.usage) >= missing_bytes + slice_bytes;
         if missing_bytes == 0 || !can_free_enough || !self.needs_space_for_new_metrics() {
@@ -131,37 +138,41 @@ impl Spool {
         }
 
         // A batch that another link has yet to send would stay in the file.
-        let links = links::ids(&self.db)?;
+        let links = links::all_ids(&self.db)?;
         let mut candidates = Vec::new();
         for id in self.oldest_unacknowledged(&links)? {
-            if candidates.len() < EVICTED_AT_ONCE && !deliveries::is_unsent(&self.db, id)? {
+            if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION && !deliveries::is_unsent(&self.db, id)? {
                 candidates.push(id);
             }
         }
 
         let bytes = self.budget.limits.reclaim_step_bytes(missing_bytes);
         let evicted_amount = self.evict_unacknowledged(&links, candidates, bytes, now)?;
-        self.measure();
+        self.measure_usage();
         Ok(evicted_amount.batches > 0)
     }
 
     /// The bytes that must be freed before the spool stops blocking or dropping.
-    fn missing_bytes(&self) -> Result<u64, SpoolError> {
-        let mut missing_on_disk = self.disk_lacks_bytes().unwrap_or(0);
+    fn bytes_to_free(&self) -> Result<u64, SpoolError> {
+        let mut missing_on_disk = self.disk_shortfall_bytes().unwrap_or(0);
         if missing_on_disk > 0 {
             // Earlier evictions may not have shrunk the file yet.
             let (_, free_pages) = sqlite::page_counts(&self.db)?;
-            let returnable_bytes = free_pages.saturating_sub(FREE_PAGES_KEPT) * PAGE_BYTES;
+            let returnable_bytes = free_pages.saturating_sub(RETAINED_FREE_PAGES) * PAGE_BYTES;
             missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
         }
         Ok(self.budget.excess_bytes().max(missing_on_disk))
     }
 
-    fn oldest_unacknowledged(&self, links: &[LinkId]) -> Result<Vec<BatchId>, SpoolError> {
+    fn oldest_unacknowledged(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {
         let mut ids = BTreeSet::new();
         for &link in links {
-            let batches =
-                unacknowledged::find(&self.db, link, &(BatchId::MIN..=BatchId::MAX), CANDIDATES_PER_LINK)?;
+            let batches = unacknowledged::find(
+                &self.db,
+                link,
+                &(BatchRowId::MIN..=BatchRowId::MAX),
+                CANDIDATES_PER_LINK,
+            )?;
             ids.extend(batches.iter().map(|batch| batch.id));
         }
         Ok(ids.into_iter().collect())
@@ -170,26 +181,26 @@ impl Spool {
     /// Evicts the first `bytes` of `candidates`. Evicts nothing if there are too few candidates.
     fn evict_unacknowledged(
         &mut self,
-        links: &[LinkId],
-        candidates: Vec<BatchId>,
+        links: &[LinkRowId],
+        candidates: Vec<BatchRowId>,
         bytes: u64,
-        now: Wall,
-    ) -> Result<Amount, SpoolError> {
-        let tombstones = tally::total(&self.db, Account::Evicted)?.batches.unsigned_abs();
-        let max_tombstones = TOMBSTONES_MAX.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
+        now: WallTime,
+    ) -> Result<BatchTotals, SpoolError> {
+        let tombstones = tally::account_total(&self.db, TallyAccount::Evicted)?.batches.unsigned_abs();
+        let max_tombstones = MAX_TOMBSTONES.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
         let keeps_tombstones = tombstones < max_tombstones;
 
         let mut selected_ids = Vec::new();
         let mut selected_bytes = 0;
         for id in candidates {
             selected_ids.push(id);
-            selected_bytes += batches::amount(&self.db, id)?.file_bytes();
-            if selected_bytes >= bytes || selected_ids.len() == EVICTED_AT_ONCE {
+            selected_bytes += batches::batch_size(&self.db, id)?.estimated_file_bytes();
+            if selected_bytes >= bytes || selected_ids.len() == MAX_EVICTIONS_PER_TRANSACTION {
                 return self.transact(|transaction| {
                     transaction.evict_unacknowledged(links, &selected_ids, keeps_tombstones, now)
                 });
             }
         }
-        Ok(Amount::default())
+        Ok(BatchTotals::default())
     }
 }

@@ -1,11 +1,11 @@
 //! Carries out the steps with which the budget frees space. Each step is one short transaction, followed by a
 //! measurement.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
-use super::budget::{Compaction, LinkLimit, Purpose, Reclaim};
+use super::budget::{CompactionReadiness, LinkLimit, ReclaimStep, WritePurpose};
 use crate::ids::LinkIndex;
-use crate::tables::tally::{self, Account};
+use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{held, links};
 use crate::{Spool, SpoolError};
 
@@ -19,19 +19,23 @@ const IDLE_INCOMING_BYTES: u64 = 4 * 1024 * 1024;
 
 /// How many steps may run before the next commit, after a commit of this batch `weight`. The delay applies backpressure
 /// to senders that are faster than compaction.
-pub(crate) fn steps_after_commit(weight: usize) -> usize {
+pub(crate) fn reclaim_steps_after_commit(weight: usize) -> usize {
     STEPS_PER_COMMIT + weight / WEIGHT_PER_STEP
 }
 
 impl Spool {
     /// Takes one step toward meeting all limits with `wanted_bytes` to spare. Returns false if there is nothing to do.
-    pub(crate) fn reclaim(&mut self, wanted_bytes: u64, now: Wall) -> Result<bool, SpoolError> {
-        let step = self.next_step(wanted_bytes)?;
+    pub(crate) fn reclaim_space(&mut self, wanted_bytes: u64, now: WallTime) -> Result<bool, SpoolError> {
+        let step = self.plan_reclaim_step(wanted_bytes)?;
 
         // Unacknowledged batches are evicted after the lossless steps, and before any drop (I19).
         let is_lossless = matches!(
             step,
-            Some(Reclaim::Compact | Reclaim::EvictHeld(_) | Reclaim::ShrinkLink(LinkLimit::Held(_), _))
+            Some(
+                ReclaimStep::Compact
+                    | ReclaimStep::EvictHeld(_)
+                    | ReclaimStep::ShrinkLink(LinkLimit::Held(_), _)
+            )
         );
         if !is_lossless {
             let has_evicted = self.evict_overflow(now)?;
@@ -47,44 +51,46 @@ impl Spool {
         tracing::debug!(?step, usage = ?self.budget.usage, "reclaiming space");
 
         let freed_amount = match step {
-            Reclaim::Compact => {
-                self.compact_a_slice()?;
+            ReclaimStep::Compact => {
+                self.run_compaction_step()?;
                 return Ok(true);
             }
-            Reclaim::EvictHeld(bytes) => self.transact(|transaction| transaction.evict_held(bytes))?,
-            Reclaim::ShrinkLink(LinkLimit::Held(link), bytes) => {
-                self.transact(|transaction| transaction.evict_held_of(link, bytes))?
+            ReclaimStep::EvictHeld(bytes) => self.transact(|transaction| transaction.evict_held(bytes))?,
+            ReclaimStep::ShrinkLink(LinkLimit::Held(link), bytes) => {
+                self.transact(|transaction| transaction.evict_held_for_link(link, bytes))?
             }
-            Reclaim::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
-                self.transact(|transaction| transaction.drop_oldest_of(link, bytes, now))?
+            ReclaimStep::ShrinkLink(LinkLimit::Backlog(link), bytes) => {
+                self.transact(|transaction| transaction.drop_oldest_for_link(link, bytes, now))?
             }
-            Reclaim::ShrinkLink(LinkLimit::Unacknowledged(link), bytes) => {
-                self.evict_overflow_of(link, bytes, now)?
+            ReclaimStep::ShrinkLink(LinkLimit::Unacknowledged(link), bytes) => {
+                self.evict_overflow_for_link(link, bytes, now)?
             }
-            Reclaim::DropSetAside(bytes) => {
+            ReclaimStep::DropSetAside(bytes) => {
                 self.transact(|transaction| transaction.drop_set_aside(bytes, now))?
             }
-            Reclaim::DropOldest(bytes) => self.transact(|transaction| transaction.drop_oldest(bytes, now))?,
+            ReclaimStep::DropOldest(bytes) => {
+                self.transact(|transaction| transaction.drop_oldest(bytes, now))?
+            }
         };
-        self.measure();
+        self.measure_usage();
 
         if freed_amount.batches > 0 {
             return Ok(true);
         }
 
         // Nothing was freed. A replay may have pinned the batches, or the tallies may be corrupt.
-        if let Reclaim::ShrinkLink(limit, _) = step {
+        if let ReclaimStep::ShrinkLink(limit, _) = step {
             self.budget.link_targets.remove(&limit);
             return Ok(true);
         }
         Ok(false)
     }
 
-    fn next_step(&mut self, wanted_bytes: u64) -> Result<Option<Reclaim>, SpoolError> {
-        let link_excess = self.link_excess()?;
+    fn plan_reclaim_step(&mut self, wanted_bytes: u64) -> Result<Option<ReclaimStep>, SpoolError> {
+        let link_excess = self.find_exceeded_link_limit()?;
 
         // Only the running agent knows the limits.
-        if self.config.is_from_file {
+        if self.config.is_from_spool_file {
             return Ok(None);
         }
         if link_excess.is_none() && !self.budget.is_low(wanted_bytes) {
@@ -92,34 +98,34 @@ impl Spool {
         }
 
         // One large commit also leaves a long WAL. Only a WAL that cannot be truncated indicates a reader.
-        if self.budget.is_log_long() && self.budget.may_drop && !self.budget.is_disk_full {
-            self.cut_log()?;
+        if self.budget.is_wal_oversized() && self.budget.may_drop && !self.budget.is_disk_full {
+            self.truncate_wal()?;
         }
 
-        let has_compaction_work = self.hurry_compaction();
+        let has_compaction_work = self.lift_compaction_limits();
         let compaction = if !has_compaction_work {
-            Compaction::Exhausted
-        } else if self.may_write(Purpose::Rewrite) {
-            Compaction::Ready
+            CompactionReadiness::Exhausted
+        } else if self.try_reserve_space(WritePurpose::Rewrite) {
+            CompactionReadiness::Ready
         } else if self.budget.is_disk_full {
-            Compaction::Exhausted
+            CompactionReadiness::Exhausted
         } else {
-            Compaction::Blocked
+            CompactionReadiness::Blocked
         };
 
         let can_evict = self.budget.usage.held_bytes > 0
-            && held::oldest(&self.db, &links::ids(&self.db)?, &self.pinned())?.is_some();
-        Ok(self.budget.next_step(wanted_bytes, compaction, can_evict, link_excess))
+            && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.pinned_ids())?.is_some();
+        Ok(self.budget.next_reclaim_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 
     /// The first link limit that is exceeded, and by how many bytes.
-    fn link_excess(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
+    fn find_exceeded_link_limit(&mut self) -> Result<Option<(LinkLimit, u64)>, SpoolError> {
         // Set a target size for each link that has grown.
-        while let Some((link, new_bytes)) = self.budget.incoming.pop_first() {
+        while let Some((link, new_bytes)) = self.budget.unchecked_link_bytes.pop_first() {
             if let Some(max_bytes) = self.config.links[link].max_size_bytes {
                 self.budget.limit_backlog(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
             }
-            if let Some(max_bytes) = self.unacknowledged_bytes_max(link)? {
+            if let Some(max_bytes) = self.max_unacknowledged_bytes(link)? {
                 self.budget.link_targets.insert(LinkLimit::Unacknowledged(link), max_bytes);
             }
         }
@@ -128,10 +134,11 @@ impl Spool {
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
                 LinkLimit::Held(link) => {
-                    tally::amount(&self.db, self.links[link].id, Account::Held)?.bytes.unsigned_abs()
+                    tally::link_total(&self.db, self.links[link].id, TallyAccount::Held)?.bytes.unsigned_abs()
                 }
                 LinkLimit::Unacknowledged(link) => {
-                    tally::amount(&self.db, self.links[link].id, Account::Unacknowledged)?.file_bytes()
+                    tally::link_total(&self.db, self.links[link].id, TallyAccount::Unacknowledged)?
+                        .estimated_file_bytes()
                 }
                 LinkLimit::Backlog(link) => self.backlog_bytes(link)?,
             };
@@ -148,10 +155,10 @@ impl Spool {
     pub(crate) fn tick_limits(&mut self) -> Result<(), SpoolError> {
         let mut is_starving_a_link = false;
         if self.full_queues().contains(&true) {
-            self.hurry_compaction();
+            self.lift_compaction_limits();
 
             let report = self.report()?;
-            let (_, idle_links) = report.behind_and_idle();
+            let (_, idle_links) = report.partition_links_by_backlog();
             is_starving_a_link = !idle_links.is_empty();
         }
 

@@ -4,22 +4,22 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use forwarder::batch::count_metrics;
-use forwarder::{Epoch, Lane, Period, Wall};
+use forwarder::{Epoch, Lane, TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::ids::BatchId;
+use crate::ids::BatchRowId;
 use crate::tables::bodies::{self, BodyReader};
 use crate::tables::encoding;
-use crate::{Amount, Sealed};
+use crate::{BatchTotals, SealedBatch};
 
 /// The columns that identify a row of `batch`.
-pub(crate) struct RowLabel<'a> {
-    pub(crate) identity: i64,
+pub(crate) struct BatchIdentity<'a> {
+    pub(crate) identity_id: i64,
     pub(crate) origin: Arc<str>,
     pub(crate) epoch: Epoch,
     pub(crate) seq: u64,
     pub(crate) hops: Option<&'a str>,
-    pub(crate) part_of: Option<&'a str>,
+    pub(crate) original_id: Option<&'a str>,
     pub(crate) lane: Lane,
 }
 
@@ -27,17 +27,17 @@ pub(crate) struct RowLabel<'a> {
 pub(crate) struct BatchSummary {
     pub(crate) identity: i64,
     pub(crate) seq: u64,
-    pub(crate) amount: Amount,
-    pub(crate) accepted_at: Period,
+    pub(crate) amount: BatchTotals,
+    pub(crate) accepted_at: TimeRange,
 }
 
 /// Inserts a batch and its body. An inline body is stored in the batch row.
 pub(crate) fn insert(
     tx: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     queue: i64,
-    key: &RowLabel<'_>,
-    batch: &Sealed,
+    key: &BatchIdentity<'_>,
+    batch: &SealedBatch,
     is_inline: bool,
 ) -> Result<(), rusqlite::Error> {
     let sql = "INSERT INTO batch (id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum,
@@ -49,68 +49,75 @@ pub(crate) fn insert(
     tx.prepare_cached(sql)?.execute(params![
         id,
         queue,
-        key.identity,
+        key.identity_id,
         key.seq,
         batch.lines,
         batch.raw_bytes,
         batch.body.len(),
-        encoding::to_row(batch.encoding),
+        encoding::to_column_value(batch.encoding),
         batch.checksum,
         batch.accepted_at.first.0,
         batch.accepted_at.last.0,
         min_timestamp,
         max_timestamp,
         key.hops,
-        key.part_of,
+        key.original_id,
         inline_body,
     ])?;
 
     if !is_inline {
-        bodies::insert(tx, id, &batch.body)?;
+        bodies::insert_body(tx, id, &batch.body)?;
     }
     Ok(())
 }
 
-pub(crate) fn summary(db: &Connection, id: BatchId) -> Result<BatchSummary, rusqlite::Error> {
+pub(crate) fn read_summary(db: &Connection, id: BatchRowId) -> Result<BatchSummary, rusqlite::Error> {
     let sql = "SELECT identity, lines, stored_bytes, accepted_first_ms, accepted_last_ms, seq FROM batch WHERE id = ?1";
     db.prepare_cached(sql)?.query_row([id], |row| {
         Ok(BatchSummary {
-            amount: Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? },
+            amount: BatchTotals { batches: 1, lines: row.get(1)?, bytes: row.get(2)? },
             identity: row.get(0)?,
-            accepted_at: Period::from_ms(row.get(3)?, row.get(4)?),
+            accepted_at: TimeRange::from_ms(row.get(3)?, row.get(4)?),
             seq: row.get(5)?,
         })
     })
 }
 
-/// The highest batch id, or [`BatchId::NONE`].
-pub(crate) fn last(db: &Connection) -> Result<BatchId, rusqlite::Error> {
-    let max_id: Option<BatchId> = db.query_row("SELECT max(id) FROM batch", [], |row| row.get(0))?;
-    Ok(max_id.unwrap_or(BatchId::NONE))
+/// The highest batch id, or [`BatchRowId::NONE`].
+pub(crate) fn last_batch_id(db: &Connection) -> Result<BatchRowId, rusqlite::Error> {
+    let max_id: Option<BatchRowId> = db.query_row("SELECT max(id) FROM batch", [], |row| row.get(0))?;
+    Ok(max_id.unwrap_or(BatchRowId::NONE))
 }
 
 /// The first batch after `after`.
-pub(crate) fn next(db: &Connection, after: BatchId) -> Result<Option<BatchId>, rusqlite::Error> {
+pub(crate) fn next_batch_id(
+    db: &Connection,
+    after: BatchRowId,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
     db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()
 }
 
 /// The size of a batch.
-pub(crate) fn amount(db: &Connection, batch: BatchId) -> Result<Amount, rusqlite::Error> {
+pub(crate) fn batch_size(db: &Connection, batch: BatchRowId) -> Result<BatchTotals, rusqlite::Error> {
     db.prepare_cached("SELECT 1, lines, stored_bytes FROM batch WHERE id = ?1")?
-        .query_row([batch], |row| Amount::read(row, 0))
+        .query_row([batch], |row| BatchTotals::from_row(row, 0))
 }
 
 /// Recounts the lines in the bodies of `rows` and corrects the `lines` column, which no checksum covers. Skips
 /// compacted batches, because a commit must not wait for a block to be decoded.
-pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<BatchId>) -> Result<(), rusqlite::Error> {
+pub(crate) fn recount_lines(
+    db: &Connection,
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<(), rusqlite::Error> {
     let sql =
         "SELECT id, encoding, checksum, block, coalesce(bytes, inline) FROM batch LEFT JOIN body USING (id)
          WHERE id BETWEEN ?1 AND ?2 AND block IS NULL";
-    let line_counts: Vec<(BatchId, Option<u32>)> = db
+    let line_counts: Vec<(BatchRowId, Option<u32>)> = db
         .prepare_cached(sql)?
         .query_map([rows.start(), rows.end()], |row| {
-            let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
+            let content =
+                BodyReader::default().read_from_row(db, row)?.and_then(|body| body.decode_content());
             Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
         })?
         .collect::<Result<_, _>>()?;
@@ -124,15 +131,15 @@ pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<BatchId>) -> 
 }
 
 /// Reads the names of `batch.hops`.
-pub(crate) fn hops(column: Option<&str>) -> Vec<Arc<str>> {
+pub(crate) fn parse_hops(column: Option<&str>) -> Vec<Arc<str>> {
     let Some(names) = column else { return Vec::new() };
     names.split(',').map(Arc::from).collect()
 }
 
 /// The hops and the original sequence number of the first batch in `rows`.
-pub(crate) fn provenance(
+pub(crate) fn read_provenance(
     db: &Connection,
-    rows: &RangeInclusive<BatchId>,
+    rows: &RangeInclusive<BatchRowId>,
 ) -> Result<(Option<String>, String), rusqlite::Error> {
     let sql = "SELECT hops, coalesce(part_of, (
             SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
@@ -143,13 +150,13 @@ pub(crate) fn provenance(
 /// The total lines of `rows`, and when they were accepted.
 pub(crate) fn lines_and_period(
     db: &Connection,
-    rows: &RangeInclusive<BatchId>,
-) -> Result<(u32, Period), rusqlite::Error> {
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<(u32, TimeRange), rusqlite::Error> {
     let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
         FROM batch WHERE id BETWEEN ?1 AND ?2";
     db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], |row| {
         let lines = row.get(0)?;
-        let accepted_at = Period::from_ms(row.get(1)?, row.get(2)?);
+        let accepted_at = TimeRange::from_ms(row.get(1)?, row.get(2)?);
         Ok((lines, accepted_at))
     })
 }
@@ -157,10 +164,10 @@ pub(crate) fn lines_and_period(
 /// Records that the content of a batch has moved into `block`, or back into a body.
 pub(crate) fn set_storage(
     tx: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     bytes: u64,
     checksum: u32,
-    block: Option<BatchId>,
+    block: Option<BatchRowId>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE batch SET stored_bytes = ?2, checksum = ?3, block = ?4 WHERE id = ?1";
     tx.prepare_cached(sql)?.execute((id, bytes, checksum, block))?;
@@ -170,10 +177,10 @@ pub(crate) fn set_storage(
 /// Assigns a batch a new sequence number and acceptance time.
 pub(crate) fn renumber(
     tx: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     identity: i64,
     seq: u64,
-    accepted_at: Period,
+    accepted_at: TimeRange,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?5,
             part_of = coalesce(part_of, (
@@ -184,15 +191,22 @@ pub(crate) fn renumber(
 }
 
 /// Deletes a range of batches and their bodies.
-pub(crate) fn delete(tx: &Connection, first: BatchId, last: BatchId) -> Result<(), rusqlite::Error> {
+pub(crate) fn delete_range(
+    tx: &Connection,
+    first: BatchRowId,
+    last: BatchRowId,
+) -> Result<(), rusqlite::Error> {
     tx.prepare_cached("DELETE FROM batch WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
     tx.prepare_cached("DELETE FROM body WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
     Ok(())
 }
 
 /// When the first line of a batch was accepted.
-pub(crate) fn accepted_at(db: &Connection, batch: Option<BatchId>) -> Result<Option<Wall>, rusqlite::Error> {
+pub(crate) fn accepted_at(
+    db: &Connection,
+    batch: Option<BatchRowId>,
+) -> Result<Option<WallTime>, rusqlite::Error> {
     let Some(id) = batch else { return Ok(None) };
     let mut statement = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
-    statement.query_row([id], |row| row.get(0).map(Wall)).optional()
+    statement.query_row([id], |row| row.get(0).map(WallTime)).optional()
 }

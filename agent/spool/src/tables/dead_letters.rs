@@ -3,62 +3,65 @@
 
 use std::path::Path;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::{Connection, Row, params};
 use serde::Serialize;
 
 use crate::{NewDeadLetter, SpoolConfig};
 
 /// Maximum number of dead letters.
-const ROWS_MAX: i64 = 10_000;
+const MAX_DEAD_LETTERS: i64 = 10_000;
 /// Maximum total size, regardless of the spool limit.
-const BYTES_MAX: u64 = 64 * 1024 * 1024;
+const MAX_DEAD_LETTER_BYTES: u64 = 64 * 1024 * 1024;
 /// In a spool with links, dead letters may use the spool limit divided by this.
-const SHARE: u64 = 8;
+const SPOOL_LIMIT_DIVISOR: u64 = 8;
 /// The divisor for a spool without links, which stores nothing else.
-const SHARE_ALONE: u64 = 2;
+const SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS: u64 = 2;
 
-const INSERT: &str = "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
-const DELETE_OLDEST: &str =
+const INSERT_SQL: &str =
+    "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
+const DELETE_OLDEST_SQL: &str =
     "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject) RETURNING length(line)";
 /// SQLite knows the length of a blob without reading it.
-const COUNT: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject";
+const COUNT_SQL: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject";
 
 /// The count, size and size limit of the dead letters. Each transaction works on a copy, which replaces the original
 /// after the commit.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DeadLetters {
+pub(crate) struct DeadLetterStore {
     rows: i64,
     bytes: i64,
-    bytes_max: i64,
+    max_bytes: i64,
     /// Dead letters evicted since startup.
-    pub(crate) trimmed: u64,
+    pub(crate) evicted_count: u64,
 }
 
-impl DeadLetters {
+impl DeadLetterStore {
     /// Counts the dead letters in the file. Deletes those beyond the limits, because an earlier
     /// release may have kept more.
-    pub(crate) fn count(
+    pub(crate) fn load(
         db: &Connection,
         config: &SpoolConfig,
         max_size_bytes: u64,
     ) -> Result<Self, rusqlite::Error> {
-        let (rows, bytes) = db.query_row(COUNT, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let divisor = if config.links.is_empty() { SHARE_ALONE } else { SHARE };
-        let max_bytes = i64::try_from(BYTES_MAX.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
-        let mut store = Self { rows, bytes, bytes_max: max_bytes, trimmed: 0 };
+        let (rows, bytes) = db.query_row(COUNT_SQL, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let divisor =
+            if config.links.is_empty() { SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS } else { SPOOL_LIMIT_DIVISOR };
+        let max_bytes =
+            i64::try_from(MAX_DEAD_LETTER_BYTES.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
+        let mut store = Self { rows, bytes, max_bytes, evicted_count: 0 };
 
         // A command does not know the limits of the topology.
-        if !config.is_from_file {
-            store.trim(db)?;
+        if !config.is_from_spool_file {
+            store.evict_excess(db)?;
         }
         Ok(store)
     }
 
     /// Adopts the copy from a committed transaction. Only the first eviction is logged; the self-metrics count them
     /// all.
-    pub(crate) fn committed(&mut self, committed_copy: Self, dir: &Path) {
-        if self.trimmed == 0 && committed_copy.trimmed > 0 {
+    pub(crate) fn on_commit(&mut self, committed_copy: Self, dir: &Path) {
+        if self.evicted_count == 0 && committed_copy.evicted_count > 0 {
             tracing::warn!(
                 dir = %dir.display(),
                 "the dead letter limit was reached; from now on the oldest are deleted"
@@ -68,17 +71,17 @@ impl DeadLetters {
     }
 
     /// Stores `dead_letters`, and deletes the oldest dead letters beyond the limits.
-    pub(crate) fn keep(
+    pub(crate) fn insert(
         &mut self,
         db: &Connection,
         dead_letters: &[NewDeadLetter],
     ) -> Result<(), rusqlite::Error> {
         for dead_letter in dead_letters {
             let line = &dead_letter.line;
-            db.prepare_cached(INSERT)?.execute(params![
-                dead_letter.at.0,
-                dead_letter.from.input.as_str(),
-                &*dead_letter.from.peer,
+            db.prepare_cached(INSERT_SQL)?.execute(params![
+                dead_letter.rejected_at.0,
+                dead_letter.sender.input.as_str(),
+                &*dead_letter.sender.peer,
                 dead_letter.reason,
                 line,
             ])?;
@@ -86,17 +89,17 @@ impl DeadLetters {
             self.bytes += i64::try_from(line.len()).unwrap_or(i64::MAX);
         }
 
-        self.trim(db)
+        self.evict_excess(db)
     }
 
     /// Evicts the oldest dead letters beyond the limits. The newest is kept regardless of its size, because it may be a
     /// whole message that was removed from a queue.
-    fn trim(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        while self.rows > 1 && (self.rows > ROWS_MAX || self.bytes > self.bytes_max) {
-            let bytes: i64 = db.prepare_cached(DELETE_OLDEST)?.query_row([], |row| row.get(0))?;
+    fn evict_excess(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        while self.rows > 1 && (self.rows > MAX_DEAD_LETTERS || self.bytes > self.max_bytes) {
+            let bytes: i64 = db.prepare_cached(DELETE_OLDEST_SQL)?.query_row([], |row| row.get(0))?;
             self.rows -= 1;
             self.bytes -= bytes;
-            self.trimmed += 1;
+            self.evicted_count += 1;
         }
         Ok(())
     }
@@ -104,7 +107,7 @@ impl DeadLetters {
 
 /// The number of dead letters. The oldest are deleted first, so their number follows from the
 /// highest and the lowest id.
-pub(crate) fn stored(db: &Connection) -> Result<i64, rusqlite::Error> {
+pub(crate) fn count_dead_letters(db: &Connection) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
     let count: Option<i64> = db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
     Ok(count.unwrap_or(0))
@@ -116,7 +119,7 @@ pub struct DeadLetter {
     /// The id. Later letters have higher ids.
     pub id: i64,
     /// When it was rejected.
-    pub at_ms: Wall,
+    pub at_ms: WallTime,
     /// The input that it came through.
     pub input: String,
     /// The peer's address, or the queue's name.
@@ -131,37 +134,37 @@ pub struct DeadLetter {
 }
 
 /// The latest dead letters, newest first, with at most `max_line_bytes` bytes of each line.
-pub(crate) fn latest(
+pub(crate) fn read_latest(
     db: &Connection,
     count: usize,
     max_line_bytes: usize,
 ) -> Result<Vec<DeadLetter>, rusqlite::Error> {
     let sql =
         "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2) FROM reject ORDER BY id DESC LIMIT ?1";
-    db.prepare_cached(sql)?.query_map([count, max_line_bytes], dead_letter)?.collect()
+    db.prepare_cached(sql)?.query_map([count, max_line_bytes], dead_letter_from_row)?.collect()
 }
 
 /// Up to `limit` dead letters after id `after` that were rejected at `since` or later, oldest first.
-pub(crate) fn find(
+pub(crate) fn find_since(
     db: &Connection,
     after: i64,
-    since: Wall,
+    since: WallTime,
     limit: usize,
 ) -> Result<Vec<DeadLetter>, rusqlite::Error> {
     let sql = "SELECT id, at_ms, input, sender, reason, line FROM reject
         WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
-    db.prepare_cached(sql)?.query_map((after, since.0, limit), dead_letter)?.collect()
+    db.prepare_cached(sql)?.query_map((after, since.0, limit), dead_letter_from_row)?.collect()
 }
 
-fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
+fn dead_letter_from_row(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
     let reason: String = row.get(4)?;
     let line = row.get_ref(5)?.as_blob()?;
     Ok(DeadLetter {
         id: row.get(0)?,
-        at_ms: Wall(row.get(1)?),
+        at_ms: WallTime(row.get(1)?),
         input: row.get(2)?,
         sender: row.get(3)?,
-        hint: line::hint(&reason, line),
+        hint: line::rejection_hint(&reason, line),
         reason,
         line: String::from_utf8_lossy(line).into_owned(),
     })

@@ -3,41 +3,41 @@
 
 use std::ops::RangeInclusive;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::Amount;
-use crate::ids::DeliveryState::{self, Held, Waiting};
-use crate::ids::{BatchId, LinkId};
-use crate::sqlite::{self, all_rows};
+use crate::BatchTotals;
+use crate::ids::DeliveryState::{self, Held, Queued};
+use crate::ids::{BatchRowId, LinkRowId};
+use crate::sqlite::{self, query_all_rows};
 use crate::tables::sql::sql;
 
 /// The batch columns that the tallies and the sequence number records need when a delivery ends.
-pub(crate) struct ListedDelivery {
+pub(crate) struct DeliverySummary {
     pub(crate) identity: i64,
     pub(crate) seq: u64,
     /// When the first line was accepted.
-    pub(crate) earliest: Wall,
-    pub(crate) amount: Amount,
+    pub(crate) first_accepted_at: WallTime,
+    pub(crate) amount: BatchTotals,
 }
 
 /// A delivery that an operator's change examines.
-pub(crate) struct FoundDelivery {
-    pub(crate) link: LinkId,
+pub(crate) struct DeliveryDetails {
+    pub(crate) link: LinkRowId,
     pub(crate) state: DeliveryState,
-    pub(crate) batch: BatchId,
+    pub(crate) batch: BatchRowId,
     pub(crate) lines: u64,
-    pub(crate) accepted_at: Period,
+    pub(crate) accepted_at: TimeRange,
     pub(crate) raw_bytes: u64,
-    pub(crate) block: Option<BatchId>,
-    /// From the next hop's first receipt to the latest delivery. The end is [`Wall::MAX`] while it is undelivered.
-    pub(crate) delivered_at: Period,
+    pub(crate) block: Option<BatchRowId>,
+    /// From the next hop's first receipt to the latest delivery. The end is [`WallTime::MAX`] while it is undelivered.
+    pub(crate) delivered_at: TimeRange,
     /// When any replay last queued it.
-    pub(crate) requeued_at: Option<Wall>,
+    pub(crate) requeued_at: Option<WallTime>,
     /// When `spool replay` last queued it.
-    pub(crate) replayed_at: Option<Wall>,
+    pub(crate) replayed_at: Option<WallTime>,
     /// The batch from which a replay with a pattern has copied its lines.
-    pub(crate) copy_of: Option<BatchId>,
+    pub(crate) copy_of: Option<BatchRowId>,
     /// The space-separated patterns whose lines a replay has copied from it.
     pub(crate) matched_patterns: String,
 }
@@ -45,9 +45,9 @@ pub(crate) struct FoundDelivery {
 /// Adds a delivery. `reason` is why it is set aside.
 pub(crate) fn insert(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    id: BatchId,
+    id: BatchRowId,
     reason: Option<&str>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "INSERT INTO delivery (link, state, batch, reason) VALUES (?1, ?2, ?3, ?4)";
@@ -58,9 +58,9 @@ pub(crate) fn insert(
 /// Deletes a delivery. Returns whether it existed.
 pub(crate) fn delete(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    id: BatchId,
+    id: BatchRowId,
 ) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
     let deleted_rows = tx.prepare_cached(sql)?.execute((link, state, id))?;
@@ -70,21 +70,21 @@ pub(crate) fn delete(
 /// Deletes the deliveries of `rows` that are in `state`. Returns their count.
 pub(crate) fn delete_range(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
+    rows: &RangeInclusive<BatchRowId>,
 ) -> Result<usize, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
     tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end()))
 }
 
 /// Calls `visit` with each delivery of `rows` that is in `state`, oldest first.
-pub(crate) fn each(
+pub(crate) fn visit_deliveries(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
-    mut visit: impl FnMut(ListedDelivery) -> Result<(), rusqlite::Error>,
+    rows: &RangeInclusive<BatchRowId>,
+    mut visit: impl FnMut(DeliverySummary) -> Result<(), rusqlite::Error>,
 ) -> Result<(), rusqlite::Error> {
     let sql = "SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes, batch.accepted_first_ms
         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
@@ -94,29 +94,29 @@ pub(crate) fn each(
 
     let mut results = statement.query((link, state, rows.start(), rows.end()))?;
     while let Some(row) = results.next()? {
-        visit(ListedDelivery {
+        visit(DeliverySummary {
             identity: row.get(0)?,
             seq: row.get(1)?,
-            earliest: Wall(row.get(4)?),
-            amount: Amount { batches: 1, lines: row.get(2)?, bytes: row.get(3)? },
+            first_accepted_at: WallTime(row.get(4)?),
+            amount: BatchTotals { batches: 1, lines: row.get(2)?, bytes: row.get(3)? },
         })?;
     }
     Ok(())
 }
 
-/// The last batch that is queued for a link, or [`BatchId::NONE`].
-pub(crate) fn last_waiting(db: &Connection, link: LinkId) -> Result<BatchId, rusqlite::Error> {
+/// The last batch that is queued for a link, or [`BatchRowId::NONE`].
+pub(crate) fn last_queued_batch(db: &Connection, link: LinkRowId) -> Result<BatchRowId, rusqlite::Error> {
     let sql = "SELECT max(batch) FROM delivery WHERE link = ?1 AND state = ?2";
-    let max_id: Option<BatchId> = db.query_row(sql, params![link, Waiting], |row| row.get(0))?;
-    Ok(max_id.unwrap_or(BatchId::NONE))
+    let max_id: Option<BatchRowId> = db.query_row(sql, params![link, Queued], |row| row.get(0))?;
+    Ok(max_id.unwrap_or(BatchRowId::NONE))
 }
 
 /// The first batch after `after` that is queued for `link`.
-pub(crate) fn next_waiting(
+pub(crate) fn next_queued_batch(
     db: &Connection,
-    link: LinkId,
-    after: BatchId,
-) -> Result<Option<BatchId>, rusqlite::Error> {
+    link: LinkRowId,
+    after: BatchRowId,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT batch FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2 ORDER BY batch LIMIT 1"
     );
@@ -124,7 +124,11 @@ pub(crate) fn next_waiting(
 }
 
 /// Whether batch `id` is undelivered for `link`.
-pub(crate) fn is_needed_by(db: &Connection, link: LinkId, id: BatchId) -> Result<bool, rusqlite::Error> {
+pub(crate) fn is_undelivered(
+    db: &Connection,
+    link: LinkRowId,
+    id: BatchRowId,
+) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
         "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED " AND batch = ?2)"
     );
@@ -132,7 +136,7 @@ pub(crate) fn is_needed_by(db: &Connection, link: LinkId, id: BatchId) -> Result
 }
 
 /// Whether any link has yet to send batch `id`.
-pub(crate) fn is_unsent(db: &Connection, id: BatchId) -> Result<bool, rusqlite::Error> {
+pub(crate) fn is_unsent(db: &Connection, id: BatchRowId) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
         "SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state IN (" WAITING ", " ASIDE ") AND batch = ?1"
     );
@@ -140,10 +144,10 @@ pub(crate) fn is_unsent(db: &Connection, id: BatchId) -> Result<bool, rusqlite::
 }
 
 /// The batches in `rows` that have a delivery, unsorted and once per delivery.
-pub(crate) fn batches_in(
+pub(crate) fn batches_with_deliveries(
     db: &Connection,
-    rows: &RangeInclusive<BatchId>,
-) -> Result<Vec<BatchId>, rusqlite::Error> {
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<Vec<BatchRowId>, rusqlite::Error> {
     // Look up each link and state by primary key, so that `delivery` needs no secondary index. For `state IN`, SQLite
     // would build a temporary table.
     let sql = sql!(
@@ -154,11 +158,11 @@ pub(crate) fn batches_in(
 }
 
 /// The first batch in `rows` that is queued for `link`, and its block if it is compacted.
-pub(crate) fn first_waiting_with_block(
+pub(crate) fn first_queued_with_block(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
-) -> Result<Option<(BatchId, Option<BatchId>)>, rusqlite::Error> {
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<Option<(BatchRowId, Option<BatchRowId>)>, rusqlite::Error> {
     let sql = sql!(
         "SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE link = ?1 AND state = " WAITING " AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1"
@@ -171,13 +175,13 @@ pub(crate) fn first_waiting_with_block(
 /// because the operator requested them.
 pub(crate) fn find_expired(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
-    cutoff: Wall,
+    rows: &RangeInclusive<BatchRowId>,
+    cutoff: WallTime,
     recent_timestamps: &RangeInclusive<i64>,
     limit: usize,
-) -> Result<Vec<(BatchId, bool)>, rusqlite::Error> {
+) -> Result<Vec<(BatchRowId, bool)>, rusqlite::Error> {
     let sql = "SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
         AND coalesce(replayed_ms, requeued_ms) IS NULL
         FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
@@ -187,17 +191,17 @@ pub(crate) fn find_expired(
     let after = rows.start().previous();
     let values =
         (link, after, cutoff.0, recent_timestamps.start(), recent_timestamps.end(), limit, state, rows.end());
-    all_rows(db, sql, values)
+    query_all_rows(db, sql, values)
 }
 
 /// Up to `limit` deliveries of `rows` that are in one of `states`, oldest first.
 pub(crate) fn find(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     states: &[DeliveryState],
-    rows: &RangeInclusive<BatchId>,
+    rows: &RangeInclusive<BatchRowId>,
     limit: usize,
-) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
+) -> Result<Vec<DeliveryDetails>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
                 coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms
@@ -210,21 +214,21 @@ pub(crate) fn find(
     for &state in states {
         let mut results = statement.query(params![link, state, rows.start(), rows.end(), limit])?;
         while let Some(row) = results.next()? {
-            let sent_at = Wall(row.get(6)?);
-            let delivered_at = if state == Held { Wall(row.get(7)?) } else { Wall::MAX };
-            deliveries.push(FoundDelivery {
+            let sent_at = WallTime(row.get(6)?);
+            let delivered_at = if state == Held { WallTime(row.get(7)?) } else { WallTime::MAX };
+            deliveries.push(DeliveryDetails {
                 link,
                 state,
                 batch: row.get(0)?,
                 lines: row.get(1)?,
-                accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
+                accepted_at: TimeRange::from_ms(row.get(2)?, row.get(3)?),
                 raw_bytes: row.get(4)?,
                 block: row.get(5)?,
-                delivered_at: Period::at(sent_at).join(Period::at(delivered_at)),
-                replayed_at: sqlite::optional_time(row, 8)?,
+                delivered_at: TimeRange::from_instant(sent_at).union(TimeRange::from_instant(delivered_at)),
+                replayed_at: sqlite::read_optional_time(row, 8)?,
                 copy_of: row.get(9)?,
                 matched_patterns: row.get(10)?,
-                requeued_at: sqlite::optional_time(row, 11)?,
+                requeued_at: sqlite::read_optional_time(row, 11)?,
             });
         }
     }
@@ -237,9 +241,9 @@ pub(crate) fn find(
 /// The first batch after `after` that is undelivered for `link`.
 pub(crate) fn next_undelivered(
     db: &Connection,
-    link: LinkId,
-    after: BatchId,
-) -> Result<Option<BatchId>, rusqlite::Error> {
+    link: LinkRowId,
+    after: BatchRowId,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT min((SELECT min(batch) FROM delivery WHERE link = ?1 AND state = column1 AND batch > ?2))
          FROM " ALL_STATES " WHERE column1 IN " UNDELIVERED
@@ -249,11 +253,11 @@ pub(crate) fn next_undelivered(
 
 /// Groups the queued, set-aside and unacknowledged `rows` by their hops. Calls `visit` with the hops of each group, and
 /// the period in which the first lines of its batches were accepted.
-pub(crate) fn unsent_by_hops(
+pub(crate) fn visit_undelivered_by_hops(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
-    mut visit: impl FnMut(Option<&str>, Period),
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
+    mut visit: impl FnMut(Option<&str>, TimeRange),
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "SELECT hops, min(accepted_first_ms), max(accepted_first_ms)
@@ -265,7 +269,7 @@ pub(crate) fn unsent_by_hops(
 
     let mut groups = statement.query((link, rows.start(), rows.end()))?;
     while let Some(row) = groups.next()? {
-        let accepted_at = Period::from_ms(row.get(1)?, row.get(2)?);
+        let accepted_at = TimeRange::from_ms(row.get(1)?, row.get(2)?);
         let hops = row.get_ref(0)?.as_str_or_null()?;
         visit(hops, accepted_at);
     }
@@ -273,12 +277,12 @@ pub(crate) fn unsent_by_hops(
 }
 
 /// The first batch in `rows` that `link` has in `state`.
-pub(crate) fn first_in(
+pub(crate) fn first_batch_in_state(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
-) -> Result<Option<BatchId>, rusqlite::Error> {
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4 ORDER BY batch LIMIT 1";
     db.prepare_cached(sql)?.query_row((link, state, rows.start(), rows.end()), |row| row.get(0)).optional()
 }

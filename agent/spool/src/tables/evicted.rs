@@ -4,17 +4,17 @@
 use std::ops::RangeInclusive;
 
 use forwarder::wire::SendSeq;
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::UnverifiedMetrics;
-use crate::ids::{BatchId, LinkId};
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::unacknowledged::UnacknowledgedBatch;
 
 /// Adds a tombstone for the `metrics` of one message. `first` is the first of their batches.
-pub(crate) fn insert(
+pub(crate) fn insert_tombstone(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     first: &UnacknowledgedBatch,
     metrics: UnverifiedMetrics,
 ) -> Result<(), rusqlite::Error> {
@@ -34,10 +34,10 @@ pub(crate) fn insert(
 }
 
 /// The first batches of up to `limit` tombstones among `rows`, oldest first.
-pub(crate) fn find(
+pub(crate) fn find_tombstones(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
     limit: usize,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
@@ -49,10 +49,10 @@ pub(crate) fn find(
 }
 
 /// Deletes and returns the tombstones of message `send_seq`, whose batches were among `rows`.
-pub(crate) fn remove(
+pub(crate) fn remove_tombstones(
     tx: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
     send_seq: SendSeq,
 ) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
     let mut statement = tx.prepare_cached(
@@ -66,13 +66,16 @@ pub(crate) fn remove(
 }
 
 /// The metrics in all tombstones of `link`, or `None` if it has none.
-pub(crate) fn total(db: &Connection, link: LinkId) -> Result<Option<UnverifiedMetrics>, rusqlite::Error> {
+pub(crate) fn total_for_link(
+    db: &Connection,
+    link: LinkRowId,
+) -> Result<Option<UnverifiedMetrics>, rusqlite::Error> {
     let sql = "SELECT sum(lines), min(first_ms), max(last_ms), max(evicted_ms) FROM evicted WHERE link = ?1 GROUP BY link";
     db.prepare_cached(sql)?.query_row([link], read_metrics).optional()
 }
 
-/// The [`total`] of each link that has tombstones.
-pub(crate) fn totals(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+/// The [`total_for_link`] of each link that has tombstones.
+pub(crate) fn totals_per_link(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
     let sql = "SELECT sum(lines), min(first_ms), max(last_ms), max(evicted_ms) FROM evicted GROUP BY link";
     db.prepare_cached(sql)?.query_map([], read_metrics)?.collect()
 }
@@ -80,7 +83,7 @@ pub(crate) fn totals(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite
 fn read_metrics(row: &Row<'_>) -> Result<UnverifiedMetrics, rusqlite::Error> {
     Ok(UnverifiedMetrics {
         lines: row.get(0)?,
-        accepted_at: Period::from_ms(row.get(1)?, row.get(2)?),
-        deleted_at: Wall(row.get(3)?),
+        accepted_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
+        deleted_at: WallTime(row.get(3)?),
     })
 }

@@ -4,36 +4,36 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::{Period, Wall, remote_write};
+use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
-use topology::model::Pattern;
+use topology::model::NamePattern;
 
-use crate::ids::{BatchId, DeliveryState, LinkId};
+use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
 use crate::tables::bodies::BodyReader;
-use crate::tables::deliveries::FoundDelivery;
+use crate::tables::deliveries::DeliveryDetails;
 use crate::tables::leased_batch;
-use crate::tables::names::Names;
+use crate::tables::names::NameTables;
 use crate::tables::sql::sql;
-use crate::{Number, RawBatch};
+use crate::{GlobalBatchId, RawBatch};
 
 /// The replay history of a delivery.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ReplayHistory {
     /// When the next hop first confirmed its lines.
-    pub(crate) sent_at: Option<Wall>,
+    pub(crate) sent_at: Option<WallTime>,
     /// When any replay last queued it.
-    pub(crate) requeued_at: Option<Wall>,
+    pub(crate) requeued_at: Option<WallTime>,
     /// When `spool replay` last queued it.
-    pub(crate) replayed_at: Option<Wall>,
+    pub(crate) replayed_at: Option<WallTime>,
     /// The batch from which a replay with a pattern has copied its lines.
-    pub(crate) copy_of: Option<BatchId>,
+    pub(crate) copy_of: Option<BatchRowId>,
 }
 
 /// Stores the `history` of the queued batch `id`.
-pub(crate) fn set_history(
+pub(crate) fn set_replay_history(
     tx: &Connection,
-    link: LinkId,
-    id: BatchId,
+    link: LinkRowId,
+    id: BatchRowId,
     history: ReplayHistory,
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!(
@@ -51,8 +51,8 @@ pub(crate) fn set_history(
 /// Records that a replay has copied the lines of `delivery` that match `pattern`.
 pub(crate) fn add_matched_pattern(
     tx: &Connection,
-    delivery: &FoundDelivery,
-    pattern: &Pattern,
+    delivery: &DeliveryDetails,
+    pattern: &NamePattern,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
     tx.prepare_cached(sql)?.execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))?;
@@ -60,7 +60,7 @@ pub(crate) fn add_matched_pattern(
 }
 
 /// The retention time of a link's held batches, if stored. It still applies after the link is removed.
-pub(crate) fn time(db: &Connection, link: LinkId) -> Result<Option<Duration>, rusqlite::Error> {
+pub(crate) fn retention_time(db: &Connection, link: LinkRowId) -> Result<Option<Duration>, rusqlite::Error> {
     let mut statement = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
     let hold_ms: Option<i64> = statement.query_row([link], |row| row.get(0))?;
     Ok(hold_ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
@@ -69,16 +69,20 @@ pub(crate) fn time(db: &Connection, link: LinkId) -> Result<Option<Duration>, ru
 /// A held batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldBatch {
-    pub(crate) batch: BatchId,
-    pub(crate) link: LinkId,
+    pub(crate) batch: BatchRowId,
+    pub(crate) link: LinkRowId,
     /// When the next hop confirmed it.
-    pub(crate) confirmed_at: Wall,
+    pub(crate) confirmed_at: WallTime,
     /// The latest timestamp of its lines, in seconds since the Unix epoch.
-    pub(crate) timestamp_max: i64,
+    pub(crate) max_timestamp: i64,
 }
 
 /// Whether a link other than `link` needs or holds `batch`.
-pub(crate) fn is_shared(db: &Connection, link: LinkId, batch: BatchId) -> Result<bool, rusqlite::Error> {
+pub(crate) fn is_used_by_other_link(
+    db: &Connection,
+    link: LinkRowId,
+    batch: BatchRowId,
+) -> Result<bool, rusqlite::Error> {
     let sql = sql!(
         "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
          WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (" WAITING ", " ASIDE ", " HELD ", " UNACKNOWLEDGED ")
@@ -88,7 +92,10 @@ pub(crate) fn is_shared(db: &Connection, link: LinkId, batch: BatchId) -> Result
 }
 
 /// The first held batch of any link that was confirmed at `since` or later.
-pub(crate) fn first_confirmed_from(db: &Connection, since: Wall) -> Result<Option<BatchId>, rusqlite::Error> {
+pub(crate) fn first_confirmed_since(
+    db: &Connection,
+    since: WallTime,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT min((SELECT batch FROM delivery WHERE link = link.id AND state = " HELD " AND confirmed_ms >= ?1
          ORDER BY batch LIMIT 1)) FROM link"
@@ -97,10 +104,10 @@ pub(crate) fn first_confirmed_from(db: &Connection, since: Wall) -> Result<Optio
 }
 
 /// The oldest batch that one of `links` holds, and that is not `pinned` by a replay.
-pub(crate) fn oldest(
+pub(crate) fn oldest_unpinned(
     db: &Connection,
-    links: &[LinkId],
-    pinned: &Range<BatchId>,
+    links: &[LinkRowId],
+    pinned: &Range<BatchRowId>,
 ) -> Result<Option<HeldBatch>, rusqlite::Error> {
     let mut statement = db.prepare_cached(sql!(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
@@ -113,12 +120,12 @@ pub(crate) fn oldest(
             Ok(HeldBatch {
                 batch: row.get(0)?,
                 link,
-                confirmed_at: Wall(row.get(1)?),
-                timestamp_max: row.get(2)?,
+                confirmed_at: WallTime(row.get(1)?),
+                max_timestamp: row.get(2)?,
             })
         };
 
-        let mut candidate = statement.query_row((link, BatchId::MIN), read_row).optional()?;
+        let mut candidate = statement.query_row((link, BatchRowId::MIN), read_row).optional()?;
         if candidate.is_some_and(|candidate| pinned.contains(&candidate.batch)) {
             candidate = statement.query_row((link, pinned.end), read_row).optional()?;
         }
@@ -134,7 +141,7 @@ pub(crate) fn oldest(
 /// Lines of a held batch.
 pub(crate) struct HeldLines {
     /// The batch's origin, epoch and sequence number.
-    pub(crate) number: Number,
+    pub(crate) global_id: GlobalBatchId,
     /// The comma-separated nodes that it passed through.
     pub(crate) hops: Option<String>,
     pub(crate) batch: RawBatch,
@@ -145,24 +152,24 @@ impl HeldLines {
     /// body is corrupt.
     pub(crate) fn read(
         db: &Connection,
-        names: &mut Names,
+        names: &mut NameTables,
         bodies: &mut BodyReader,
-        delivery: &FoundDelivery,
-        pattern: Option<&Pattern>,
+        delivery: &DeliveryDetails,
+        pattern: Option<&NamePattern>,
     ) -> Result<Option<Self>, rusqlite::Error> {
         let id = delivery.batch;
-        let result = leased_batch::read_one(db, names, bodies, delivery.link, delivery.state, id);
+        let result = leased_batch::read_single_batch(db, names, bodies, delivery.link, delivery.state, id);
         let Some(batch) = result.optional()?.flatten() else { return Ok(None) };
 
         let mut raw = Vec::new();
         if batch.append_content(&mut raw).is_err() {
             return Ok(None);
         }
-        let Some(batch_origin) = &batch.label else { return Ok(None) };
+        let Some(batch_origin) = &batch.origin else { return Ok(None) };
         let [part] = &batch.parts[..] else { return Ok(None) };
 
         if let Some(pattern) = pattern {
-            raw = matching(&raw, pattern);
+            raw = select_matching_lines(&raw, pattern);
         }
         let lines = count_metrics(&raw);
         if lines == 0 {
@@ -173,17 +180,27 @@ impl HeldLines {
         let timestamps = db.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
         let hops = if batch_origin.hops.is_empty() { None } else { Some(batch_origin.hops.join(",")) };
         Ok(Some(Self {
-            number: Number { origin: batch_origin.origin.clone(), epoch: batch_origin.epoch, seq: part.seq },
+            global_id: GlobalBatchId {
+                origin: batch_origin.node.clone(),
+                epoch: batch_origin.epoch,
+                seq: part.seq,
+            },
             hops,
-            batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
+            batch: RawBatch {
+                raw,
+                lines,
+                accepted_at: batch.accepted_period(),
+                timestamps,
+                ..RawBatch::default()
+            },
         }))
     }
 }
 
 /// The lines whose metric name matches.
-fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
-    if remote_write::is_request(lines) {
-        return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+fn select_matching_lines(lines: &[u8], pattern: &NamePattern) -> Vec<u8> {
+    if remote_write::is_remote_write_chunk(lines) {
+        return remote_write::select_entries_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
     }
 
     let mut selection = Vec::new();
@@ -197,11 +214,11 @@ fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
 }
 
 /// Holds the `rows` that are in `state`, stamped with the link's last confirmation time. Returns their count.
-pub(crate) fn add(
+pub(crate) fn mark_held(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
+    rows: &RangeInclusive<BatchRowId>,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
@@ -214,26 +231,26 @@ pub(crate) fn add(
 
 /// The time range in which the next hop confirmed a link's held batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeldTime {
+pub struct HeldTimeRange {
     /// The name of the link.
     pub link: String,
     /// The first and the last confirmation.
-    pub confirmed: Period,
+    pub confirmed_at: TimeRange,
     /// Whether the link is in the topology.
     pub is_declared: bool,
 }
 
 /// The confirmation times for each link that holds batches.
-pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<HeldTime>, rusqlite::Error> {
+pub(crate) fn confirmation_times(db: &Connection) -> Result<Vec<HeldTimeRange>, rusqlite::Error> {
     let sql = sql!(
         "SELECT name, min(coalesce(sent_ms, delivery.confirmed_ms)), max(delivery.confirmed_ms), declared
          FROM link CROSS JOIN delivery ON delivery.link = link.id AND delivery.state = " HELD " GROUP BY link.id"
     );
     let mut statement = db.prepare(sql)?;
     let periods = statement.query_map([], |row| {
-        Ok(HeldTime {
+        Ok(HeldTimeRange {
             link: row.get(0)?,
-            confirmed: Period::from_ms(row.get(1)?, row.get(2)?),
+            confirmed_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
             is_declared: row.get(3)?,
         })
     })?;

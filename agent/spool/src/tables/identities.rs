@@ -7,37 +7,37 @@ use std::collections::HashSet;
 
 use rusqlite::Connection;
 
-use crate::ids::BatchId;
+use crate::ids::BatchRowId;
 
 /// A sweep starts once this many rows have been added since the last sweep.
-const NEW_ROWS_MAX: usize = 256;
+const SWEEP_THRESHOLD_ROWS: usize = 256;
 /// Batches read per step, which takes a few milliseconds.
-const SLICE_BATCHES: usize = if cfg!(test) { 100 } else { 32 * 1024 };
+const MAX_BATCHES_PER_STEP: usize = if cfg!(test) { 100 } else { 32 * 1024 };
 /// Rows deleted per step.
-const SLICE_DELETED: usize = 8 * 1024;
+const MAX_DELETES_PER_STEP: usize = 8 * 1024;
 
 /// The progress of a sweep through one file.
 #[derive(Debug, Default)]
 pub(crate) struct IdentitySweep {
     /// Number of rows remaining after the last sweep.
-    left: usize,
+    rows_after_last_sweep: usize,
     /// The last batch that this sweep has read.
-    after: BatchId,
+    cursor: BatchRowId,
     /// The identities of the batches up to that one.
-    used: HashSet<i64>,
+    used_ids: HashSet<i64>,
 }
 
 impl IdentitySweep {
     /// Runs the next step if a sweep is due, and returns whether it deleted rows. `first_own_id` is the first row of
     /// this node's current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
-    pub(crate) fn step(&mut self, db: &Connection, first_own_id: i64) -> Result<bool, rusqlite::Error> {
+    pub(crate) fn run_step(&mut self, db: &Connection, first_own_id: i64) -> Result<bool, rusqlite::Error> {
         let row_count: usize =
             db.prepare_cached("SELECT count(*) FROM identity")?.query_row([], |row| row.get(0))?;
-        if row_count < self.left + NEW_ROWS_MAX {
+        if row_count < self.rows_after_last_sweep + SWEEP_THRESHOLD_ROWS {
             return Ok(false);
         }
 
-        let is_scan_complete = self.read_slice(db)?;
+        let is_scan_complete = self.scan_next_batches(db)?;
         if !is_scan_complete {
             return Ok(false);
         }
@@ -49,9 +49,10 @@ impl IdentitySweep {
         }
         tx.commit()?;
 
-        let is_sweep_complete = unused_ids.len() < SLICE_DELETED;
+        let is_sweep_complete = unused_ids.len() < MAX_DELETES_PER_STEP;
         if is_sweep_complete {
-            *self = Self { left: row_count.saturating_sub(unused_ids.len()), ..Self::default() };
+            *self =
+                Self { rows_after_last_sweep: row_count.saturating_sub(unused_ids.len()), ..Self::default() };
         }
         Ok(!unused_ids.is_empty())
     }
@@ -65,10 +66,10 @@ impl IdentitySweep {
         let mut rows = statement.query([first_own_id])?;
 
         let mut unused_ids = Vec::new();
-        while unused_ids.len() < SLICE_DELETED {
+        while unused_ids.len() < MAX_DELETES_PER_STEP {
             let Some(row) = rows.next()? else { break };
             let id = row.get(0)?;
-            if !self.used.contains(&id) {
+            if !self.used_ids.contains(&id) {
                 unused_ids.push(id);
             }
         }
@@ -76,14 +77,14 @@ impl IdentitySweep {
     }
 
     /// Reads the next batches. Returns whether they are the last.
-    fn read_slice(&mut self, db: &Connection) -> Result<bool, rusqlite::Error> {
+    fn scan_next_batches(&mut self, db: &Connection) -> Result<bool, rusqlite::Error> {
         let mut statement = db.prepare("SELECT id, identity FROM batch WHERE id > ?1 ORDER BY id")?;
-        let mut batches = statement.query([self.after])?;
+        let mut batches = statement.query([self.cursor])?;
 
-        for _ in 0..SLICE_BATCHES {
+        for _ in 0..MAX_BATCHES_PER_STEP {
             let Some(batch) = batches.next()? else { return Ok(true) };
-            self.used.insert(batch.get(1)?);
-            self.after = batch.get(0)?;
+            self.used_ids.insert(batch.get(1)?);
+            self.cursor = batch.get(0)?;
         }
         Ok(false)
     }

@@ -5,30 +5,30 @@ use std::io;
 use forwarder::Epoch;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
-use crate::ids::BatchId;
+use crate::ids::BatchRowId;
 use crate::tables::bodies::BodyReader;
 use crate::tables::encoding;
 use crate::tables::sql::sql;
-use crate::{Amount, Number};
+use crate::{BatchTotals, GlobalBatchId};
 
 /// A batch that a spool keeps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
     /// Its origin, epoch and sequence number.
-    pub number: Number,
+    pub global_id: GlobalBatchId,
     /// Its queue.
     pub queue: String,
     /// The nodes that it passed through before this one.
     pub hops: Option<String>,
     /// Its original sequence number, if it was split or replayed.
-    pub part_of: Option<String>,
+    pub original_id: Option<String>,
     /// The LF-terminated lines, or the reason why they cannot be read.
     pub lines: Result<Vec<u8>, String>,
 }
 
 /// Compares the rows with the tallies in a single query, so that both come from one snapshot. 100,000 batches take
 /// a second or two.
-pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+pub(crate) fn find_tally_mismatches(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
     let sql = sql!(
         "WITH rows AS (
              SELECT link, CASE state WHEN " WAITING " THEN 'backlog' WHEN " ASIDE " THEN 'aside'
@@ -48,8 +48,8 @@ pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
 
     let mut errors = Vec::new();
     while let Some(row) = rows.next()? {
-        let row_total = Amount::read(row, 2)?;
-        let tally_total = Amount::read(row, 5)?;
+        let row_total = BatchTotals::from_row(row, 2)?;
+        let tally_total = BatchTotals::from_row(row, 5)?;
         if row_total != tally_total {
             let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
             let account: String = row.get(1)?;
@@ -63,7 +63,7 @@ pub(crate) fn recount(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
 
 /// Checks that everything each link has accepted is delivered, dropped or still in the spool. Skipped during a
 /// salvage, when this does not hold.
-pub(crate) fn unbalanced(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
+pub(crate) fn find_unbalanced_links(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
     let mut statement = db.prepare(
         "SELECT name, total(lines) FILTER (WHERE reason = 'accepted') AS accepted,
                 total(lines) FILTER (WHERE reason NOT IN ('accepted', 'held', 'unacknowledged', 'evicted')) AS rest
@@ -83,13 +83,13 @@ pub(crate) fn unbalanced(db: &Connection) -> Result<Vec<String>, rusqlite::Error
 }
 
 /// Verifies the bodies of up to `limit` batches after `after`. Returns the last id, or `None` at the end.
-pub(crate) fn check_bytes(
+pub(crate) fn verify_bodies(
     db: &Connection,
-    after: BatchId,
+    after: BatchRowId,
     limit: usize,
     bodies: &mut BodyReader,
     errors: &mut Vec<String>,
-) -> Result<Option<BatchId>, rusqlite::Error> {
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, encoding, checksum, block, coalesce(bytes, inline)
          FROM batch LEFT JOIN body ON body.id = batch.id WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
@@ -98,8 +98,8 @@ pub(crate) fn check_bytes(
 
     let mut last = None;
     while let Some(row) = rows.next()? {
-        let id: BatchId = row.get(0)?;
-        if bodies.of_row(db, row)?.is_none() {
+        let id: BatchRowId = row.get(0)?;
+        if bodies.read_from_row(db, row)?.is_none() {
             errors.push(format!("batch {id}: its data is missing or corrupt"));
         }
         last = Some(id);
@@ -108,9 +108,9 @@ pub(crate) fn check_bytes(
 }
 
 /// Reads a batch without verifying its checksum. `None` if there is no such batch.
-pub(crate) fn stored_batch(
+pub(crate) fn read_stored_batch(
     db: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     bodies: &mut BodyReader,
 ) -> Result<Option<StoredBatch>, rusqlite::Error> {
     let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
@@ -121,36 +121,36 @@ pub(crate) fn stored_batch(
 
 fn stored_batch_from_row(
     db: &Connection,
-    id: BatchId,
+    id: BatchRowId,
     bodies: &mut BodyReader,
     row: &Row<'_>,
 ) -> Result<StoredBatch, rusqlite::Error> {
     let block = row.get(9)?;
     let stored_body = row.get_ref(8)?.as_blob_or_null()?;
-    let body = bodies.unchecked(db, id, block, stored_body)?;
+    let body = bodies.read_unverified(db, id, block, stored_body)?;
 
     let invalid_data = || io::Error::from(io::ErrorKind::InvalidData);
     let content = if let Some(body) = &body
-        && let Some(encoding) = encoding::of_row(row.get(5)?, body)
+        && let Some(encoding) = encoding::detect_encoding(row.get(5)?, body)
     {
-        match encoding.frame(body) {
+        match encoding.zstd_frame(body) {
             Some(frame) => zstd::bulk::decompress(frame, row.get(4)?),
             None => Ok(body.to_vec()),
         }
     } else {
         Err(invalid_data())
     };
-    let lines = content.and_then(|content| encoding::lines(content).ok_or_else(invalid_data));
+    let lines = content.and_then(|content| encoding::content_to_lines(content).ok_or_else(invalid_data));
 
     Ok(StoredBatch {
-        number: Number {
+        global_id: GlobalBatchId {
             origin: row.get::<_, String>(1)?.into(),
             epoch: Epoch(row.get(2)?),
             seq: row.get(3)?,
         },
         queue: row.get(0)?,
         hops: row.get(6)?,
-        part_of: row.get(7)?,
+        original_id: row.get(7)?,
         lines: lines.map_err(|error| error.to_string()),
     })
 }

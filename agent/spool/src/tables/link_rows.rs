@@ -6,25 +6,25 @@
 //! at an earlier startup are considered only if there is no newer one. If there is no orphaned backlog, the same rule
 //! applies to a removed link's held batches.
 //!
-//! Ring shards have [their own rules](heirs_of_shards).
+//! Ring shards have [their own rules](find_shard_successors).
 //!
 //! A link that existed at the previous startup never takes over a backlog. Otherwise removing an archive link would
 //! send days of metrics twice.
 
 use rusqlite::{Connection, params};
-use topology::model::{LinkFilter, ShardLink, heirs_of_shards, takes_metrics_of};
+use topology::model::{LinkFilter, ShardLinkName, can_inherit_backlog, find_shard_successors};
 
-use crate::ids::{LinkId, LinkIndex};
+use crate::ids::{LinkIndex, LinkRowId};
 use crate::tables::sql::sql;
 use crate::{LinkConfig, SpoolConfig};
 
 /// The rows of the table `link`, each with the link of the topology that it belongs to.
 #[derive(Debug)]
-pub(crate) struct LinkRows(Vec<LinkRow>);
+pub(crate) struct LinkRowAssignments(Vec<LinkRow>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LinkRow {
-    id: LinkId,
+    id: LinkRowId,
     name: String,
     queue: String,
     confirmed_ms: Option<i64>,
@@ -38,7 +38,7 @@ struct LinkRow {
     /// Whether it has undelivered batches.
     has_backlog: bool,
     /// Whether it holds batches that the next hop has confirmed.
-    holds_confirmed: bool,
+    has_held_batches: bool,
     /// Whether its link is in the topology. During assignment, this still refers to the previous startup.
     is_declared: bool,
     /// Its link in the topology, or `None` if the link was removed.
@@ -48,20 +48,20 @@ struct LinkRow {
 }
 
 /// A link of the topology, with the queue that it carries.
-struct Declared<'a> {
+struct DeclaredLink<'a> {
     name: &'a str,
     queue: &'a str,
-    takes: &'a LinkFilter,
+    filter: &'a LinkFilter,
 }
 
-impl LinkRows {
+impl LinkRowAssignments {
     /// Brings the table up to date with the links of `config`.
-    pub(crate) fn declare(tx: &Connection, config: &SpoolConfig) -> Result<Self, rusqlite::Error> {
+    pub(crate) fn sync_with_config(tx: &Connection, config: &SpoolConfig) -> Result<Self, rusqlite::Error> {
         let mut rows = Self::read(tx)?;
-        rows.assign(config);
-        if !config.is_from_file {
+        rows.assign_rows(config);
+        if !config.is_from_spool_file {
             for row in &mut rows.0 {
-                row.declare(row.link.map(|link| &config.links[link]));
+                row.apply_config(row.link.map(|link| &config.links[link]));
             }
         }
 
@@ -70,14 +70,14 @@ impl LinkRows {
     }
 
     /// The row of each link, in the order of the topology.
-    pub(crate) fn ids(&self) -> Vec<LinkId> {
+    pub(crate) fn ids(&self) -> Vec<LinkRowId> {
         let mut assignments: Vec<_> = self.0.iter().filter_map(|row| Some((row.link?, row.id))).collect();
         assignments.sort_unstable();
         assignments.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Logs each backlog that a new link took over, and each orphaned backlog.
-    pub(crate) fn log(&self, config: &SpoolConfig) {
+    pub(crate) fn log_takeovers_and_orphans(&self, config: &SpoolConfig) {
         for row in &self.0 {
             if let Some(from) = &row.adopted_from {
                 tracing::info!(
@@ -116,7 +116,7 @@ impl LinkRows {
                 confirmed_ms: row.get(3)?,
                 is_declared: row.get(4)?,
                 has_backlog: row.get(5)?,
-                holds_confirmed: row.get(6)?,
+                has_held_batches: row.get(6)?,
                 patterns: row.get(7)?,
                 hold_ms: row.get(8)?,
                 is_hold_inherited: row.get(9)?,
@@ -153,43 +153,50 @@ impl LinkRows {
     }
 
     /// Assigns a row to each link of `config`. The rules are applied in order of precedence.
-    fn assign(&mut self, config: &SpoolConfig) {
-        let links: Vec<Declared<'_>> = LinkIndex::all(config.links.len())
-            .map(|link| Declared {
+    fn assign_rows(&mut self, config: &SpoolConfig) {
+        let links: Vec<DeclaredLink<'_>> = LinkIndex::all(config.links.len())
+            .map(|link| DeclaredLink {
                 name: &config.links[link].name,
-                queue: config.queue_of(link),
-                takes: &config.links[link].takes,
+                queue: config.queue_name(link),
+                filter: &config.links[link].filter,
             })
             .collect();
-        let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
+        let is_same =
+            |row: &LinkRow, link: &DeclaredLink<'_>| row.queue == link.queue && row.name == link.name;
 
         // A re-added link counts as new if its old row is empty, so that reverting a rename moves the backlog back.
-        self.claim(&links, |row, link| is_same(row, link) && (row.is_declared || row.has_batches()));
+        self.assign_matching_rows(&links, |row, link| {
+            is_same(row, link) && (row.is_declared || row.has_batches())
+        });
 
         // A link name includes its queue, except for the default queue, which may have changed.
-        self.claim(&links, |row, link| {
+        self.assign_matching_rows(&links, |row, link| {
             row.queue == link.queue
-                && (row.name == with_queue(link.name, link.queue)
-                    || link.name == with_queue(&row.name, &row.queue))
+                && (row.name == qualified_link_name(link.name, link.queue)
+                    || link.name == qualified_link_name(&row.name, &row.queue))
         });
 
         // The topology no longer has the row's queue, so the queue was renamed.
         let has_queue = |name: &str| config.queues.iter().any(|queue| queue.name == name);
-        self.claim(&links, |row, link| row.name == link.name && !has_queue(&row.queue));
+        self.assign_matching_rows(&links, |row, link| row.name == link.name && !has_queue(&row.queue));
 
         // New links take over the batches of the links that they replace.
         for queue in &config.queues {
-            self.pair_shards(&links, &queue.name);
-            self.adopt(&links, &queue.name, |row| row.has_backlog);
-            self.adopt(&links, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
+            self.assign_replaced_shards(&links, &queue.name);
+            self.adopt_orphaned_row(&links, &queue.name, |row| row.has_backlog);
+            self.adopt_orphaned_row(&links, &queue.name, |row| row.has_held_batches && !row.has_backlog);
         }
 
-        self.claim(&links, is_same);
-        self.rename(&links);
+        self.assign_matching_rows(&links, is_same);
+        self.rename_and_add_rows(&links);
     }
 
     /// Gives each link without a row the first unassigned row for which `is_match` holds.
-    fn claim(&mut self, links: &[Declared<'_>], is_match: impl Fn(&LinkRow, &Declared<'_>) -> bool) {
+    fn assign_matching_rows(
+        &mut self,
+        links: &[DeclaredLink<'_>],
+        is_match: impl Fn(&LinkRow, &DeclaredLink<'_>) -> bool,
+    ) {
         for (index, link) in LinkIndex::enumerate(links) {
             if self.has_row(index) {
                 continue;
@@ -202,44 +209,49 @@ impl LinkRows {
 
     /// Assigns a removed link's row to a new link on the same queue, if there is exactly one new link and one row that
     /// `has_batches`.
-    fn adopt(&mut self, links: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
-        let new_links: Vec<LinkIndex> = self.new_links(links, queue).collect();
+    fn adopt_orphaned_row(
+        &mut self,
+        links: &[DeclaredLink<'_>],
+        queue: &str,
+        has_batches: impl Fn(&LinkRow) -> bool,
+    ) {
+        let new_links: Vec<LinkIndex> = self.unassigned_links(links, queue).collect();
         let [new_link] = new_links[..] else { return };
 
         // If links were removed since the previous startup, the new link replaces one of them, never an older link.
-        let has_recent_removal = self.gone_rows(queue).any(|(_, row)| row.is_declared);
+        let has_recent_removal = self.unassigned_rows(queue).any(|(_, row)| row.is_declared);
         let orphans: Vec<_> = self
-            .gone_rows(queue)
+            .unassigned_rows(queue)
             .filter(|(_, row)| has_batches(row) && (row.is_declared || !has_recent_removal))
             .collect();
         let [(row_index, orphan)] = orphans[..] else { return };
 
-        if orphan.fits(links, new_link) {
-            self.hand_over(row_index, links, new_link);
+        if orphan.is_covered_by(links, new_link) {
+            self.transfer_row(row_index, links, new_link);
         }
     }
 
     /// Assigns each new shard on a queue the row of the shard that it replaces.
-    fn pair_shards(&mut self, links: &[Declared<'_>], queue: &str) {
+    fn assign_replaced_shards(&mut self, links: &[DeclaredLink<'_>], queue: &str) {
         let removed_links = self
-            .gone_rows(queue)
+            .unassigned_rows(queue)
             .filter(|(_, row)| row.is_declared)
             .map(|(row_index, row)| (row_index, &*row.name));
-        let new_links = self.new_links(links, queue).map(|link| (link.0, links[link].name));
-        for (row_index, link) in heirs_of_shards(removed_links, new_links) {
-            self.hand_over(row_index, links, LinkIndex(link));
+        let new_links = self.unassigned_links(links, queue).map(|link| (link.0, links[link].name));
+        for (row_index, link) in find_shard_successors(removed_links, new_links) {
+            self.transfer_row(row_index, links, LinkIndex(link));
         }
     }
 
     /// Assigns the row at `row_index` to a new link.
-    fn hand_over(&mut self, row_index: usize, links: &[Declared<'_>], link: LinkIndex) {
+    fn transfer_row(&mut self, row_index: usize, links: &[DeclaredLink<'_>], link: LinkIndex) {
         let row = &mut self.0[row_index];
         let old_name = row.name.clone();
         row.adopted_from = if row.has_batches() { Some(old_name.clone()) } else { None };
         row.link = Some(link);
 
         // If an empty row already has the link's name, the two rows swap names.
-        let Declared { name, queue, .. } = links[link];
+        let DeclaredLink { name, queue, .. } = links[link];
         let conflicting_row =
             self.0.iter_mut().find(|row| row.link.is_none() && row.queue == queue && row.name == name);
         if let Some(row) = conflicting_row {
@@ -248,17 +260,17 @@ impl LinkRows {
     }
 
     /// The links of a queue that have no row yet.
-    fn new_links(&self, links: &[Declared<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
+    fn unassigned_links(&self, links: &[DeclaredLink<'_>], queue: &str) -> impl Iterator<Item = LinkIndex> {
         LinkIndex::all(links.len()).filter(move |&link| links[link].queue == queue && !self.has_row(link))
     }
 
     /// The unassigned rows of a queue, with their indices.
-    fn gone_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
+    fn unassigned_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
         self.0.iter().enumerate().filter(move |(_, row)| row.link.is_none() && row.queue == queue)
     }
 
     /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
-    fn rename(&mut self, links: &[Declared<'_>]) {
+    fn rename_and_add_rows(&mut self, links: &[DeclaredLink<'_>]) {
         for row in &mut self.0 {
             match row.link {
                 Some(link) => {
@@ -267,7 +279,7 @@ impl LinkRows {
                 }
                 // Names are unique, and another link now has this one.
                 None if links.iter().any(|link| link.name == row.name) => {
-                    row.name = with_queue(&row.name, &row.queue);
+                    row.name = qualified_link_name(&row.name, &row.queue);
                 }
                 None => {}
             }
@@ -275,7 +287,7 @@ impl LinkRows {
 
         for (index, link) in LinkIndex::enumerate(links) {
             if !self.has_row(index) {
-                let id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkId::NODE).next();
+                let id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkRowId::NODE).next();
                 self.0.push(LinkRow {
                     id,
                     name: link.name.to_owned(),
@@ -294,10 +306,10 @@ impl LinkRows {
 
 impl LinkRow {
     /// Stores the link's settings, which still apply after the link is removed.
-    fn declare(&mut self, link: Option<&LinkConfig>) {
+    fn apply_config(&mut self, link: Option<&LinkConfig>) {
         self.is_declared = link.is_some();
         let Some(link) = link else { return };
-        self.patterns = Some(link.takes.stored());
+        self.patterns = Some(link.filter.stored_form());
 
         self.is_hold_inherited =
             link.hold.is_none() && (self.is_hold_inherited || self.adopted_from.is_some());
@@ -308,21 +320,22 @@ impl LinkRow {
     }
 
     /// Whether `successor` would get the metrics of this row's link.
-    fn fits(&self, links: &[Declared<'_>], successor: LinkIndex) -> bool {
+    fn is_covered_by(&self, links: &[DeclaredLink<'_>], successor: LinkIndex) -> bool {
         // Shards have their own rules.
-        if ShardLink::parse(&self.name).is_some() || ShardLink::parse(links[successor].name).is_some() {
+        if ShardLinkName::parse(&self.name).is_some() || ShardLinkName::parse(links[successor].name).is_some()
+        {
             return false;
         }
 
         let filters: Vec<_> = links
             .iter()
-            .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() })
+            .map(|link| if link.queue == self.queue { link.filter.clone() } else { LinkFilter::default() })
             .collect();
-        takes_metrics_of(&filters, successor.0, self.patterns.as_deref().unwrap_or_default())
+        can_inherit_backlog(&filters, successor.0, self.patterns.as_deref().unwrap_or_default())
     }
 
     fn has_batches(&self) -> bool {
-        self.has_backlog || self.holds_confirmed
+        self.has_backlog || self.has_held_batches
     }
 
     fn is_orphaned(&self) -> bool {
@@ -331,6 +344,6 @@ impl LinkRow {
 }
 
 /// The name of `link` for its backlog of `queue`, if that is not the default queue.
-fn with_queue(link: &str, queue: &str) -> String {
+fn qualified_link_name(link: &str, queue: &str) -> String {
     format!("{link}:{queue}")
 }

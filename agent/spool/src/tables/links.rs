@@ -1,23 +1,23 @@
 //! The `link` table. `link_rows` brings it up to date with the topology.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::{Connection, OptionalExtension};
 
-use crate::ids::LinkId;
-use crate::sqlite::optional_time;
+use crate::ids::LinkRowId;
+use crate::sqlite::read_optional_time;
 
 /// A row of the table `link`.
 pub(crate) struct StoredLink {
-    pub(crate) id: LinkId,
+    pub(crate) id: LinkRowId,
     pub(crate) name: String,
     pub(crate) queue: String,
     /// Whether the link is in the topology.
     pub(crate) is_declared: bool,
-    pub(crate) confirmed_at: Option<Wall>,
+    pub(crate) confirmed_at: Option<WallTime>,
 }
 
 /// Every link in the file, in the order in which they were first declared.
-pub(crate) fn all(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
+pub(crate) fn read_all(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
     let mut statement =
         db.prepare_cached("SELECT id, name, queue, declared, confirmed_ms FROM link ORDER BY id")?;
     let links = statement.query_map([], |row| {
@@ -26,29 +26,29 @@ pub(crate) fn all(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
             name: row.get(1)?,
             queue: row.get(2)?,
             is_declared: row.get(3)?,
-            confirmed_at: optional_time(row, 4)?,
+            confirmed_at: read_optional_time(row, 4)?,
         })
     })?;
     links.collect()
 }
 
 /// The id of the named link, if any.
-pub(crate) fn id_of(db: &Connection, name: &str) -> Result<Option<LinkId>, rusqlite::Error> {
+pub(crate) fn find_id_by_name(db: &Connection, name: &str) -> Result<Option<LinkRowId>, rusqlite::Error> {
     db.prepare_cached("SELECT id FROM link WHERE name = ?1")?.query_row([name], |row| row.get(0)).optional()
 }
 
 /// The ids of all links in the file, configured or not.
-pub(crate) fn ids(db: &Connection) -> Result<Vec<LinkId>, rusqlite::Error> {
+pub(crate) fn all_ids(db: &Connection) -> Result<Vec<LinkRowId>, rusqlite::Error> {
     db.prepare_cached("SELECT id FROM link ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
 }
 
 /// Updates a link's last confirmation time. Updates are throttled because each writes a page, and only `hold` needs
 /// one-second resolution. `is_purged` is whether the link deletes the confirmed batches.
-pub(crate) fn note_confirmed(
+pub(crate) fn record_confirmation(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     is_purged: bool,
-    now: Wall,
+    now: WallTime,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE link SET confirmed_ms = ?2, purged_ms = iif(?3, ?2, purged_ms) WHERE id = ?1
         AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
@@ -57,7 +57,11 @@ pub(crate) fn note_confirmed(
 }
 
 /// Records that a batch that was delivered at `delivered_at` can no longer be replayed.
-pub(crate) fn note_purged(tx: &Connection, link: LinkId, delivered_at: Wall) -> Result<(), rusqlite::Error> {
+pub(crate) fn record_purge(
+    tx: &Connection,
+    link: LinkRowId,
+    delivered_at: WallTime,
+) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE link SET purged_ms = ?2 WHERE id = ?1 AND (purged_ms IS NULL OR purged_ms < ?2)";
     tx.prepare_cached(sql)?.execute((link, delivered_at.0))?;
     Ok(())
@@ -71,7 +75,7 @@ pub struct ReplayHorizon {
     /// Whether the link keeps batches after the next hop's receipt.
     pub keeps_batches: bool,
     /// The latest delivery that is no longer in the spool. `None` if the link can replay everything.
-    pub purged_until: Option<Wall>,
+    pub purged_until: Option<WallTime>,
 }
 
 /// The replay horizon of each link in the topology.
@@ -84,30 +88,33 @@ pub(crate) fn replay_horizons(db: &Connection) -> Result<Vec<ReplayHorizon>, rus
     let horizons = statement.query_map([], |row| {
         Ok(ReplayHorizon {
             link: row.get(0)?,
-            purged_until: optional_time(row, 1)?,
+            purged_until: read_optional_time(row, 1)?,
             keeps_batches: row.get(2)?,
         })
     })?;
     horizons.collect()
 }
 
-/// The name of each link. Unlike [`all`], this tolerates corruption in the other columns.
-pub(crate) fn names(db: &Connection) -> Result<Vec<(LinkId, String)>, rusqlite::Error> {
+/// The name of each link. Unlike [`read_all`], this tolerates corruption in the other columns.
+pub(crate) fn link_names(db: &Connection) -> Result<Vec<(LinkRowId, String)>, rusqlite::Error> {
     db.prepare("SELECT id, name FROM link ORDER BY id")?.query_map([], |row| row.try_into())?.collect()
 }
 
 /// The columns of a link that determine which metrics it gets.
 pub(crate) struct StoredRoute {
-    pub(crate) id: LinkId,
+    pub(crate) id: LinkRowId,
     pub(crate) is_declared: bool,
-    pub(crate) is_of_subscribers: bool,
+    pub(crate) is_subscriber_link: bool,
     /// Its `match` patterns. Empty if they are unknown.
     pub(crate) patterns: String,
 }
 
 /// The links of a queue. A removed link is included while it has batches left to salvage, or if the queue has no
 /// declared link.
-pub(crate) fn of_queue(db: &Connection, queue: Option<i64>) -> Result<Vec<StoredRoute>, rusqlite::Error> {
+pub(crate) fn routes_for_queue(
+    db: &Connection,
+    queue: Option<i64>,
+) -> Result<Vec<StoredRoute>, rusqlite::Error> {
     let sql = "SELECT link.id, declared, link.name LIKE 'subscribers:%', coalesce(patterns, '')
         FROM link JOIN queue ON queue.name = link.queue
         WHERE queue.id = ?1 AND (declared
@@ -118,7 +125,7 @@ pub(crate) fn of_queue(db: &Connection, queue: Option<i64>) -> Result<Vec<Stored
         Ok(StoredRoute {
             id: row.get(0)?,
             is_declared: row.get(1)?,
-            is_of_subscribers: row.get(2)?,
+            is_subscriber_link: row.get(2)?,
             patterns: row.get(3)?,
         })
     })?;

@@ -12,20 +12,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
-use crate::Amount;
-use crate::ids::LinkId;
+use crate::BatchTotals;
+use crate::ids::LinkRowId;
 
 /// Maximum number of entries. Beyond that the oldest are deleted.
-const KEPT_MAX: i64 = 1000;
+const MAX_LOSS_ENTRIES: i64 = 1000;
 /// A drop within this time of the last one belongs to the same loss.
-const GAP: Duration = Duration::from_secs(10 * 60);
+const MERGE_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// The reason of the entries for [`UnverifiedMetrics`].
-const UNVERIFIED: &str = "unverified";
+const UNVERIFIED_REASON: &str = "unverified";
 
 /// Why metrics were dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, strum::IntoStaticStr)]
@@ -59,7 +59,7 @@ pub enum DropReason {
 
 impl DropReason {
     /// Every reason for which a link loses metrics.
-    pub const OF_LINKS: [Self; 6] = [
+    pub const LINK_REASONS: [Self; 6] = [
         Self::SpoolLimit,
         Self::LinkLimit,
         Self::SetAsideLimit,
@@ -69,16 +69,16 @@ impl DropReason {
     ];
 
     /// Every reason for which a node loses metrics before it accepts them.
-    pub const OF_NODE: [Self; 5] =
+    pub const NODE_REASONS: [Self; 5] =
         [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker];
 
     /// Its name in metrics, in JSON and in the list.
     pub fn as_str(self) -> &'static str {
-        self.account().trim_start_matches("dropped:")
+        self.account_name().trim_start_matches("dropped:")
     }
 
     /// Its name in the tallies.
-    pub(crate) fn account(self) -> &'static str {
+    pub(crate) fn account_name(self) -> &'static str {
         self.into()
     }
 }
@@ -89,9 +89,9 @@ impl fmt::Display for DropReason {
     }
 }
 
-/// An entry in the loss list. Its timestamps are [`Wall::EPOCH`] if they were lost to corruption.
+/// An entry in the loss list. Its timestamps are [`WallTime::EPOCH`] if they were lost to corruption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct LossEntry {
     /// The link that lost them; empty if they were never accepted, or if it is unknown.
     pub link: String,
     /// A [`DropReason`].
@@ -100,17 +100,17 @@ pub struct Loss {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// When the first of them were dropped.
-    pub began_ms: Wall,
+    pub began_ms: WallTime,
     /// When the last of them were dropped.
-    pub ended_ms: Wall,
+    pub ended_ms: WallTime,
     /// Batches.
     pub batches: i64,
     /// Number of metrics, or 0 if the count was lost to corruption.
     pub lines: i64,
     /// When the first lost metric was accepted.
-    pub accepted_first_ms: Wall,
+    pub accepted_first_ms: WallTime,
     /// When the last lost metric was accepted.
-    pub accepted_last_ms: Wall,
+    pub accepted_last_ms: WallTime,
 }
 
 /// Metrics that a broker confirmed, and that the spool deleted without an end-to-end acknowledgement.
@@ -118,57 +118,61 @@ pub struct Loss {
 pub struct UnverifiedMetrics {
     /// Their number.
     pub lines: i64,
-    /// When they were accepted. The period starts at [`Wall::EPOCH`] if its start is unknown.
-    pub accepted_at: Period,
+    /// When they were accepted. The period starts at [`WallTime::EPOCH`] if its start is unknown.
+    pub accepted_at: TimeRange,
     /// When the last of them were deleted.
-    pub deleted_at: Wall,
+    pub deleted_at: WallTime,
 }
 
 /// Metrics of one origin that are dropped together.
 #[derive(Debug, Clone)]
-pub(crate) struct Dropped {
+pub(crate) struct DroppedMetrics {
     pub(crate) origin: Arc<str>,
     pub(crate) reason: DropReason,
-    pub(crate) amount: Amount,
+    pub(crate) amount: BatchTotals,
     /// When the first and the last of them were accepted.
-    pub(crate) accepted_at: Period,
+    pub(crate) accepted_at: TimeRange,
     /// When they are dropped.
-    pub(crate) at: Wall,
+    pub(crate) dropped_at: WallTime,
 }
 
 /// Adds a drop of `link` to the latest loss, or begins a new loss.
-pub(crate) fn add(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, accepted_at, at: dropped_at, .. } = *dropped;
+pub(crate) fn record_drop(
+    tx: &Connection,
+    link: LinkRowId,
+    dropped: &DroppedMetrics,
+) -> Result<(), rusqlite::Error> {
+    let DroppedMetrics { reason, amount, accepted_at, dropped_at, .. } = *dropped;
     let reason_text = match reason {
         DropReason::AtBroker => &format!("{reason} {}", dropped.origin),
         _ => reason.as_str(),
     };
-    add_entry(tx, link, reason_text, amount, accepted_at, dropped_at)
+    extend_or_insert_entry(tx, link, reason_text, amount, accepted_at, dropped_at)
 }
 
 /// Lists `metrics` of `link` as unverified for good.
-pub(crate) fn add_unverified(
+pub(crate) fn record_unverified(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     metrics: UnverifiedMetrics,
 ) -> Result<(), rusqlite::Error> {
-    let amount = Amount { lines: metrics.lines, ..Amount::default() };
-    add_entry(tx, link, UNVERIFIED, amount, metrics.accepted_at, metrics.deleted_at)
+    let amount = BatchTotals { lines: metrics.lines, ..BatchTotals::default() };
+    extend_or_insert_entry(tx, link, UNVERIFIED_REASON, amount, metrics.accepted_at, metrics.deleted_at)
 }
 
-fn add_entry(
+fn extend_or_insert_entry(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: &str,
-    amount: Amount,
-    accepted_at: Period,
-    dropped_at: Wall,
+    amount: BatchTotals,
+    accepted_at: TimeRange,
+    dropped_at: WallTime,
 ) -> Result<(), rusqlite::Error> {
-    let Amount { batches, lines, .. } = amount;
-    let Period { first, last } = accepted_at;
+    let BatchTotals { batches, lines, .. } = amount;
+    let TimeRange { first, last } = accepted_at;
 
     // Extend the latest entry with this link and reason, if it is recent.
-    let merge_cutoff = dropped_at - GAP;
+    let merge_cutoff = dropped_at - MERGE_WINDOW;
     let updated_rows = tx
         .prepare_cached(
             "UPDATE loss SET began_ms = min(began_ms, ?3), ended_ms = max(ended_ms, ?3),
@@ -187,24 +191,24 @@ fn add_entry(
          VALUES (?1, ?2, ?3, ?3, ?4, ?5, ?6, ?7)",
     )?
     .execute(params![link, reason, dropped_at.0, batches, lines, first.0, last.0])?;
-    tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - KEPT_MAX])?;
+    tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - MAX_LOSS_ENTRIES])?;
     Ok(())
 }
 
 /// Records that corruption may have lost an unknown number of metrics.
-pub(crate) fn add_uncounted(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
-    let loss = Dropped {
+pub(crate) fn record_uncounted_loss(tx: &Connection, now: WallTime) -> Result<(), rusqlite::Error> {
+    let loss = DroppedMetrics {
         origin: Arc::default(),
         reason: DropReason::Corrupt,
-        amount: Amount::default(),
-        accepted_at: Period::default(),
-        at: now,
+        amount: BatchTotals::default(),
+        accepted_at: TimeRange::default(),
+        dropped_at: now,
     };
-    add(tx, LinkId::NODE, &loss)
+    record_drop(tx, LinkRowId::NODE, &loss)
 }
 
 /// Restores the entries missing from a corrupt loss list, using the drop counts in the tallies.
-pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
+pub(crate) fn restore_from_tallies(tx: &Connection) -> Result<(), rusqlite::Error> {
     tx.execute_batch(
         "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
          SELECT link, reason, 0, 0, CAST(total(batches) AS INTEGER), CAST(total(lines) AS INTEGER), 0, 0 FROM (
@@ -216,8 +220,12 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
 }
 
 /// Removes a drop from the list, because the metrics turned out to be delivered.
-pub(crate) fn take_back(tx: &Connection, link: LinkId, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, at: dropped_at, .. } = dropped;
+pub(crate) fn revert_drop(
+    tx: &Connection,
+    link: LinkRowId,
+    dropped: &DroppedMetrics,
+) -> Result<(), rusqlite::Error> {
+    let DroppedMetrics { reason, amount, dropped_at, .. } = dropped;
     tx.prepare_cached(
         "UPDATE loss SET batches = batches - ?4, lines = lines - ?5
          WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 AND ?3 BETWEEN began_ms AND ended_ms
@@ -230,38 +238,38 @@ pub(crate) fn take_back(tx: &Connection, link: LinkId, dropped: &Dropped) -> Res
 }
 
 /// The losses that ended at `since` or later, newest first.
-pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite::Error> {
+pub(crate) fn read_since(db: &Connection, since: WallTime) -> Result<Vec<LossEntry>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT coalesce(name, ''), reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms
          FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 AND reason <> ?2 ORDER BY loss.id DESC",
     )?;
 
-    let losses = statement.query_map((since.0, UNVERIFIED), |row| {
+    let losses = statement.query_map((since.0, UNVERIFIED_REASON), |row| {
         let mut words = row.get_ref(1)?.as_str()?.split(' ').map(str::to_owned);
-        Ok(Loss {
+        Ok(LossEntry {
             link: row.get(0)?,
             reason: words.next().unwrap_or_default(),
             site: words.next(),
-            began_ms: Wall(row.get(2)?),
-            ended_ms: Wall(row.get(3)?),
+            began_ms: WallTime(row.get(2)?),
+            ended_ms: WallTime(row.get(3)?),
             batches: row.get(4)?,
             lines: row.get(5)?,
-            accepted_first_ms: Wall(row.get(6)?),
-            accepted_last_ms: Wall(row.get(7)?),
+            accepted_first_ms: WallTime(row.get(6)?),
+            accepted_last_ms: WallTime(row.get(7)?),
         })
     })?;
     losses.collect()
 }
 
 /// The unverified metrics of all links, newest first.
-pub(crate) fn unverified(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
+pub(crate) fn read_unverified(db: &Connection) -> Result<Vec<UnverifiedMetrics>, rusqlite::Error> {
     let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, ended_ms FROM loss WHERE reason = ?1 ORDER BY ended_ms DESC";
     let mut statement = db.prepare_cached(sql)?;
-    let entries = statement.query_map([UNVERIFIED], |row| {
+    let entries = statement.query_map([UNVERIFIED_REASON], |row| {
         Ok(UnverifiedMetrics {
             lines: row.get(0)?,
-            accepted_at: Period::from_ms(row.get(1)?, row.get(2)?),
-            deleted_at: Wall(row.get(3)?),
+            accepted_at: TimeRange::from_ms(row.get(1)?, row.get(2)?),
+            deleted_at: WallTime(row.get(3)?),
         })
     })?;
     entries.collect()
@@ -273,5 +281,5 @@ pub(crate) struct InputLoss {
     pub(crate) reason: DropReason,
     pub(crate) lines: u64,
     /// When the first and the last of them arrived.
-    pub(crate) came_at: Period,
+    pub(crate) arrived_at: TimeRange,
 }

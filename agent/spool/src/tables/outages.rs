@@ -1,15 +1,15 @@
 //! The outage list in the spool file. Its length is bounded.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of outages. Beyond that the oldest are deleted.
-pub const KEPT_MAX: usize = 300;
+pub const MAX_OUTAGES: usize = 300;
 
 /// A period in which a link delivered nothing or lagged, or in which producers were rejected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outage<Time = Wall> {
+pub struct Outage<Time = WallTime> {
     /// The name of the link. Empty for the producers.
     pub link: String,
     /// The link's last state before it recovered: `down`, `stalled`, `refused`, `paused` or `lagging`. For producers,
@@ -29,7 +29,7 @@ pub struct Outage<Time = Wall> {
 
 impl<Time: Copy> Outage<Time> {
     /// Converts the timestamps to another clock.
-    pub fn map<Other>(&self, convert: impl Fn(Time) -> Other) -> Outage<Other> {
+    pub fn map_times<Other>(&self, convert: impl Fn(Time) -> Other) -> Outage<Other> {
         Outage {
             link: self.link.clone(),
             state: self.state.clone(),
@@ -44,7 +44,7 @@ impl<Time: Copy> Outage<Time> {
 
 /// Inserts or replaces outages. `outages` must include every undrained outage of the links that it mentions, because a
 /// clock step changes the timestamps that identify them.
-pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite::Error> {
+pub(crate) fn upsert(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite::Error> {
     for outage in outages {
         tx.execute("DELETE FROM outage WHERE link = ?1 AND drained_ms IS NULL", [&outage.link])?;
     }
@@ -54,7 +54,7 @@ pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite:
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
     )?;
     for outage in outages {
-        let outage = outage.map(|time| time.0);
+        let outage = outage.map_times(|time| time.0);
         insert.execute((
             outage.link,
             outage.began_ms,
@@ -69,13 +69,13 @@ pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite:
     tx.execute(
         "DELETE FROM outage
          WHERE began_ms <= (SELECT began_ms FROM outage ORDER BY began_ms DESC LIMIT 1 OFFSET ?1)",
-        [KEPT_MAX],
+        [MAX_OUTAGES],
     )?;
     Ok(())
 }
 
 /// All outages, the newest first.
-pub(crate) fn all(db: &Connection) -> Result<Vec<Outage>, rusqlite::Error> {
+pub(crate) fn read_all(db: &Connection) -> Result<Vec<Outage>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT link, began_ms, ended_ms, drained_ms, state, error, waited FROM outage ORDER BY began_ms DESC",
     )?;
@@ -89,7 +89,7 @@ pub(crate) fn all(db: &Connection) -> Result<Vec<Outage>, rusqlite::Error> {
             error: row.get(5)?,
             waited_lines: row.get(6)?,
         };
-        Ok(outage.map(Wall))
+        Ok(outage.map_times(WallTime))
     })?;
     outages.collect()
 }

@@ -2,21 +2,21 @@
 
 use rusqlite::Connection;
 
-use crate::ids::BatchId;
+use crate::ids::BatchRowId;
 
 /// Records that the clock jumped after batch `last`.
-pub(crate) fn note_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
+pub(crate) fn record_clock_jump(db: &Connection, last: BatchRowId) -> Result<(), rusqlite::Error> {
     db.execute("UPDATE owner SET clock_jump = ?1", [last])?;
     Ok(())
 }
 
 /// Clamps the clock jump marker to the existing batches, because ids are reused after an empty spool is opened.
-pub(crate) fn bound_clock_jump(db: &Connection, last: BatchId) -> Result<(), rusqlite::Error> {
+pub(crate) fn clamp_clock_jump_marker(db: &Connection, last: BatchRowId) -> Result<(), rusqlite::Error> {
     db.execute("UPDATE owner SET clock_jump = min(clock_jump, ?1)", [last])?;
     Ok(())
 }
 
 /// The node that owns the spool.
-pub(crate) fn node(db: &Connection) -> Result<String, rusqlite::Error> {
+pub(crate) fn node_name(db: &Connection) -> Result<String, rusqlite::Error> {
     db.query_row("SELECT node FROM owner", [], |row| row.get(0))
 }

@@ -7,11 +7,11 @@ use rusqlite::{Connection, OptionalExtension};
 use crate::tables::sql::sql;
 
 /// The number of recent rows that are kept although nothing refers to them, because readers may still echo their runs.
-const RECENT_ROWS: i64 = 256;
+const RETAINED_RECENT_ROWS: i64 = 256;
 
 /// A row of the `run` table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RunId(pub(super) i64);
+pub(crate) struct RunRowId(pub(super) i64);
 
 /// Finds or adds the row for the messages that `run` sends to the broker's `queue` in `lane`.
 pub(crate) fn find_or_insert(
@@ -19,16 +19,16 @@ pub(crate) fn find_or_insert(
     run: Epoch,
     lane: Lane,
     queue: &str,
-) -> Result<RunId, rusqlite::Error> {
+) -> Result<RunRowId, rusqlite::Error> {
     let mut select =
         tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
     if let Some(id) = select.query_row((run.0, lane as usize), |row| row.get(0)).optional()? {
-        return Ok(RunId(id));
+        return Ok(RunRowId(id));
     }
 
     let insert = "INSERT INTO run (epoch, lane, destination) VALUES (?1, ?2, ?3)";
     tx.execute(insert, (run.0, lane as usize, crc32c(queue.as_bytes())))?;
-    Ok(RunId(tx.last_insert_rowid()))
+    Ok(RunRowId(tx.last_insert_rowid()))
 }
 
 /// Whether the messages of `run` went to the broker's `queue`.
@@ -38,17 +38,17 @@ pub(crate) fn was_sent_to(db: &Connection, run: Epoch, queue: &str) -> Result<bo
 }
 
 /// All stored runs.
-pub(crate) fn all(db: &Connection) -> Result<Vec<Epoch>, rusqlite::Error> {
+pub(crate) fn all_run_epochs(db: &Connection) -> Result<Vec<Epoch>, rusqlite::Error> {
     db.prepare("SELECT epoch FROM run")?.query_map([], |row| row.get(0).map(Epoch))?.collect()
 }
 
 /// Deletes the old rows that no message refers to.
-pub(crate) fn trim(tx: &Connection) -> Result<(), rusqlite::Error> {
+pub(crate) fn delete_unused_runs(tx: &Connection) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "DELETE FROM run WHERE id <= (SELECT max(id) FROM run) - ?1 AND id NOT IN (
              SELECT run FROM link CROSS JOIN delivery WHERE link = link.id AND state = " UNACKNOWLEDGED "
              UNION SELECT run FROM evicted)"
     );
-    tx.execute(sql, [RECENT_ROWS])?;
+    tx.execute(sql, [RETAINED_RECENT_ROWS])?;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The queries of a salvage. They read from `corrupt_db`, and `tx` is a transaction on its replacement.
 
 pub(crate) mod batch_row;
-pub(crate) mod damaged;
+pub(crate) mod corrupt_file;
 pub(crate) mod progress;
 pub(crate) mod small_tables;
 

@@ -11,98 +11,99 @@
 //! entries are not detected.
 
 mod bounds;
+mod checksums;
 mod chunks;
-mod contents;
 mod record;
 mod sources;
 
 use forwarder::source::subscription;
-use forwarder::{Epoch, Period};
+use forwarder::{Epoch, TimeRange};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
-use crate::Number;
-pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
-pub use chunks::Chunks;
-pub(crate) use contents::each_batch;
-pub use record::Record;
-use sources::Sources;
+use crate::GlobalBatchId;
+pub(crate) use bounds::{max_acceptance_time, max_epochs_per_source, record_eviction};
+pub(crate) use checksums::visit_dedup_keys;
+pub use chunks::SeqChunks;
+pub use record::SeqRecordKind;
+use sources::RecordSourceIndex;
 
 /// Number of epochs per origin in which missing batches are counted: the current epoch, and the epoch whose backlog
 /// preceded it.
-const EPOCHS_MISSED: usize = 2;
+const GAP_COUNT_EPOCHS: usize = 2;
 
 /// The wildcard origin in the `forgotten` table.
 pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The result of the duplicate check for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum DedupOutcome {
     /// Its sequence number is new.
     New,
     /// Its sequence number was seen before, with the same content.
     Duplicate,
     /// Its sequence number was seen before, but the checksum differs or was evicted.
-    Reused,
+    ReusedSeq,
 }
 
 /// In-memory metadata about the records.
 #[derive(Debug)]
-pub(crate) struct SeenBatches {
-    sources: Sources,
+pub(crate) struct SeqRecordStore {
+    sources: RecordSourceIndex,
     /// The space budget for all records.
-    room_bytes: u64,
+    budget_bytes: u64,
     /// `seen.grown` of the most recently updated row.
-    last_growth: i64,
+    update_counter: i64,
     /// `content.grown` of the most recently updated row.
-    content_growth: u64,
+    checksum_growth: u64,
 }
 
-impl SeenBatches {
+impl SeqRecordStore {
     /// Loads the metadata from the file. `max_size_bytes` is the spool limit.
-    pub(crate) fn count(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
+    pub(crate) fn load(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
         Ok(Self {
-            sources: Sources::read(db)?,
-            room_bytes: bounds::room_bytes(max_size_bytes),
-            last_growth: db.query_row("SELECT coalesce(max(grown), 0) FROM seen", [], |row| row.get(0))?,
-            content_growth: db
+            sources: RecordSourceIndex::load(db)?,
+            budget_bytes: bounds::record_budget_bytes(max_size_bytes),
+            update_counter: db.query_row("SELECT coalesce(max(grown), 0) FROM seen", [], |row| row.get(0))?,
+            checksum_growth: db
                 .query_row("SELECT coalesce(max(grown), 0) FROM content", [], |row| row.get(0))?,
         })
     }
 
     /// Approximate file space used by the records.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.sources.all().map(|(_, source)| source.bytes).sum()
+        self.sources.iter().map(|(_, source)| source.bytes).sum()
     }
 
     /// Looks up a batch in both `records`, and adds it to the first unless it is a duplicate. `checksum` covers its
     /// lines.
-    pub(crate) fn enter(
+    pub(crate) fn record_unless_duplicate(
         &mut self,
         tx: &Connection,
         records: [&str; 2],
-        batch_id: &Number,
+        batch_id: &GlobalBatchId,
         checksum: u32,
-        accepted_at: Period,
-    ) -> Result<Arrival, rusqlite::Error> {
+        accepted_at: TimeRange,
+    ) -> Result<DedupOutcome, rusqlite::Error> {
         let [record, alternate_record] = records;
-        let is_known_seq = is_in(tx, record, batch_id)? || is_in(tx, alternate_record, batch_id)?;
+        let is_known_seq =
+            is_in_record(tx, record, batch_id)? || is_in_record(tx, alternate_record, batch_id)?;
 
         let arrival = if !is_known_seq {
-            Arrival::New
+            DedupOutcome::New
         } else if has_same_content(tx, batch_id, checksum)? {
             // A batch that was lost to corruption is accepted again.
-            let replaces_lost_batch = was_lost(tx, batch_id)?;
+            let replaces_lost_batch = clear_lost_marker(tx, batch_id)?;
             if !replaces_lost_batch {
-                return Ok(Arrival::Duplicate);
+                return Ok(DedupOutcome::Duplicate);
             }
-            Arrival::New
+            DedupOutcome::New
         } else {
-            Arrival::Reused
+            DedupOutcome::ReusedSeq
         };
 
-        let Number { epoch, seq, .. } = *batch_id;
-        self.add(tx, record, epoch, &[seq], Some(accepted_at))?;
-        self.add_checksums(tx, &[subscription::BatchId { epoch, seq, checksum }])?;
+        let GlobalBatchId { epoch, seq, .. } = *batch_id;
+        self.add_seqs(tx, record, epoch, &[seq], Some(accepted_at))?;
+        self.add_checksums(tx, &[subscription::DedupKey { epoch, seq, checksum }])?;
         Ok(arrival)
     }
 
@@ -110,32 +111,34 @@ impl SeenBatches {
     pub(crate) fn add_checksums(
         &mut self,
         tx: &Connection,
-        batches: &[subscription::BatchId],
+        batches: &[subscription::DedupKey],
     ) -> Result<(), rusqlite::Error> {
-        for row_batches in batches.chunk_by(contents::share_a_row) {
-            let added_bytes = contents::add(tx, row_batches, self.content_growth)?;
-            self.content_growth += added_bytes;
-            self.sources.resize(row_batches[0].epoch, 0, added_bytes);
+        for row_batches in batches.chunk_by(checksums::is_in_same_row) {
+            let added_bytes = checksums::add_checksums_to_row(tx, row_batches, self.checksum_growth)?;
+            self.checksum_growth += added_bytes;
+            self.sources.update_epoch_size(row_batches[0].epoch, 0, added_bytes);
         }
         Ok(())
     }
 
     /// Adds sequence numbers of one epoch to `record`. Sorted input is fastest. Outcomes are not recorded for an
     /// evicted epoch.
-    pub(crate) fn add(
+    pub(crate) fn add_seqs(
         &mut self,
         tx: &Connection,
         record: &str,
         epoch: Epoch,
         seqs: &[u64],
-        accepted_at: Option<Period>,
+        accepted_at: Option<TimeRange>,
     ) -> Result<(), rusqlite::Error> {
-        self.sources.meet(tx, epoch, Record::source_of(record), accepted_at)?;
+        self.sources.upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), accepted_at)?;
 
-        for chunk_seqs in seqs.chunk_by(|seq, next| Chunks::of(*seq) == Chunks::of(*next)) {
-            let chunk = Chunks::of(chunk_seqs[0]);
-            let (mut chunks, mut replaced_bytes) =
-                find(tx, record, epoch, chunk)?.unwrap_or_else(|| (Chunks::empty(chunk), 0));
+        for chunk_seqs in
+            seqs.chunk_by(|seq, next| SeqChunks::chunk_index(*seq) == SeqChunks::chunk_index(*next))
+        {
+            let chunk = SeqChunks::chunk_index(chunk_seqs[0]);
+            let (mut chunks, mut replaced_bytes) = find_row_with_chunk(tx, record, epoch, chunk)?
+                .unwrap_or_else(|| (SeqChunks::empty(chunk), 0));
 
             let mut has_changed = false;
             for &seq in chunk_seqs {
@@ -146,11 +149,11 @@ impl SeenBatches {
             }
 
             if chunks.is_complete() {
-                let (coalesced_chunks, deleted_bytes) = join(tx, record, epoch, chunk)?;
+                let (coalesced_chunks, deleted_bytes) = coalesce_complete_chunks(tx, record, epoch, chunk)?;
                 chunks = coalesced_chunks;
                 replaced_bytes += deleted_bytes;
             }
-            self.write(tx, record, epoch, &chunks, replaced_bytes)?;
+            self.write_row(tx, record, epoch, &chunks, replaced_bytes)?;
         }
         Ok(())
     }
@@ -161,31 +164,31 @@ impl SeenBatches {
         tx: &Connection,
         record: &str,
         epoch: Epoch,
-        chunks: &Chunks,
-        accepted_at: Period,
+        chunks: &SeqChunks,
+        accepted_at: TimeRange,
     ) -> Result<(), rusqlite::Error> {
         if chunks.is_complete() {
-            self.sources.meet(tx, epoch, Record::source_of(record), Some(accepted_at))?;
-            return self.write(tx, record, epoch, chunks, 0);
+            self.sources.upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), Some(accepted_at))?;
+            return self.write_row(tx, record, epoch, chunks, 0);
         }
 
         let seqs: Vec<u64> = chunks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
-        self.add(tx, record, epoch, &seqs, Some(accepted_at))
+        self.add_seqs(tx, record, epoch, &seqs, Some(accepted_at))
     }
 
     /// Writes a row that replaces `replaced_bytes` of existing rows, unless its epoch was evicted.
-    fn write(
+    fn write_row(
         &mut self,
         tx: &Connection,
         record: &str,
         epoch: Epoch,
-        chunks: &Chunks,
+        chunks: &SeqChunks,
         replaced_bytes: u64,
     ) -> Result<(), rusqlite::Error> {
-        let Some(metadata) = self.sources.facts_mut(epoch) else { return Ok(()) };
-        self.last_growth += 1;
+        let Some(metadata) = self.sources.epoch_metadata_mut(epoch) else { return Ok(()) };
+        self.update_counter += 1;
         if record == &*metadata.source {
-            metadata.taken = self.last_growth;
+            metadata.last_arrival_counter = self.update_counter;
         }
 
         let (bits, checksum) = chunks.to_row();
@@ -199,61 +202,65 @@ impl SeenBatches {
             chunks.last,
             bits,
             checksum,
-            self.last_growth,
+            self.update_counter,
             metadata.source,
             metadata.accepted_at.map(|period| period.first.0),
             metadata.accepted_at.map(|period| period.last.0),
-            metadata.forgotten_until.map(|until| until.0)
+            metadata.evicted_until.map(|until| until.0)
         ])?;
 
-        let bytes = row_bytes(record.len() + bits.len() + metadata.source.len());
-        self.sources.resize(epoch, replaced_bytes, bytes);
+        let bytes = estimate_row_bytes(record.len() + bits.len() + metadata.source.len());
+        self.sources.update_epoch_size(epoch, replaced_bytes, bytes);
         Ok(())
     }
 
     /// The runs in a `record` of send sequence numbers, newest first. Each start of a link begins a new run.
-    pub(crate) fn runs(&self, record: &str) -> Vec<Epoch> {
+    pub(crate) fn run_epochs(&self, record: &str) -> Vec<Epoch> {
         let Some(source) = self.sources.get(record) else { return Vec::new() };
-        self.sources.last_taken(source)
+        self.sources.epochs_by_recency(source)
     }
 
     /// Counts the missing batches of `origin`: the gaps between the sequence numbers that have arrived. Only the latest
     /// epochs count, because gaps in earlier epochs are permanent and already known. The result is cached until the
     /// origin's records change.
-    pub(crate) fn missing(&self, db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
+    pub(crate) fn count_missing_batches(
+        &self,
+        db: &Connection,
+        origin: &str,
+    ) -> Result<i64, rusqlite::Error> {
         let Some(source) = self.sources.get(origin) else { return Ok(0) };
-        if let Some(missing) = source.missing.get() {
+        if let Some(missing) = source.cached_missing_count.get() {
             return Ok(missing);
         }
 
         let mut missing = 0_i64;
-        for epoch in self.sources.last_taken(source).into_iter().take(EPOCHS_MISSED) {
-            missing = missing.saturating_add_unsigned(gaps(db, origin, epoch)?);
+        for epoch in self.sources.epochs_by_recency(source).into_iter().take(GAP_COUNT_EPOCHS) {
+            missing = missing.saturating_add_unsigned(count_missing_seqs(db, origin, epoch)?);
         }
-        source.missing.set(Some(missing));
+        source.cached_missing_count.set(Some(missing));
         Ok(missing)
     }
 }
 
 /// Estimates the file space of a `seen` row with `length` bytes of text and bitmap. A third of each page may be empty.
-fn row_bytes(length: usize) -> u64 {
+fn estimate_row_bytes(length: usize) -> u64 {
     const ROW_OVERHEAD_BYTES: u64 = 64;
 
     (length as u64 + ROW_OVERHEAD_BYTES) * 3 / 2
 }
 
 /// Reads the leading columns `first`, `last`, `bits` and `checksum`. Returns `None` if they are corrupt.
-pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<Chunks>, rusqlite::Error> {
-    Ok(Chunks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
+pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<SeqChunks>, rusqlite::Error> {
+    Ok(SeqChunks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
 }
 
 /// The row that contains `chunk`, and its size, unless the row is corrupt.
-fn find(
+fn find_row_with_chunk(
     db: &Connection,
     record: &str,
     epoch: Epoch,
     chunk: u64,
-) -> Result<Option<(Chunks, u64)>, rusqlite::Error> {
+) -> Result<Option<(SeqChunks, u64)>, rusqlite::Error> {
     let nearest_row = db
         .prepare_cached(
             "SELECT first, last, bits, checksum, length(record) + length(bits) + length(source) FROM seen
@@ -261,7 +268,7 @@ fn find(
         )?
         .query_row(params![record, epoch.0, chunk], |row| {
             let chunks = read_chunks(row)?;
-            let bytes = row_bytes(row.get(4)?);
+            let bytes = estimate_row_bytes(row.get(4)?);
             Ok((chunks, bytes))
         })
         .optional()?;
@@ -274,12 +281,17 @@ fn find(
 
 /// Coalesces a complete chunk with adjacent complete chunks and deletes their rows. Also returns the size of those
 /// rows.
-fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chunks, u64), rusqlite::Error> {
+fn coalesce_complete_chunks(
+    tx: &Connection,
+    record: &str,
+    epoch: Epoch,
+    chunk: u64,
+) -> Result<(SeqChunks, u64), rusqlite::Error> {
     let mut first = chunk;
     let mut last = chunk;
     let mut deleted_bytes = 0;
     for adjacent_chunk in [chunk.saturating_sub(1), chunk + 1] {
-        let Some((chunks, bytes)) = find(tx, record, epoch, adjacent_chunk)? else { continue };
+        let Some((chunks, bytes)) = find_row_with_chunk(tx, record, epoch, adjacent_chunk)? else { continue };
         if chunks.is_complete() {
             first = first.min(chunks.first);
             last = last.max(chunks.last);
@@ -289,20 +301,20 @@ fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chun
 
     tx.prepare_cached("DELETE FROM seen WHERE record = ?1 AND epoch = ?2 AND first > ?3 AND first <= ?4")?
         .execute(params![record, epoch.0, first, last])?;
-    Ok((Chunks::complete(first, last), deleted_bytes))
+    Ok((SeqChunks::new_complete(first, last), deleted_bytes))
 }
 
 /// The sequence numbers of an epoch in `record`, as ascending ranges. Starts at the row that contains `start_seq`, and
 /// stops after the row that brings the total to `max_ranges` ranges.
-pub(crate) fn ranges(
+pub(crate) fn read_seq_ranges(
     db: &Connection,
     record: &str,
     epoch: Epoch,
     start_seq: u64,
     max_ranges: usize,
 ) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
-    let start_chunk = Chunks::of(start_seq);
-    let row_start = match find(db, record, epoch, start_chunk)? {
+    let start_chunk = SeqChunks::chunk_index(start_seq);
+    let row_start = match find_row_with_chunk(db, record, epoch, start_chunk)? {
         Some((chunks, _)) => chunks.first,
         None => start_chunk,
     };
@@ -330,16 +342,16 @@ pub(crate) fn ranges(
 }
 
 /// Calls `visit` with the record, epoch and chunks of each intact row of batch sequence numbers.
-pub(crate) fn each_row(
+pub(crate) fn visit_batch_seq_rows(
     db: &Connection,
-    mut visit: impl FnMut(String, Epoch, Chunks),
+    mut visit: impl FnMut(String, Epoch, SeqChunks),
 ) -> Result<(), rusqlite::Error> {
     let mut statement =
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
-    let mut rows = statement.query([Record::Unchecked.to_string()])?;
+    let mut rows = statement.query([SeqRecordKind::NoChecksum.to_string()])?;
 
     while let Some(row) = rows.next()? {
-        let source = Record::of(row.get_ref(6)?.as_str()?);
+        let source = SeqRecordKind::parse(row.get_ref(6)?.as_str()?);
         let Some(chunks) = read_chunks(row)? else { continue };
         if !source.has_send_seqs() {
             visit(row.get(4)?, Epoch(row.get(5)?), chunks);
@@ -348,32 +360,37 @@ pub(crate) fn each_row(
     Ok(())
 }
 
-fn is_in(db: &Connection, record: &str, batch_id: &Number) -> Result<bool, rusqlite::Error> {
-    let row = find(db, record, batch_id.epoch, Chunks::of(batch_id.seq))?;
+fn is_in_record(db: &Connection, record: &str, batch_id: &GlobalBatchId) -> Result<bool, rusqlite::Error> {
+    let row = find_row_with_chunk(db, record, batch_id.epoch, SeqChunks::chunk_index(batch_id.seq))?;
     Ok(row.is_some_and(|(chunks, _)| chunks.contains(batch_id.seq)))
 }
 
 /// Whether the recorded batch has this `checksum`. Batches from a version 1 spool have none, and always match.
-fn has_same_content(db: &Connection, batch_id: &Number, checksum: u32) -> Result<bool, rusqlite::Error> {
-    Ok(contents::has(db, batch_id, checksum)? || is_in(db, &Record::Unchecked.to_string(), batch_id)?)
+fn has_same_content(
+    db: &Connection,
+    batch_id: &GlobalBatchId,
+    checksum: u32,
+) -> Result<bool, rusqlite::Error> {
+    Ok(checksums::has_checksum(db, batch_id, checksum)?
+        || is_in_record(db, &SeqRecordKind::NoChecksum.to_string(), batch_id)?)
 }
 
 /// Records that a batch was lost to corruption, so that the spool accepts it if it is resent.
-pub(crate) fn note_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result<(), rusqlite::Error> {
+pub(crate) fn mark_batch_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result<(), rusqlite::Error> {
     let sql = "INSERT OR IGNORE INTO lost (epoch, seq) VALUES (?1, ?2)";
     db.prepare_cached(sql)?.execute(params![epoch.0, seq])?;
     Ok(())
 }
 
 /// Deletes the batch's row in `lost`, because the batch has arrived again. Returns whether there was one.
-fn was_lost(tx: &Connection, batch_id: &Number) -> Result<bool, rusqlite::Error> {
+fn clear_lost_marker(tx: &Connection, batch_id: &GlobalBatchId) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM lost WHERE epoch = ?1 AND seq = ?2";
     let deleted_rows = tx.prepare_cached(sql)?.execute(params![batch_id.epoch.0, batch_id.seq])?;
     Ok(deleted_rows > 0)
 }
 
 /// Counts the sequence numbers missing between the lowest and the highest of an epoch in `record`.
-fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
+fn count_missing_seqs(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
     let mut statement = db.prepare_cached(sql)?;
 

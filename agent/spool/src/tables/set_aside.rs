@@ -4,15 +4,15 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::ids::{BatchId, DeliveryState, LinkId};
+use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
 use crate::tables::sql::sql;
 
 /// Sets aside the `rows` that are in `state`. Returns their count.
-pub(crate) fn add(
+pub(crate) fn mark_set_aside(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
+    rows: &RangeInclusive<BatchRowId>,
     reason: &str,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
@@ -22,13 +22,13 @@ pub(crate) fn add(
 }
 
 /// Up to `limit` set-aside batches after `after`, oldest first, for one reason or for any.
-pub(crate) fn find(
+pub(crate) fn find_set_aside(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: Option<&str>,
-    after: BatchId,
+    after: BatchRowId,
     limit: i64,
-) -> Result<Vec<BatchId>, rusqlite::Error> {
+) -> Result<Vec<BatchRowId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT batch FROM delivery WHERE link = ?1 AND state = " ASIDE " AND (?2 IS NULL OR reason = ?2) AND batch > ?3
          ORDER BY batch LIMIT ?4"
@@ -37,21 +37,21 @@ pub(crate) fn find(
 }
 
 /// The first set-aside batch after `after`, for one reason or for any.
-pub(crate) fn next(
+pub(crate) fn next_set_aside(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: Option<&str>,
-    after: BatchId,
-) -> Result<Option<BatchId>, rusqlite::Error> {
-    Ok(find(db, link, reason, after, 1)?.pop())
+    after: BatchRowId,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    Ok(find_set_aside(db, link, reason, after, 1)?.pop())
 }
 
-/// The first and the last batch of a link that are set aside for a reason; [`BatchId::NONE`] if there is none.
-pub(crate) fn bounds(
+/// The first and the last batch of a link that are set aside for a reason; [`BatchRowId::NONE`] if there is none.
+pub(crate) fn id_bounds_for_reason(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: &str,
-) -> Result<(BatchId, BatchId), rusqlite::Error> {
+) -> Result<(BatchRowId, BatchRowId), rusqlite::Error> {
     let sql = sql!(
         "SELECT coalesce(min(batch), 0), coalesce(max(batch), 0) FROM delivery
          WHERE link = ?1 AND state = " ASIDE " AND reason = ?2"
@@ -60,7 +60,7 @@ pub(crate) fn bounds(
 }
 
 /// The reasons for which batches of a link are set aside.
-pub(crate) fn reasons(db: &Connection, link: LinkId) -> Result<Vec<String>, rusqlite::Error> {
+pub(crate) fn distinct_reasons(db: &Connection, link: LinkRowId) -> Result<Vec<String>, rusqlite::Error> {
     let mut statement =
         db.prepare(sql!("SELECT DISTINCT reason FROM delivery WHERE link = ?1 AND state = " ASIDE))?;
     let reasons = statement.query_map([link], |row| row.get::<_, Option<String>>(0))?;
@@ -68,10 +68,10 @@ pub(crate) fn reasons(db: &Connection, link: LinkId) -> Result<Vec<String>, rusq
 }
 
 /// The reasons for which batches in `rows` are set aside.
-pub(crate) fn reasons_in(
+pub(crate) fn reasons_in_range(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
 ) -> Result<Vec<String>, rusqlite::Error> {
     let sql = sql!(
         "SELECT DISTINCT reason FROM delivery
@@ -81,11 +81,11 @@ pub(crate) fn reasons_in(
 }
 
 /// The batch with the earliest sample among those set aside for `reason`.
-pub(crate) fn earliest(
+pub(crate) fn batch_with_earliest_sample(
     db: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     reason: &str,
-) -> Result<Option<BatchId>, rusqlite::Error> {
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = sql!(
         "SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE link = ?1 AND state = " ASIDE " AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1"

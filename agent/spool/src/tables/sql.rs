@@ -19,8 +19,8 @@ macro_rules! sql {
 pub(super) use sql;
 
 const _: () = {
-    assert!(sql!(@ WAITING) == DeliveryState::Waiting as i64);
-    assert!(sql!(@ ASIDE) == DeliveryState::Aside as i64);
+    assert!(sql!(@ WAITING) == DeliveryState::Queued as i64);
+    assert!(sql!(@ ASIDE) == DeliveryState::SetAside as i64);
     assert!(sql!(@ HELD) == DeliveryState::Held as i64);
     assert!(sql!(@ UNACKNOWLEDGED) == DeliveryState::Unacknowledged as i64);
 };

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use rusqlite::{Connection, params};
 
-use crate::ids::{DeliveryState, LinkId};
-use crate::{Amount, DropReason};
+use crate::ids::{DeliveryState, LinkRowId};
+use crate::{BatchTotals, DropReason};
 
 /// The accounts of a tally. Their names are in the column `reason`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum Account {
+pub(crate) enum TallyAccount {
     /// Total accepted.
     Accepted,
     /// Currently committed and not confirmed.
@@ -23,10 +23,10 @@ pub(crate) enum Account {
     Aside,
     /// Currently held for replay. Also counted as delivered.
     Held,
-    /// Currently waiting for an end-to-end acknowledgement. Also counted in [`Account::Delivered`], which the broker's
+    /// Currently waiting for an end-to-end acknowledgement. Also counted in [`TallyAccount::Delivered`], which the broker's
     /// receipt increases.
     Unacknowledged,
-    /// Like [`Account::Unacknowledged`], but evicted. `batches` counts rows of `evicted`, and the origin is empty.
+    /// Like [`TallyAccount::Unacknowledged`], but evicted. `batches` counts rows of `evicted`, and the origin is empty.
     Evicted,
     /// Unconfirmed and not yet copied from a corrupt file. Reported as part of the backlog.
     Salvage,
@@ -34,15 +34,15 @@ pub(crate) enum Account {
     Dropped(DropReason),
 }
 
-impl Account {
-    /// The accounts that break down [`Account::Delivered`], and so are not part of the balance (I3).
+impl TallyAccount {
+    /// The accounts that break down [`TallyAccount::Delivered`], and so are not part of the balance (I3).
     pub(crate) const PARTS_OF_DELIVERED: [Self; 3] = [Self::Held, Self::Unacknowledged, Self::Evicted];
 
     /// The account that counts the deliveries in `state`.
-    pub(crate) fn of(state: DeliveryState) -> Self {
+    pub(crate) fn from_state(state: DeliveryState) -> Self {
         match state {
-            DeliveryState::Waiting => Self::Backlog,
-            DeliveryState::Aside => Self::Aside,
+            DeliveryState::Queued => Self::Backlog,
+            DeliveryState::SetAside => Self::Aside,
             DeliveryState::Held => Self::Held,
             DeliveryState::Unacknowledged => Self::Unacknowledged,
         }
@@ -50,41 +50,45 @@ impl Account {
 
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Dropped(reason) => reason.account(),
+            Self::Dropped(reason) => reason.account_name(),
             other => other.into(),
         }
     }
 }
 
 /// An account of a link, summed over all origins.
-pub(crate) fn amount(db: &Connection, link: LinkId, account: Account) -> Result<Amount, rusqlite::Error> {
+pub(crate) fn link_total(
+    db: &Connection,
+    link: LinkRowId,
+    account: TallyAccount,
+) -> Result<BatchTotals, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0)
                FROM tally WHERE link = ?1 AND reason = ?2";
-    db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| Amount::read(row, 0))
+    db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| BatchTotals::from_row(row, 0))
 }
 
 /// An account, summed over all links and origins.
-pub(crate) fn total(db: &Connection, account: Account) -> Result<Amount, rusqlite::Error> {
+pub(crate) fn account_total(db: &Connection, account: TallyAccount) -> Result<BatchTotals, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0) FROM tally WHERE reason = ?1";
-    db.prepare_cached(sql)?.query_row([account.as_str()], |row| Amount::read(row, 0))
+    db.prepare_cached(sql)?.query_row([account.as_str()], |row| BatchTotals::from_row(row, 0))
 }
 
 /// All accounts of a link, summed over all origins. One query reads them.
-pub(crate) struct Accounts(Vec<(String, Amount)>);
+pub(crate) struct LinkAccountTotals(Vec<(String, BatchTotals)>);
 
-impl Accounts {
-    pub(crate) fn read(db: &Connection, link: LinkId) -> Result<Self, rusqlite::Error> {
+impl LinkAccountTotals {
+    pub(crate) fn read(db: &Connection, link: LinkRowId) -> Result<Self, rusqlite::Error> {
         let mut statement =
             db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
-        let rows = statement.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
+        let rows = statement.query_map([link], |row| Ok((row.get(0)?, BatchTotals::from_row(row, 1)?)))?;
         rows.collect::<Result<_, _>>().map(Self)
     }
 
-    pub(crate) fn get(&self, account: Account) -> Amount {
-        let mut total = Amount::default();
+    pub(crate) fn get(&self, account: TallyAccount) -> BatchTotals {
+        let mut total = BatchTotals::default();
         for (name, amount) in &self.0 {
             if name == account.as_str() {
-                total = total.each(*amount, i64::saturating_add);
+                total = total.combine_fields(*amount, i64::saturating_add);
             }
         }
         total
@@ -93,11 +97,17 @@ impl Accounts {
 
 /// The changes that one transaction makes to the tallies.
 #[derive(Debug, Default)]
-pub(crate) struct Tallies(HashMap<(LinkId, Arc<str>, Account), Amount>);
+pub(crate) struct TallyChanges(HashMap<(LinkRowId, Arc<str>, TallyAccount), BatchTotals>);
 
-impl Tallies {
+impl TallyChanges {
     /// Adds `amount` to an account of a link.
-    pub(crate) fn add(&mut self, link: LinkId, origin: &Arc<str>, account: Account, amount: Amount) {
+    pub(crate) fn add(
+        &mut self,
+        link: LinkRowId,
+        origin: &Arc<str>,
+        account: TallyAccount,
+        amount: BatchTotals,
+    ) {
         let entry = self.0.entry((link, Arc::clone(origin), account)).or_default();
         *entry = entry.plus(amount);
     }
@@ -105,13 +115,13 @@ impl Tallies {
     /// Moves `amount` from one account of a link to another.
     pub(crate) fn transfer(
         &mut self,
-        link: LinkId,
+        link: LinkRowId,
         origin: &Arc<str>,
-        from: Account,
-        to: Account,
-        amount: Amount,
+        from: TallyAccount,
+        to: TallyAccount,
+        amount: BatchTotals,
     ) {
-        self.add(link, origin, from, Amount::default().minus(amount));
+        self.add(link, origin, from, BatchTotals::default().minus(amount));
         self.add(link, origin, to, amount);
     }
 
@@ -124,7 +134,7 @@ impl Tallies {
         )?;
 
         for ((link, origin, account), amount) in &self.0 {
-            let Amount { batches, lines, bytes } = amount;
+            let BatchTotals { batches, lines, bytes } = amount;
             statement.execute(params![link, &**origin, account.as_str(), batches, lines, bytes])?;
         }
         Ok(())
@@ -132,14 +142,18 @@ impl Tallies {
 }
 
 /// The lines that the node has accepted plus the lines that its links have delivered.
-pub(crate) fn moved_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
+pub(crate) fn accepted_plus_delivered_lines(db: &Connection) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
     db.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
 /// Folds the tallies of `origin` into the tallies of `node`, unless the spool still has batches from `origin`. The
 /// totals do not change.
-pub(crate) fn fold(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
+pub(crate) fn merge_origin_into_node(
+    tx: &Connection,
+    origin: &str,
+    node: &str,
+) -> Result<(), rusqlite::Error> {
     let has_batches_sql = "SELECT 1 FROM tally WHERE origin = ?1
         AND reason IN ('backlog', 'aside', 'held', 'unacknowledged') AND batches <> 0";
     if origin == node || tx.prepare(has_batches_sql)?.exists([origin])? {
@@ -156,21 +170,21 @@ pub(crate) fn fold(tx: &Connection, origin: &str, node: &str) -> Result<(), rusq
     Ok(())
 }
 
-/// Deletes the [`Account::Salvage`] accounts.
-pub(crate) fn clear_salvage(tx: &Connection) -> Result<(), rusqlite::Error> {
+/// Deletes the [`TallyAccount::Salvage`] accounts.
+pub(crate) fn clear_salvage_accounts(tx: &Connection) -> Result<(), rusqlite::Error> {
     tx.execute("DELETE FROM tally WHERE reason = 'salvage'", [])?;
     Ok(())
 }
 
 /// Calls `visit` with the link, origin, account name and amount of every row.
-pub(crate) fn each(
+pub(crate) fn visit_tallies(
     db: &Connection,
-    mut visit: impl FnMut(LinkId, Arc<str>, String, Amount),
+    mut visit: impl FnMut(LinkRowId, Arc<str>, String, BatchTotals),
 ) -> Result<(), rusqlite::Error> {
     let mut statement = db.prepare("SELECT link, origin, reason, batches, lines, bytes FROM tally")?;
     let mut rows = statement.query([])?;
     while let Some(row) = rows.next()? {
-        visit(row.get(0)?, row.get(1)?, row.get(2)?, Amount::read(row, 3)?);
+        visit(row.get(0)?, row.get(1)?, row.get(2)?, BatchTotals::from_row(row, 3)?);
     }
     Ok(())
 }
@@ -186,10 +200,10 @@ pub(crate) fn only_origin_or(db: &Connection, fallback: &str) -> Result<Arc<str>
 pub(crate) fn accepted_lines(db: &Connection) -> Result<(i64, bool), rusqlite::Error> {
     let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
         WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
-    db.prepare_cached(sql)?.query_row([LinkId::NODE], |row| row.try_into())
+    db.prepare_cached(sql)?.query_row([LinkRowId::NODE], |row| row.try_into())
 }
 
 /// Reads every page of the table, to detect corruption.
-pub(crate) fn check(db: &Connection) -> Result<(), rusqlite::Error> {
+pub(crate) fn verify_tallies_readable(db: &Connection) -> Result<(), rusqlite::Error> {
     db.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))
 }

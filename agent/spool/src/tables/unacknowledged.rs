@@ -3,23 +3,23 @@
 use std::ops::RangeInclusive;
 
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, Lane, Wall};
+use forwarder::{Epoch, Lane, WallTime};
 use rusqlite::{Connection, Row};
 
-use crate::ids::{BatchId, DeliveryState, LinkId};
-use crate::tables::runs::RunId;
+use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
+use crate::tables::runs::RunRowId;
 use crate::tables::sql::sql;
 
 /// A batch that is waiting for an acknowledgement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnacknowledgedBatch {
-    pub(crate) id: BatchId,
-    pub(crate) run_id: RunId,
+    pub(crate) id: BatchRowId,
+    pub(crate) run_id: RunRowId,
     pub(crate) send_seq: SendSeq,
     pub(crate) lane: Lane,
     /// How often the batch has been resent.
     pub(crate) resends: u32,
-    pub(crate) confirmed_at: Wall,
+    pub(crate) confirmed_at: WallTime,
 }
 
 impl UnacknowledgedBatch {
@@ -28,22 +28,22 @@ impl UnacknowledgedBatch {
         let is_fresh = row.get::<_, usize>(4)? == Lane::Fresh as usize;
         Ok(Self {
             id: row.get(0)?,
-            run_id: RunId(row.get(1)?),
+            run_id: RunRowId(row.get(1)?),
             send_seq: SendSeq { run: Epoch(row.get(2)?), number: row.get(3)? },
             lane: if is_fresh { Lane::Fresh } else { Lane::Backlog },
             resends: row.get(5)?,
-            confirmed_at: Wall(row.get(6)?),
+            confirmed_at: WallTime(row.get(6)?),
         })
     }
 }
 
 /// Records that the broker has confirmed the `rows` in `state` as message `number` of `run`. Returns their count.
-pub(crate) fn add(
+pub(crate) fn mark_unacknowledged(
     tx: &Connection,
-    link: LinkId,
+    link: LinkRowId,
     state: DeliveryState,
-    rows: &RangeInclusive<BatchId>,
-    run: RunId,
+    rows: &RangeInclusive<BatchRowId>,
+    run: RunRowId,
     number: u64,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
@@ -56,7 +56,12 @@ pub(crate) fn add(
 }
 
 /// Turns batch `id`, which a reader has acknowledged at `now`, into a held batch.
-pub(crate) fn hold(tx: &Connection, link: LinkId, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
+pub(crate) fn mark_held(
+    tx: &Connection,
+    link: LinkRowId,
+    id: BatchRowId,
+    now: WallTime,
+) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
          SET state = " HELD ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = ?3,
@@ -68,7 +73,7 @@ pub(crate) fn hold(tx: &Connection, link: LinkId, id: BatchId, now: Wall) -> Res
 }
 
 /// Returns batch `id` to the backlog.
-pub(crate) fn requeue(tx: &Connection, link: LinkId, id: BatchId) -> Result<(), rusqlite::Error> {
+pub(crate) fn requeue(tx: &Connection, link: LinkRowId, id: BatchRowId) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
          SET state = " WAITING ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = NULL,
@@ -82,8 +87,8 @@ pub(crate) fn requeue(tx: &Connection, link: LinkId, id: BatchId) -> Result<(), 
 /// Up to `limit` unacknowledged batches among `rows`, oldest first.
 pub(crate) fn find(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
     limit: usize,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     // With the outer join, a missing run is reported as corruption instead of hiding its batches.
@@ -98,10 +103,10 @@ pub(crate) fn find(
 }
 
 /// The batches among `rows` that are waiting for the acknowledgement of message `send_seq`.
-pub(crate) fn of_message(
+pub(crate) fn find_by_send_seq(
     db: &Connection,
-    link: LinkId,
-    rows: &RangeInclusive<BatchId>,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
     send_seq: SendSeq,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     let mut batches = find(db, link, rows, usize::MAX)?;

@@ -1,121 +1,125 @@
 //! Changes that commands make to a spool.
 
 use forwarder::BackoffPolicy;
-use forwarder::remote_write::{self, Cutter, Item, Message, Version};
+use forwarder::remote_write::{
+    self, RemoteWriteChunker, RemoteWriteItem, RemoteWriteParser, RemoteWriteVersion,
+};
 
-use super::faults::two_links;
-use super::links::spool_of;
+use super::faults::two_link_config;
+use super::links::config_from_topology;
 use super::*;
 
 /// Enough batches that a change takes more than one slice.
-const MANY: usize = 450;
+const MULTI_SLICE_BATCHES: usize = 450;
 
 /// Appends batches of one line each for the links of set `link_set`. Batch `n` counts as accepted at `n` ms.
 pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, link_set: usize) {
     for number in numbers {
         let at_ms = i64::try_from(number).unwrap();
-        let batch =
-            RawBatch { accepted_at: Period::from_ms(at_ms, at_ms), ..raw(&format!("m{number} 1 1\n")) };
+        let batch = RawBatch {
+            accepted_at: TimeRange::from_ms(at_ms, at_ms),
+            ..raw_batch(&format!("m{number} 1 1\n"))
+        };
         let sealed = batch.seal(link_set);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
 }
 
 /// A change that selects all queued and set-aside batches of a link.
-pub(super) fn all_of(link: &str, action: ChangeAction) -> Change {
+pub(super) fn command_for_link(link: &str, action: ChangeAction) -> SpoolChange {
     let link = Some(link.to_owned());
-    let selection = Selection { link, waiting: true, set_aside: true, ..Selection::default() };
-    Change { selection, action, is_dry_run: false }
+    let selection = BatchSelection { link, waiting: true, set_aside: true, ..BatchSelection::default() };
+    SpoolChange { selection, action, is_dry_run: false }
 }
 
-fn move_all(from: &str, to: &str) -> Change {
-    all_of(from, ChangeAction::MoveTo(to.to_owned()))
+fn move_command(from: &str, to: &str) -> SpoolChange {
+    command_for_link(from, ChangeAction::MoveTo(to.to_owned()))
 }
 
-pub(super) fn change(spool: &mut Spool, change: Change) -> Vec<Touched> {
+pub(super) fn run_change(spool: &mut Spool, change: SpoolChange) -> Vec<AffectedBatches> {
     let mut progress = spool.begin_change(change).unwrap();
-    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
-    progress.into_touched().unwrap()
+    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
+    progress.into_affected_batches().unwrap()
 }
 
 /// Leases and confirms the whole backlog of a link. Returns the number of lines.
-fn drain(spool: &mut Spool, link: usize) -> usize {
+fn drain_backlog(spool: &mut Spool, link: usize) -> usize {
     let mut lines = 0;
-    while spool.links[link].leases.has_waiting(Lane::Backlog) {
+    while spool.links[link].leases.has_queued(Lane::Backlog) {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lines += usize::try_from(lease.batch.lines()).unwrap();
-            finish_lease(spool, LinkIndex(link), lease.first, &Verdict::Delivered);
+            finish_lease(spool, LinkIndex(link), lease.first, &DeliveryOutcome::Delivered);
         }
     }
     lines
 }
 
-pub(super) fn verify(dir: &Path) {
-    assert_eq!(Inspection::open(dir).unwrap().verify().unwrap(), [""; 0]);
+pub(super) fn assert_consistent(dir: &Path) {
+    assert_eq!(ReadOnlySpool::open(dir).unwrap().verify().unwrap(), [""; 0]);
 }
 
 /// Ten of the moved batches were already routed to `eu`, which has delivered some of them and leased the others.
 #[test]
 fn moved_batches_leave_once_over_the_other_link() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    append_many(&mut spool, 0..MANY, 1);
-    append_many(&mut spool, MANY..MANY + 10, 0);
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
+    append_many(&mut spool, 0..MULTI_SLICE_BATCHES, 1);
+    append_many(&mut spool, MULTI_SLICE_BATCHES..MULTI_SLICE_BATCHES + 10, 0);
     let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let leased_lines = usize::try_from(lease.batch.lines()).unwrap();
-    assert_eq!(drain(&mut spool, 0), 10 - leased_lines);
+    assert_eq!(drain_backlog(&mut spool, 0), 10 - leased_lines);
 
-    let dry_run = change(&mut spool, Change { is_dry_run: true, ..move_all("archive", "eu") });
+    let dry_run = run_change(&mut spool, SpoolChange { is_dry_run: true, ..move_command("archive", "eu") });
     assert_eq!((dry_run.len(), dry_run[0].batches), (1, 460));
-    assert_eq!((dry_run[0].accepted_first_ms, dry_run[0].accepted_last_ms), (Wall(0), Wall(459)));
+    assert_eq!((dry_run[0].accepted_first_ms, dry_run[0].accepted_last_ms), (WallTime(0), WallTime(459)));
 
-    assert_eq!(change(&mut spool, move_all("archive", "eu")), dry_run);
+    assert_eq!(run_change(&mut spool, move_command("archive", "eu")), dry_run);
     let report = spool.report().unwrap();
     assert_eq!((report.links[0].backlog.batches, report.links[1].backlog.batches), (460, 0));
-    assert_eq!(drain(&mut spool, 0), 460 - leased_lines, "the leased batches were at `eu` already");
+    assert_eq!(drain_backlog(&mut spool, 0), 460 - leased_lines, "the leased batches were at `eu` already");
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 #[test]
 fn discarded_batches_count_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    append_many(&mut spool, 0..MANY, 0);
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
+    append_many(&mut spool, 0..MULTI_SLICE_BATCHES, 0);
     let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
 
-    let mut discard = all_of("eu", ChangeAction::Discard);
-    discard.selection.accepted_before_ms = Some(Wall(400));
-    assert_eq!(change(&mut spool, discard)[0].batches, 400);
+    let mut discard = command_for_link("eu", ChangeAction::Discard);
+    discard.selection.accepted_before_ms = Some(WallTime(400));
+    assert_eq!(run_change(&mut spool, discard)[0].batches, 400);
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].dropped(DropReason::Discarded).lines, 400);
     assert_eq!((report.links[0].backlog.lines, report.links[1].backlog.lines), (50, 450));
 
     // The receipt for the leased lines still counts.
-    finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
+    finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
     let delivered = spool.report().unwrap().links[0].delivered.lines;
     assert_eq!(delivered, i64::try_from(lease.batch.lines()).unwrap());
-    assert_eq!(drain(&mut spool, 0), 50);
+    assert_eq!(drain_backlog(&mut spool, 0), 50);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// If these batches shared a lease, the next rejection would affect all of them.
 #[test]
 fn batches_retried_by_a_command_are_sent_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
 
     let lease = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0);
-    let rows = spool.links[0].leases.end(key_of(lease.first)).unwrap();
-    assert_eq!(rows, ids(1..=3), "the batches were sent together");
-    let rejection = Verdict::SetAside("loop".to_owned());
+    let rows = spool.links[0].leases.end_lease(lease_key(lease.first)).unwrap();
+    assert_eq!(rows, row_ids(1..=3), "the batches were sent together");
+    let rejection = DeliveryOutcome::SetAside("loop".to_owned());
     spool.transact(|transaction| transaction.settle(LINK, rows, &rejection)).unwrap();
 
-    assert_eq!(change(&mut spool, all_of("eu", ChangeAction::Retry))[0].batches, 3);
+    assert_eq!(run_change(&mut spool, command_for_link("eu", ChangeAction::Retry))[0].batches, 3);
     let last_ids: Vec<i64> =
         (0..3).map(|_| spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0).last.0).collect();
     assert_eq!(last_ids, [1, 2, 3]);
@@ -124,9 +128,9 @@ fn batches_retried_by_a_command_are_sent_alone() {
 #[test]
 fn only_links_that_the_spool_knows_can_be_changed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
     let mut move_error =
-        |from: &str, to: &str| spool.begin_change(move_all(from, to)).unwrap_err().to_string();
+        |from: &str, to: &str| spool.begin_change(move_command(from, to)).unwrap_err().to_string();
 
     assert_eq!(move_error("ue", "eu"), "the spool has no link `ue`; its links are eu, archive");
     assert_eq!(move_error("eu", "ue"), "the spool has no link `ue`; its links are archive, eu");
@@ -137,7 +141,7 @@ fn only_links_that_the_spool_knows_can_be_changed() {
 #[test]
 fn batches_are_shown_by_their_state() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
     spool.links[0].leases.set_backoff_policy(BackoffPolicy::LINK);
 
     let append_and_lease = |spool: &mut Spool, number: usize| {
@@ -145,21 +149,21 @@ fn batches_are_shown_by_their_state() {
         spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0)
     };
     let lease = append_and_lease(&mut spool, 0);
-    finish_lease(&mut spool, LINK, lease.first, &Verdict::SetAside("loop".to_owned()));
+    finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::SetAside("loop".to_owned()));
 
     let lease = append_and_lease(&mut spool, 1);
-    spool.links[0].leases.back_off(key_of(lease.first));
+    spool.links[0].leases.back_off(lease_key(lease.first));
 
     let lease = append_and_lease(&mut spool, 2);
-    spool.take_back(LINK, &[lease]);
+    spool.release_leases(LINK, &[lease]);
 
-    let in_backoff = spool.resting_batches();
+    let in_backoff = spool.batches_in_backoff();
     let export = |filter: BatchFilter<'_>| export_lines(dir.path(), &filter);
     let eu = BatchFilter { link: Some("eu"), ..BatchFilter::default() };
     assert_eq!(export(BatchFilter { set_aside: true, ..eu }), "m0 1 1\n");
-    assert_eq!(export(BatchFilter { resting: &in_backoff, ..eu }), "m1 1 1\n");
-    assert_eq!(export(BatchFilter { waiting: true, ..eu }), "m1 1 1\nm2 1 1\n");
-    let all = BatchFilter { waiting: true, set_aside: true, ..BatchFilter::default() };
+    assert_eq!(export(BatchFilter { in_backoff: &in_backoff, ..eu }), "m1 1 1\n");
+    assert_eq!(export(BatchFilter { queued: true, ..eu }), "m1 1 1\nm2 1 1\n");
+    let all = BatchFilter { queued: true, set_aside: true, ..BatchFilter::default() };
     assert_eq!(
         export(all),
         "m0 1 1\nm1 1 1\nm2 1 1\n",
@@ -171,11 +175,11 @@ fn batches_are_shown_by_their_state() {
 #[tokio::test]
 async fn a_large_change_runs_in_slices_between_appends() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    append_many(&mut spool, 0..MANY, 1);
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
+    append_many(&mut spool, 0..MULTI_SLICE_BATCHES, 1);
     with_spool_thread(spool, async |handle| {
-        let pending_move = handle.change(move_all("archive", "eu"), Wall(0));
-        let (result, ()) = tokio::join!(pending_move, append(&handle, "new 1 1\n"));
+        let pending_move = handle.apply_change(move_command("archive", "eu"), WallTime(0));
+        let (result, ()) = tokio::join!(pending_move, append_via_handle(&handle, "new 1 1\n"));
         assert!(result.unwrap()[0].batches >= 450);
 
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
@@ -188,11 +192,11 @@ async fn a_large_change_runs_in_slices_between_appends() {
 }
 
 /// A spool with `count` batches per link, interleaved so that they cannot be joined.
-pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
+pub(super) fn spool_with_interleaved_batches(mut config: SpoolConfig, count: usize) -> Spool {
     config.link_sets[0].links = vec![LINK];
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
-    let batches = (0..2 * count).map(|number| raw(&format!("m{number} 1 1\n")).seal(number % 2));
+    let batches = (0..2 * count).map(|number| raw_batch(&format!("m{number} 1 1\n")).seal(number % 2));
     append_in_one_commit(&mut spool, batches);
     spool
 }
@@ -202,8 +206,10 @@ pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
 async fn a_command_reaches_every_batch_that_is_not_in_flight() {
     for action in [ChangeAction::Discard, ChangeAction::MoveTo("archive".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
-        let spool = interleaved(two_links(dir.path()), 50);
-        spool.links[0].leases.set_backoff_policy(BackoffPolicy { always: true, ..BackoffPolicy::LINK });
+        let spool = spool_with_interleaved_batches(two_link_config(dir.path()), 50);
+        spool.links[0]
+            .leases
+            .set_backoff_policy(BackoffPolicy { waits_when_idle: true, ..BackoffPolicy::LINK });
 
         with_spool_thread(spool, async |handle| {
             let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
@@ -212,11 +218,14 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
             source.back_off(rejected_lease);
             drop(source.lease().await.unwrap());
 
-            assert_eq!(handle.change(all_of("eu", action), Wall(0)).await.unwrap()[0].lines, 50);
+            assert_eq!(
+                handle.apply_change(command_for_link("eu", action), WallTime(0)).await.unwrap()[0].lines,
+                50
+            );
 
-            append(&handle, "new 1 1\n").await;
-            assert_eq!(lines_of(&source.lease().await.unwrap()), "new 1 1\n");
-            assert!(handle.leases(LINK).resting().is_empty());
+            append_via_handle(&handle, "new 1 1\n").await;
+            assert_eq!(lease_text(&source.lease().await.unwrap()), "new 1 1\n");
+            assert!(handle.leases(LINK).rows_in_backoff().is_empty());
         })
         .await;
     }
@@ -225,16 +234,16 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
 #[test]
 fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = interleaved(two_links(dir.path()), 50);
-    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
+    let mut spool = spool_with_interleaved_batches(two_link_config(dir.path()), 50);
+    spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
-    assert_eq!(take_ready(&spool), (3..100).step_by(2).collect::<Vec<_>>());
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
+    assert_eq!(take_ready_rows(&spool), (3..100).step_by(2).collect::<Vec<_>>());
 }
 
 /// Takes all batches that are ready for the first link. Returns their first rows.
-pub(super) fn take_ready(spool: &Spool) -> Vec<u64> {
+pub(super) fn take_ready_rows(spool: &Spool) -> Vec<u64> {
     let mut first_rows = Vec::new();
     while let Some((key, _)) = spool.links[0].leases.take_ready(Lane::Backlog) {
         first_rows.push(key.0);
@@ -247,14 +256,14 @@ pub(super) fn take_ready(spool: &Spool) -> Vec<u64> {
 #[ignore = "slow; tests/run includes it"]
 fn small_leases_are_read_ahead_by_the_thousand() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = interleaved(two_links(dir.path()), 30_000);
+    let mut spool = spool_with_interleaved_batches(two_link_config(dir.path()), 30_000);
     let leases = Arc::clone(&spool.links[0].leases);
 
     let lease_all = |spool: &mut Spool| {
         let mut first_rows = Vec::new();
         while spool.can_lease(LINK, Lane::Backlog) {
-            spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
-            let ready_rows = take_ready(spool);
+            spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
+            let ready_rows = take_ready_rows(spool);
             let is_last_read = first_rows.len() + ready_rows.len() == 30_000;
             assert!(ready_rows.len() <= 4096);
             assert!(ready_rows.len() > 1000 || is_last_read);
@@ -271,25 +280,29 @@ fn small_leases_are_read_ahead_by_the_thousand() {
     let keys = lease_all(&mut spool);
     let result = spool.transact(|transaction| {
         for key in keys {
-            if let Some(rows) = leases.end(key) {
-                transaction.settle(LINK, rows, &Verdict::Delivered)?;
+            if let Some(rows) = leases.end_lease(key) {
+                transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)?;
             }
         }
         Ok(())
     });
     result.unwrap();
-    assert_eq!(spool.links[0].leases.known_rows(), Some(0));
+    assert_eq!(spool.links[0].leases.tracked_row_count(), Some(0));
 }
 
 const RING: &str = "graphite: { ring: [x:1, y:1, z:1], replicas: 2 }";
 
-fn open_with(dir: &Path, links: &str) -> Spool {
-    let config = spool_of(dir, "queues: [/queue/graphite, /queue/billing]", &format!("forward: [{links}]"));
-    Spool::open(config, Wall(0)).unwrap()
+fn open_with_links(dir: &Path, links: &str) -> Spool {
+    let config = config_from_topology(
+        dir,
+        "queues: [/queue/graphite, /queue/billing]",
+        &format!("forward: [{links}]"),
+    );
+    Spool::open(config, WallTime(0)).unwrap()
 }
 
 /// Appends a batch for the link `name` alone.
-fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
+fn append_to_link(spool: &mut Spool, name: &str, batch: RawBatch) {
     let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
     let set = spool.config.link_sets.iter().position(|set| set.links == [LinkIndex(link)]).unwrap();
 
@@ -298,14 +311,14 @@ fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
 }
 
 /// The lines queued for a link, in order.
-fn waiting(dir: &Path, link: &str) -> String {
-    export_lines(dir, &BatchFilter { link: Some(link), waiting: true, ..BatchFilter::default() })
+fn queued_text(dir: &Path, link: &str) -> String {
+    export_lines(dir, &BatchFilter { link: Some(link), queued: true, ..BatchFilter::default() })
 }
 
 /// Reads the lines of the batches that match `filter` from the file.
 fn export_lines(dir: &Path, filter: &BatchFilter<'_>) -> String {
     let mut lines = Vec::new();
-    let result = Inspection::open(dir).unwrap().batches(filter, |batch| {
+    let result = ReadOnlySpool::open(dir).unwrap().visit_batches(filter, |batch| {
         lines.extend(batch.lines.unwrap());
         Ok(())
     });
@@ -314,21 +327,23 @@ fn export_lines(dir: &Path, filter: &BatchFilter<'_>) -> String {
 }
 
 /// Checks that each link of `queue` has exactly the `lines` that would be routed to it as new metrics.
-fn check_places(spool: &Spool, queue: &str, lines: &str) {
+fn assert_routing(spool: &Spool, queue: &str, lines: &str) {
     for (index, link) in spool.config.links.iter().enumerate() {
-        if spool.config.queue_of(LinkIndex(index)) != queue {
+        if spool.config.queue_name(LinkIndex(index)) != queue {
             continue;
         }
 
         let is_routed_here = |line: &&str| {
             let name = line.split(' ').next().unwrap().as_bytes();
-            link.ring.as_ref().is_none_or(|member| member.ring.shards_of(name) & (1 << member.shard) != 0)
+            link.ring
+                .as_ref()
+                .is_none_or(|member| member.ring.shards_for_name(name) & (1 << member.shard) != 0)
         };
         let expected: String = lines.split_inclusive('\n').filter(is_routed_here).collect();
-        assert_eq!(waiting(spool.dir(), &link.name), expected, "{}", link.name);
+        assert_eq!(queued_text(spool.dir(), &link.name), expected, "{}", link.name);
     }
 
-    verify(spool.dir());
+    assert_consistent(spool.dir());
 }
 
 /// The agent crashes after the first slice, and the operator runs the suggested command again.
@@ -348,30 +363,30 @@ fn each_advised_move_works_and_survives_a_crash() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let mut lines = String::new();
-        let mut spool = open_with(dir.path(), old_links);
+        let mut spool = open_with_links(dir.path(), old_links);
         for time in 1..=210 {
             let batch: String = (0..30).map(|series| format!("m{series}.load 1 {time}\n")).collect();
-            append_to(&mut spool, from, raw(&batch));
+            append_to_link(&mut spool, from, raw_batch(&batch));
             lines += &batch;
         }
 
         for is_crashing in [true, false] {
             drop(spool);
-            spool = open_with(dir.path(), new_links);
+            spool = open_with_links(dir.path(), new_links);
             let advice = spool.report().unwrap().links.into_iter().find_map(|link| link.remedy).unwrap();
             let [.., "--from", from, "--to", to] = *advice.split(' ').collect::<Vec<_>>() else {
                 panic!("{advice}")
             };
 
-            let mut progress = spool.begin_change(move_all(from, to)).unwrap();
-            while spool.change_slice(&mut progress, Wall(0)).unwrap() {
+            let mut progress = spool.begin_change(move_command(from, to)).unwrap();
+            while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {
                 if is_crashing {
                     break;
                 }
             }
         }
 
-        check_places(&spool, queue, &lines);
+        assert_routing(&spool, queue, &lines);
         assert!(
             spool.report().unwrap().links.iter().all(|link| link.remedy.is_none()),
             "{old_links} to {new_links}"
@@ -382,46 +397,46 @@ fn each_advised_move_works_and_survives_a_crash() {
 #[test]
 fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = open_with(dir.path(), "{ to: a }");
+    let mut spool = open_with_links(dir.path(), "{ to: a }");
 
-    let mut cutter = Cutter::new(&remote_write::Sender::default());
+    let mut cutter = RemoteWriteChunker::new(&remote_write::RemoteWriteSenderInfo::default());
     for name in 'a'..='z' {
         // One series of a request, whose only sample is 0 at 1000 ms.
         let request =
             [&b"\n\x14\n\r\n\x08__name__\x12\x01"[..], &[name as u8], b"\x12\x03\x10\xe8\x07"].concat();
-        let mut message = Message::new(&request, Version::One).unwrap();
-        let Some(Item::Series(series)) = message.next_item().unwrap() else { panic!("no series") };
-        cutter.add(&series, 1);
+        let mut message = RemoteWriteParser::new(&request, RemoteWriteVersion::V1).unwrap();
+        let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() else { panic!("no series") };
+        cutter.add_series(&series, 1);
     }
-    cutter.close();
-    let chunk = cutter.take().remove(0);
+    cutter.complete_chunk();
+    let chunk = cutter.take_completed_chunks().remove(0);
 
     let mut lines = "before 1 1\n".to_owned();
-    lines += std::str::from_utf8(&remote_write::to_lines(&chunk.content).unwrap().0).unwrap();
-    let request = RawBatch::of_piece(chunk, Period::default());
-    for batch in [raw("lost 1 1\n"), raw("before 1 1\n"), request, raw("after 1 1\n")] {
-        append_to(&mut spool, "a", batch);
+    lines += std::str::from_utf8(&remote_write::chunk_to_lines(&chunk.content).unwrap().0).unwrap();
+    let request = RawBatch::from_chunk(chunk, TimeRange::default());
+    for batch in [raw_batch("lost 1 1\n"), raw_batch("before 1 1\n"), request, raw_batch("after 1 1\n")] {
+        append_to_link(&mut spool, "a", batch);
     }
     spool.db.execute("UPDATE batch SET checksum = 0 WHERE id = 1", []).unwrap();
 
     drop(spool);
-    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
-    assert_eq!(change(&mut spool, move_all("a", "graphite"))[0].lines, 29);
+    let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
+    assert_eq!(run_change(&mut spool, move_command("a", "graphite"))[0].lines, 29);
 
-    check_places(&spool, "/queue/graphite", &(lines + "after 1 1\n"));
+    assert_routing(&spool, "/queue/graphite", &(lines + "after 1 1\n"));
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Corrupt).lines, 1);
 }
 
 #[test]
 fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
+    let mut spool = open_with_links(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
     // An earlier release lets a shard share batches with other links.
     spool.config.link_sets[0].links = vec![LINK, LinkIndex(1)];
     append_many(&mut spool, 0..1, 0);
 
-    change(&mut spool, move_all("a", "graphite"));
-    assert_eq!([waiting(dir.path(), "a"), waiting(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);
+    run_change(&mut spool, move_command("a", "graphite"));
+    assert_eq!([queued_text(dir.path(), "a"), queued_text(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);
 }
 
 /// The replicas use more space than the batches that they replace.
@@ -429,23 +444,23 @@ fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
 #[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = open_with(dir.path(), "{ to: a }");
-    let mut batches = (0..).map(super::faults::noise);
-    while spool.budget.usage.pages_bytes + 100_000 < spool.budget.limits.close_at_bytes {
-        append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
-        spool.measure();
-        work(&mut spool);
+    let mut spool = open_with_links(dir.path(), "{ to: a }");
+    let mut batches = (0..).map(super::faults::incompressible_lines);
+    while spool.budget.usage.pages_bytes + 100_000 < spool.budget.limits.full_at_bytes {
+        append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
+        spool.measure_usage();
+        run_background_work(&mut spool);
     }
 
     drop(spool);
-    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
-    spool.budget.limits.when_full = WhenFull::DropOldest;
-    let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
-    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
+    spool.budget.limits.when_full = OverflowPolicy::DropOldest;
+    let mut progress = spool.begin_change(move_command("a", "graphite")).unwrap();
+    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
 
-    let fresh_batch = raw("a 1 1\n").seal(0);
+    let fresh_batch = raw_batch("a 1 1\n").seal(0);
     append_many(&mut spool, 0..2000, 0);
-    spool.tick(at(0), || false).unwrap();
+    spool.tick(clock_at(0), || false).unwrap();
     assert!(spool.budget.excess_bytes() > 0);
 
     ingest(&mut spool, &fresh_batch);
@@ -457,44 +472,44 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
 fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     const LIMIT_BYTES: u64 = 4 << 20;
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = open_with(dir.path(), "{ to: a }");
-    let mut batches = (0..).map(super::faults::noise);
+    let mut spool = open_with_links(dir.path(), "{ to: a }");
+    let mut batches = (0..).map(super::faults::incompressible_lines);
     while spool.budget.usage.pages_bytes < 2 * LIMIT_BYTES {
-        append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
-        spool.measure();
+        append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
+        spool.measure_usage();
     }
 
     drop(spool);
-    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
+    let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
     for shard in &mut spool.config.links {
         shard.max_size_bytes = Some(LIMIT_BYTES);
     }
 
-    let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
-    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    let mut progress = spool.begin_change(move_command("a", "graphite")).unwrap();
+    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
     for set in 0..spool.config.link_sets.len() {
-        ingest(&mut spool, &raw("a 1 1\n").seal(set));
+        ingest(&mut spool, &raw_batch("a 1 1\n").seal(set));
     }
 
     assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
-    let summaries = progress.into_touched().unwrap();
+    let summaries = progress.into_affected_batches().unwrap();
     assert!(summaries[0].is_unfinished && summaries[0].lines > 0);
 }
 
 #[test]
 fn a_move_into_a_ring_needs_the_running_agent() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open_with(dir.path(), &format!("{{ to: a }}, {{ {RING} }}")));
+    drop(open_with_links(dir.path(), &format!("{{ to: a }}, {{ {RING} }}")));
 
-    let result = Inspection::open(dir.path()).unwrap().dry_run(move_all("a", "graphite"));
+    let result = ReadOnlySpool::open(dir.path()).unwrap().dry_run(move_command("a", "graphite"));
     assert!(matches!(result, Err(ChangeError::UnknownRing(_))), "{result:?}");
 }
 
 #[test]
 fn the_backlog_of_a_shard_does_not_move_into_its_own_ring() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open_with(dir.path(), "{ graphite: { ring: [x:1, y:1], replicas: 2 } }"));
+    drop(open_with_links(dir.path(), "{ graphite: { ring: [x:1, y:1], replicas: 2 } }"));
 
-    let result = Inspection::open(dir.path()).unwrap().dry_run(move_all("graphite:x:1", "graphite"));
-    assert!(matches!(result, Err(ChangeError::OwnRing(_))), "{result:?}");
+    let result = ReadOnlySpool::open(dir.path()).unwrap().dry_run(move_command("graphite:x:1", "graphite"));
+    assert!(matches!(result, Err(ChangeError::SourceInTargetRing(_))), "{result:?}");
 }

@@ -4,62 +4,65 @@ use super::*;
 
 fn dead_letter(peer: &str, bytes: usize) -> NewDeadLetter {
     NewDeadLetter {
-        at: Wall(0),
-        from: Sender { input: Input::Graphite, peer: peer.into() },
+        rejected_at: WallTime(0),
+        sender: SenderIdentity { input: InputKind::Graphite, peer: peer.into() },
         reason: "not a line".into(),
         line: vec![b'x'; bytes],
     }
 }
 
-fn refuse(spool: &mut Spool, dead_letters: Vec<NewDeadLetter>) {
+fn append_dead_letters(spool: &mut Spool, dead_letters: Vec<NewDeadLetter>) {
     let sealed = RawBatch { dead_letters, ..RawBatch::default() }.seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
-fn kept(spool: &Spool) -> (i64, i64) {
+fn stored_rows_and_bytes(spool: &Spool) -> (i64, i64) {
     let sql = "SELECT count(*), sum(length(line)) FROM reject";
     spool.db.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap()
 }
 
 /// A spool with space for 2 MiB of dead letters.
-fn small(dir: &Path) -> SpoolConfig {
-    SpoolConfig { max_size_bytes: Some(16 << 20), ..config(dir) }
+fn small_config(dir: &Path) -> SpoolConfig {
+    SpoolConfig { max_size_bytes: Some(16 << 20), ..one_link_config(dir) }
 }
 
 #[test]
 fn dead_letters_never_fill_the_spool() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
 
     for _ in 0..100 {
-        refuse(&mut spool, (0..100).map(|_| dead_letter("a", 4000)).collect());
+        append_dead_letters(&mut spool, (0..100).map(|_| dead_letter("a", 4000)).collect());
     }
 
     assert!(!spool.is_full());
-    let (rows, bytes) = kept(&spool);
+    let (rows, bytes) = stored_rows_and_bytes(&spool);
     assert_eq!((rows, bytes), (524, 524 * 4000), "the most that fit into 2 MiB");
     let report = spool.report().unwrap();
-    assert_eq!((report.rejects, report.rejects_trimmed), (rows, 10_000 - 524_u64));
+    assert_eq!((report.dead_letters, report.evicted_dead_letters), (rows, 10_000 - 524_u64));
 }
 
 #[test]
 fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    refuse(&mut spool, vec![dead_letter("a", 1 << 20), dead_letter("b", 1 << 20), dead_letter("c", 1 << 20)]);
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_dead_letters(
+        &mut spool,
+        vec![dead_letter("a", 1 << 20), dead_letter("b", 1 << 20), dead_letter("c", 1 << 20)],
+    );
 
     drop(spool);
-    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
-    assert_eq!(kept(&spool), (2, 2 << 20), "the new bound is lower");
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
+    assert_eq!(stored_rows_and_bytes(&spool), (2, 2 << 20), "the new bound is lower");
 
-    refuse(&mut spool, vec![dead_letter("d", 3 << 20)]);
-    assert_eq!(kept(&spool), (1, 3 << 20));
+    append_dead_letters(&mut spool, vec![dead_letter("d", 3 << 20)]);
+    assert_eq!(stored_rows_and_bytes(&spool), (1, 3 << 20));
 }
 
 #[test]
 fn a_failed_transaction_counts_no_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
     let sealed = RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }.seal(0);
 
     for _ in 0..3 {
@@ -70,6 +73,6 @@ fn a_failed_transaction_counts_no_dead_letters() {
         assert!(result.is_err());
     }
 
-    refuse(&mut spool, vec![dead_letter("a", 1 << 20); 2]);
-    assert_eq!(kept(&spool), (2, 2 << 20));
+    append_dead_letters(&mut spool, vec![dead_letter("a", 1 << 20); 2]);
+    assert_eq!(stored_rows_and_bytes(&spool), (2, 2 << 20));
 }

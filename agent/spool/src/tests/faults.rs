@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt;
 use super::*;
 
 fn open_error(dir: &Path) -> String {
-    match Spool::open(config(dir), Wall(0)) {
+    match Spool::open(one_link_config(dir), WallTime(0)) {
         Ok(_) => panic!("the spool opened without an error"),
         Err(error) => error.to_string(),
     }
 }
 
 /// Lines that do not compress well, so that they fill pages.
-pub(super) fn noise(number: usize) -> String {
+pub(super) fn incompressible_lines(number: usize) -> String {
     (0..200)
         .map(|line| {
             let value = (number as u64 * 1000 + line).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -22,15 +22,15 @@ pub(super) fn noise(number: usize) -> String {
         .collect()
 }
 
-pub(super) fn append_now(spool: &mut Spool, lines: &str) {
-    let sealed = raw(lines).seal(0);
+pub(super) fn append_text(spool: &mut Spool, lines: &str) {
+    let sealed = raw_batch(lines).seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
 #[test]
 fn every_commit_is_fsynced() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     let pragma = |name| {
         spool.db.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap()
     };
@@ -43,7 +43,7 @@ fn every_commit_is_fsynced() {
 #[test]
 fn a_second_owner_gets_an_error_that_names_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    let _first = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let _first = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
 
     let error = open_error(dir.path());
     assert!(error.contains(&format!("is in use by process {}", std::process::id())), "{error}");
@@ -70,7 +70,7 @@ fn a_file_of_another_program_is_left_unchanged() {
 #[test]
 fn a_file_with_a_newer_schema_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
+    drop(Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap());
     let path = dir.path().join("spool.db");
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     let user_version_offset = 60;
@@ -109,8 +109,8 @@ fn an_interrupted_creation_is_repeated() {
     fs::write(dir.path().join("spool.db.new"), "half a file").unwrap();
     fs::write(dir.path().join("spool.db"), "").unwrap();
 
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
 }
 
 /// The test overwrites pages in different places of the file. The spool continues with the batches that it
@@ -120,19 +120,19 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
     // The first pages are the table roots. Corruption there may lose every batch.
     for (damaged_page, max_lost_batches) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+        let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
         for number in 0..100 {
-            append_now(&mut spool, &noise(number));
+            append_text(&mut spool, &incompressible_lines(number));
         }
         drop(spool);
 
         let file = fs::OpenOptions::new().write(true).open(dir.path().join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 3 * 4096], damaged_page * 4096).unwrap();
 
-        let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
+        let spool = Spool::open(one_link_config(dir.path()), WallTime(1_700_000_000_000)).unwrap();
         let delivered_text = with_spool_thread(spool, async |handle| {
-            append(&handle, "after.the.damage 1 1\n").await;
-            drain(&handle).await
+            append_via_handle(&handle, "after.the.damage 1 1\n").await;
+            drain_first_link(&handle).await
         })
         .await;
 
@@ -142,8 +142,8 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
     }
 }
 
-pub(super) fn two_links(dir: &Path) -> SpoolConfig {
-    let mut config = config(dir);
+pub(super) fn two_link_config(dir: &Path) -> SpoolConfig {
+    let mut config = one_link_config(dir);
     config.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
     config.link_sets = vec![
         LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] },
@@ -154,16 +154,20 @@ pub(super) fn two_links(dir: &Path) -> SpoolConfig {
 
 /// Writes a spool of twenty batches. One of them was dropped at a limit, for both links. The first link has
 /// delivered five of the others and set two aside. The second link still needs all nineteen.
-fn with_a_past(dir: &Path) {
-    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
+fn create_spool_with_history(dir: &Path) {
+    let mut spool = Spool::open(two_link_config(dir), WallTime(0)).unwrap();
     for number in 0..20 {
-        append_now(&mut spool, &noise(number));
+        append_text(&mut spool, &incompressible_lines(number));
     }
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
 
     for number in 0..7 {
         let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
-        let outcome = if number < 5 { Verdict::Delivered } else { Verdict::SetAside("disliked".to_owned()) };
+        let outcome = if number < 5 {
+            DeliveryOutcome::Delivered
+        } else {
+            DeliveryOutcome::SetAside("disliked".to_owned())
+        };
         finish_lease(&mut spool, LINK, leases[0].first, &outcome);
     }
 }
@@ -172,7 +176,7 @@ fn with_a_past(dir: &Path) {
 #[test]
 fn after_a_salvage_the_counters_balance() {
     let dir = tempfile::tempdir().unwrap();
-    with_a_past(dir.path());
+    create_spool_with_history(dir.path());
     let file = fs::read(dir.path().join("spool.db")).unwrap();
 
     let mut pages_with_loss = 0;
@@ -183,16 +187,16 @@ fn after_a_salvage_the_counters_balance() {
         corrupt_file[page * 4096..][..4096].fill(0xa5);
         fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
 
-        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-        replace(&mut spool);
+        let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
+        replace_and_salvage(&mut spool);
 
         let report = spool.report().unwrap();
         for link in &report.links {
             let dropped_lines: i64 = link.dropped_lines();
             let accounted_lines =
-                link.delivered.lines + link.backlog.lines + link.aside.lines + dropped_lines;
+                link.delivered.lines + link.backlog.lines + link.set_aside.lines + dropped_lines;
             assert_eq!(
-                accepted_for(&spool, &link.name),
+                accepted_lines(&spool, &link.name),
                 accounted_lines,
                 "page {page}, link {}: {link:?}",
                 link.name
@@ -201,7 +205,7 @@ fn after_a_salvage_the_counters_balance() {
                 lost_counters += 1;
             }
         }
-        assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
+        assert_eq!(ReadOnlySpool::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
         if report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0) {
             pages_with_loss += 1;
         }
@@ -211,7 +215,7 @@ fn after_a_salvage_the_counters_balance() {
     assert!(lost_counters <= 1, "only a corrupt tally page loses counters: {lost_counters}");
 }
 
-fn accepted_for(spool: &Spool, link: &str) -> i64 {
+fn accepted_lines(spool: &Spool, link: &str) -> i64 {
     let sql =
         "SELECT sum(lines) FROM tally JOIN link ON link.id = link WHERE name = ?1 AND reason = 'accepted'";
     spool.db.query_row(sql, [link], |row| row.get::<_, Option<i64>>(0)).unwrap().unwrap_or(0)
@@ -221,12 +225,12 @@ fn accepted_for(spool: &Spool, link: &str) -> i64 {
 #[test]
 fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    with_a_past(dir.path());
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    create_spool_with_history(dir.path());
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
     spool.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
     let before = spool.report().unwrap();
 
-    replace(&mut spool);
+    replace_and_salvage(&mut spool);
 
     let after = spool.report().unwrap();
     for (before, after) in before.links.iter().zip(&after.links) {
@@ -234,7 +238,7 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
         assert_eq!((loss.batches, loss.lines), (1, 200), "{}", after.name);
         assert_eq!(after.backlog.lines, before.backlog.lines - 200);
         assert_eq!(after.backlog.bytes, before.backlog.bytes - loss.bytes);
-        assert_eq!((after.delivered, after.aside), (before.delivered, before.aside));
+        assert_eq!((after.delivered, after.set_aside), (before.delivered, before.set_aside));
     }
     assert_eq!(after.accepted, before.accepted);
 }
@@ -243,9 +247,9 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
 #[test]
 fn a_salvage_skips_large_gaps_between_ids() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     for number in 1..=2 {
-        append_now(&mut spool, &format!("m{number} 1 1\n"));
+        append_text(&mut spool, &format!("m{number} 1 1\n"));
     }
 
     spool.db.pragma_update(None, "foreign_keys", false).unwrap();
@@ -254,12 +258,12 @@ fn a_salvage_skips_large_gaps_between_ids() {
         assert_eq!(spool.db.execute(&sql, []).unwrap(), 1);
     }
 
-    replace(&mut spool);
+    replace_and_salvage(&mut spool);
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
 }
 
 /// Overwrites the root page of a table while the spool stays open.
-pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
+pub(super) fn corrupt_table(spool: &Spool, dir: &Path, table: &str) {
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
     let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
     let root_page: u64 = spool.db.query_row(sql, [table], |row| row.get(0)).unwrap();
@@ -271,26 +275,26 @@ pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
 /// One link has delivered a batch that another link still needs. If the salvage cannot determine which link delivered
 /// it, the batch is requeued for both. The agent leases it again without a restart, but never twice at the same time.
 #[test]
-fn after_a_salvage_batches_that_wait_again_are_leased_again() {
+fn after_a_salvage_requeued_batches_are_leased_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
     for number in 1..=3 {
-        append_now(&mut spool, &format!("m{number} 1 1\n"));
+        append_text(&mut spool, &format!("m{number} 1 1\n"));
     }
 
     let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
-    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
+    finish_lease(&mut spool, LINK, leases[0].first, &DeliveryOutcome::Delivered);
     let in_flight = spool.lease(LINK, Lane::Backlog, 1).unwrap();
     assert_eq!((in_flight[0].first.0, in_flight[0].last.0), (2, 2));
-    let archive_batch = raw("m4 1 1\n").seal(1);
+    let archive_batch = raw_batch("m4 1 1\n").seal(1);
     spool.transact(|transaction| transaction.append(&archive_batch)).unwrap();
 
-    damage_table(&spool, dir.path(), "delivery");
-    replace(&mut spool);
+    corrupt_table(&spool, dir.path(), "delivery");
+    replace_and_salvage(&mut spool);
 
     let mut lease_all_rows = |link: usize| {
         let mut rows = Vec::new();
-        while spool.links[link].leases.has_waiting(Lane::Backlog) {
+        while spool.links[link].leases.has_queued(Lane::Backlog) {
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
                 rows.extend(lease.first.0..=lease.last.0);
             }
@@ -300,54 +304,54 @@ fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     assert_eq!(lease_all_rows(0), [1, 3, 4]);
     assert_eq!(lease_all_rows(1), [1, 2, 3, 4]);
 
-    spool.take_back(LINK, &in_flight);
+    spool.release_leases(LINK, &in_flight);
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     assert_eq!((leases.len(), leases[0].first.0, leases[0].last.0), (1, 2, 2));
-    assert!(!spool.links[0].leases.has_waiting(Lane::Backlog));
+    assert!(!spool.links[0].leases.has_queued(Lane::Backlog));
 }
 
 /// An outcome may still be on its way to the spool thread while the file is replaced, or while a limit drops
 /// batches.
 #[test]
-fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written() {
+fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-    let rows = spool.links[0].leases.end(key_of(leases[0].first)).unwrap();
+    let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
 
-    replace(&mut spool);
+    replace_and_salvage(&mut spool);
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 0);
 
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool.transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
 
-    append_now(&mut spool, "b 1 1\n");
+    append_text(&mut spool, "b 1 1\n");
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 1);
 }
 
 /// Drains the first link to the end and returns the lines that it got.
-async fn drain(handle: &SpoolHandle) -> String {
-    while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+async fn drain_first_link(handle: &SpoolHandle) -> String {
+    while handle.run_on_thread(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
     let mut lines = String::new();
-    while handle.leases(LINK).has_waiting(Lane::Backlog) || !lines.contains("after.the.damage") {
+    while handle.leases(LINK).has_queued(Lane::Backlog) || !lines.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
-        lines.push_str(&lines_of(&lease));
-        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
+        lines.push_str(&lease_text(&lease));
+        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
     }
     lines
 }
 
 /// After a power failure, the WAL may end at any byte. Every batch committed before that byte survives, in order.
 #[test]
-fn the_log_may_be_truncated_at_any_byte() {
+fn the_wal_may_be_truncated_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     for number in 0..10 {
-        append_now(&mut spool, &format!("m{number} 1 1\n"));
+        append_text(&mut spool, &format!("m{number} 1 1\n"));
     }
     let database = fs::read(dir.path().join("spool.db")).unwrap();
     let wal = fs::read(dir.path().join("spool.db-wal")).unwrap();
@@ -358,7 +362,7 @@ fn the_log_may_be_truncated_at_any_byte() {
         fs::write(copy.path().join("spool.db"), &database).unwrap();
         fs::write(copy.path().join("spool.db-wal"), &wal[..wal_bytes]).unwrap();
 
-        let mut spool = Spool::open(config(copy.path()), Wall(0)).unwrap();
+        let mut spool = Spool::open(one_link_config(copy.path()), WallTime(0)).unwrap();
         let batches = usize::try_from(spool.report().unwrap().accepted.batches).unwrap();
         assert!(batches >= previous_batches, "cut at {wal_bytes}");
         previous_batches = batches;
@@ -376,9 +380,9 @@ fn the_log_may_be_truncated_at_any_byte() {
 #[test]
 fn incorrect_counters_are_found() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
-    let verify = || Inspection::open(dir.path()).unwrap().verify().unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    let verify = || ReadOnlySpool::open(dir.path()).unwrap().verify().unwrap();
     assert_eq!(verify(), [""; 0]);
 
     spool.db.execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", []).unwrap();
@@ -392,13 +396,13 @@ fn incorrect_counters_are_found() {
 #[test]
 fn a_spool_at_its_limit_rejects_until_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path());
+    let mut config = one_link_config(dir.path());
     config.max_size_bytes = Some(4 << 20);
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let mut number = 0;
     while !spool.is_full() {
-        append_now(&mut spool, &noise(number));
+        append_text(&mut spool, &incompressible_lines(number));
         number += 1;
         assert!(number < 10_000, "the spool never fills up");
     }
@@ -409,7 +413,7 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
             break;
         }
         for lease in leases {
-            finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
+            finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
         }
     }
     assert!(!spool.is_full());
@@ -419,15 +423,15 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
 #[test]
 fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path());
+    let mut config = one_link_config(dir.path());
     config.max_size_bytes = Some(4 << 20);
-    config.when_full = WhenFull::DropOldest;
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
-    append_now(&mut spool, "leased.first 1 1\n");
+    config.when_full = OverflowPolicy::DropOldest;
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    append_text(&mut spool, "leased.first 1 1\n");
     let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
 
     for number in 0..1000 {
-        let sealed = raw(&noise(number)).seal(0);
+        let sealed = raw_batch(&incompressible_lines(number)).seal(0);
         ingest(&mut spool, &sealed);
         assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
     }
@@ -443,26 +447,26 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     assert!(!spool.is_full());
 
     // The leased batch is still there, and its receipt counts.
-    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
+    finish_lease(&mut spool, LINK, leases[0].first, &DeliveryOutcome::Delivered);
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
 }
 
 #[test]
 fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
-    append_now(&mut spool, "b 2 2\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    append_text(&mut spool, "b 2 2\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
         1,
         "the limit drops leased batches only if no others are left"
     );
 
-    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
+    finish_lease(&mut spool, LINK, leases[0].first, &DeliveryOutcome::Delivered);
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].dropped(DropReason::SpoolLimit).lines, 0);
     assert_eq!(report.links[0].delivered.lines, 2);
@@ -472,20 +476,20 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
 #[test]
 fn a_failed_transaction_changes_nothing_in_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
 
     let result = spool.transact(|transaction| {
-        transaction.drop_oldest(1, Wall(0))?;
+        transaction.drop_oldest(1, WallTime(0))?;
         Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
     });
     assert!(result.is_err());
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
 
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    let rows = spool.links[0].leases.end(key_of(leases[0].first)).unwrap();
-    let outcome = Verdict::Delivered;
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
+    let outcome = DeliveryOutcome::Delivered;
     let result = spool.transact(|transaction| {
         transaction.settle(LINK, rows.clone(), &outcome)?;
         Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
@@ -500,19 +504,19 @@ fn a_failed_transaction_changes_nothing_in_memory() {
 #[test]
 fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
-    append_now(&mut spool, "b 2 2\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    append_text(&mut spool, "b 2 2\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
+    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,
         "a receipt for the dropped batch may still come"
     );
 
-    spool.take_back(LINK, &leases);
+    spool.release_leases(LINK, &leases);
     assert_eq!(
         spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(),
         1,
@@ -529,16 +533,16 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
 #[test]
 fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut both_links = config(dir.path());
+    let mut both_links = one_link_config(dir.path());
     both_links.links.push(LinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     });
     both_links.link_sets = vec![LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] }];
-    let mut spool = Spool::open(both_links, Wall(0)).unwrap();
+    let mut spool = Spool::open(both_links, WallTime(0)).unwrap();
     let append = |spool: &mut Spool, number| {
-        let sealed = raw(&noise(number)).seal(0);
+        let sealed = raw_batch(&incompressible_lines(number)).seal(0);
         ingest(spool, &sealed);
     };
 
@@ -553,17 +557,17 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
 
     // An operator moves the other backlog here, and the next append must not drop it.
     drop(spool);
-    let mut archive_only = config(dir.path());
+    let mut archive_only = one_link_config(dir.path());
     archive_only.links = vec![LinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     }];
-    let mut spool = Spool::open(archive_only, Wall(0)).unwrap();
+    let mut spool = Spool::open(archive_only, WallTime(0)).unwrap();
 
-    super::change::change(
+    super::change::run_change(
         &mut spool,
-        super::change::all_of("eu", ChangeAction::MoveTo("archive".to_owned())),
+        super::change::command_for_link("eu", ChangeAction::MoveTo("archive".to_owned())),
     );
     append(&mut spool, 50);
     let archive = &spool.report().unwrap().links[1];

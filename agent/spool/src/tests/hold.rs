@@ -2,30 +2,30 @@
 
 use std::time::Duration;
 
-use topology::model::Hold;
+use topology::model::HoldRetention;
 
-use super::change::{append_many, change, verify};
-use super::faults::{append_now, noise, two_links};
+use super::change::{append_many, assert_consistent, run_change};
+use super::faults::{append_text, incompressible_lines, two_link_config};
 use super::*;
 
 const HOUR_MS: i64 = 3600 * 1000;
 
 /// Makes the first link hold confirmed batches for one hour.
-pub(super) fn holding(mut config: SpoolConfig) -> SpoolConfig {
-    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: None });
+pub(super) fn with_hold(mut config: SpoolConfig) -> SpoolConfig {
+    config.links[0].hold = Some(HoldRetention { time: Duration::from_secs(3600), max_size_bytes: None });
     config
 }
 
 /// Leases everything queued in a lane and returns its lines. The next hop confirms it at `at_ms`.
-pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
+pub(super) fn deliver_all(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_waiting(lane) {
+    while spool.links[link].leases.has_queued(lane) {
         for lease in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
-            let rows = spool.links[link].leases.end(key_of(lease.first)).unwrap();
+            let rows = spool.links[link].leases.end_lease(lease_key(lease.first)).unwrap();
             let result = spool.transact(|transaction| {
-                transaction.note_confirmed(LinkIndex(link), Wall(at_ms))?;
-                transaction.settle(LinkIndex(link), rows, &Verdict::Delivered)
+                transaction.record_confirmation_time(LinkIndex(link), WallTime(at_ms))?;
+                transaction.settle(LinkIndex(link), rows, &DeliveryOutcome::Delivered)
             });
             result.unwrap();
         }
@@ -34,29 +34,33 @@ pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) ->
 }
 
 /// A command that replays the batches confirmed in the given period, even if they were replayed before.
-pub(super) fn replay_command(confirmed_at: RangeInclusive<Wall>, pattern: Option<&str>) -> Change {
+pub(super) fn replay_command(confirmed_at: RangeInclusive<WallTime>, pattern: Option<&str>) -> SpoolChange {
     let action = ChangeAction::Replay {
         confirmed_ms: confirmed_at,
         pattern: pattern.map(str::to_owned),
         only_once: false,
         until_now: false,
     };
-    Change { selection: Selection::default(), action, is_dry_run: false }
+    SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false }
 }
 
 /// Runs a replay, and checks that a dry run predicts its result.
-fn replay(spool: &mut Spool, confirmed_ms: RangeInclusive<i64>, pattern: Option<&str>) -> Vec<Touched> {
+fn run_replay(
+    spool: &mut Spool,
+    confirmed_ms: RangeInclusive<i64>,
+    pattern: Option<&str>,
+) -> Vec<AffectedBatches> {
     let (from_ms, to_ms) = confirmed_ms.into_inner();
-    let command = || replay_command(Wall(from_ms)..=Wall(to_ms), pattern);
+    let command = || replay_command(WallTime(from_ms)..=WallTime(to_ms), pattern);
 
-    let dry_run = change(spool, Change { is_dry_run: true, ..command() });
-    let summaries = change(spool, command());
+    let dry_run = run_change(spool, SpoolChange { is_dry_run: true, ..command() });
+    let summaries = run_change(spool, command());
     assert_eq!(summaries, dry_run, "the dry run announces what is done");
     summaries
 }
 
 /// A link's held, queued and delivered line counts.
-fn counts(spool: &Spool, link: usize) -> [i64; 3] {
+fn line_counts(spool: &Spool, link: usize) -> [i64; 3] {
     let link = &spool.report().unwrap().links[link];
     [link.held.lines, link.backlog.lines, link.delivered.lines]
 }
@@ -64,244 +68,249 @@ fn counts(spool: &Spool, link: usize) -> [i64; 3] {
 #[test]
 fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
     for minute in 0..3 {
         append_many(&mut spool, minute * 10..minute * 10 + 10, 0);
-        deliver(&mut spool, 0, Lane::Backlog, i64::try_from(minute).unwrap() * 60_000);
+        deliver_all(&mut spool, 0, Lane::Backlog, i64::try_from(minute).unwrap() * 60_000);
     }
-    assert_eq!(counts(&spool, 0), [30, 0, 30]);
+    assert_eq!(line_counts(&spool, 0), [30, 0, 30]);
 
-    assert_eq!(replay(&mut spool, 60_000..=119_000, None)[0].lines, 10);
-    assert_eq!(counts(&spool, 0), [20, 10, 30]);
+    assert_eq!(run_replay(&mut spool, 60_000..=119_000, None)[0].lines, 10);
+    assert_eq!(line_counts(&spool, 0), [20, 10, 30]);
 
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    let origin = first.batch.label.clone().unwrap();
+    let origin = first.batch.origin.clone().unwrap();
     assert!(
         origin.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
         "the next hop must not know the number"
     );
 
-    spool.take_back(LINK, &[first]);
-    let lines = deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
+    spool.release_leases(LINK, &[first]);
+    let lines = deliver_all(&mut spool, 0, Lane::Backlog, HOUR_MS);
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
-    assert_eq!(counts(&spool, 0), [30, 0, 40]);
+    assert_eq!(line_counts(&spool, 0), [30, 0, 40]);
 
-    assert_eq!(replay(&mut spool, 60_000..=119_000, None)[0].lines, 10, "the first delivery still counts");
-    deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
-    assert_eq!(replay(&mut spool, HOUR_MS..=HOUR_MS, None)[0].lines, 10);
+    assert_eq!(
+        run_replay(&mut spool, 60_000..=119_000, None)[0].lines,
+        10,
+        "the first delivery still counts"
+    );
+    deliver_all(&mut spool, 0, Lane::Backlog, HOUR_MS);
+    assert_eq!(run_replay(&mut spool, HOUR_MS..=HOUR_MS, None)[0].lines, 10);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// The agent is killed partway through. Repeating the command selects only the remaining batches.
 #[test]
 fn an_interrupted_replay_continues_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 1000);
+    deliver_all(&mut spool, 0, Lane::Backlog, 1000);
 
-    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(1000), None)).unwrap();
-    assert!(spool.change_slice(&mut progress, Wall(0)).unwrap());
+    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(1000), None)).unwrap();
+    assert!(spool.apply_change_slice(&mut progress, WallTime(0)).unwrap());
     drop(spool);
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    assert_eq!(counts(&spool, 0), [250, 200, 450]);
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    assert_eq!(line_counts(&spool, 0), [250, 200, 450]);
 
-    assert_eq!(replay(&mut spool, 0..=1000, None)[0].lines, 250);
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
+    assert_eq!(run_replay(&mut spool, 0..=1000, None)[0].lines, 250);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 #[test]
 fn a_replay_with_a_pattern_copies_the_matching_lines() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    append_now(&mut spool, "web.a 1 1\ndb.a 1 1\nweb.b;dc=eu 1 1\n");
-    append_now(&mut spool, "db.b 1 1\n");
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "web.a 1 1\ndb.a 1 1\nweb.b;dc=eu 1 1\n");
+    append_text(&mut spool, "db.b 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    let summaries = replay(&mut spool, 0..=0, Some("web.**"));
+    let summaries = run_replay(&mut spool, 0..=0, Some("web.**"));
     assert_eq!((summaries[0].batches, summaries[0].lines), (1, 2));
-    assert_eq!(counts(&spool, 0), [4, 2, 4]);
+    assert_eq!(line_counts(&spool, 0), [4, 2, 4]);
 
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
-    assert_eq!(replay(&mut spool, 0..=0, Some("mail.**")), []);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
+    assert_eq!(run_replay(&mut spool, 0..=0, Some("mail.**")), []);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// The other link may have the batch in flight under its old sequence number.
 #[test]
 fn a_batch_that_another_link_needs_keeps_its_number_there() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(two_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    assert_eq!(replay(&mut spool, 0..=0, None)[0].lines, 3);
-    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
+    assert_eq!(run_replay(&mut spool, 0..=0, None)[0].lines, 3);
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
 
     let other = spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().remove(0);
-    assert_eq!(other.batch.label.unwrap().epoch, spool.records.epoch);
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
+    assert_eq!(other.batch.origin.unwrap().epoch, spool.records.epoch);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// They were accepted long ago, but the operator wants them now.
 #[test]
 fn replayed_batches_do_not_expire() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = holding(two_links(dir.path()));
+    let mut config = with_hold(two_link_config(dir.path()));
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 1, Lane::Backlog, 0);
+    deliver_all(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 3..5, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(0), None)).unwrap();
-    while spool.change_slice(&mut progress, Wall(HOUR_MS)).unwrap() {}
-    spool.drop_expired(at(2 * HOUR_MS)).unwrap();
+    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(0), None)).unwrap();
+    while spool.apply_change_slice(&mut progress, WallTime(HOUR_MS)).unwrap() {}
+    spool.drop_expired(clock_at(2 * HOUR_MS)).unwrap();
 
-    assert_eq!(counts(&spool, 0), [0, 5, 5]);
+    assert_eq!(line_counts(&spool, 0), [0, 5, 5]);
 }
 
 /// Graphite has lost its disk, and its replacement has a different name.
 #[test]
 fn a_renamed_link_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = holding(config(dir.path()));
-    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    let mut config = with_hold(one_link_config(dir.path()));
+    let mut spool = Spool::open(config.clone(), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
 
     config.links[0].name = "graphite-2".to_owned();
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
-    spool.tick(at(1000), || false).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    spool.tick(clock_at(1000), || false).unwrap();
 
-    assert_eq!(replay(&mut spool, 0..=0, None)[0].lines, 3);
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+    assert_eq!(run_replay(&mut spool, 0..=0, None)[0].lines, 3);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
 }
 
 #[test]
 fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
 
-    let mut config = config(dir.path());
+    let mut config = one_link_config(dir.path());
     config.links[0].name = "graphite-2".to_owned();
     for (now_ms, held_lines) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
-        let mut spool = Spool::open(config.clone(), Wall(now_ms)).unwrap();
-        spool.tick(at(now_ms), || false).unwrap();
-        assert_eq!(counts(&spool, 0), [held_lines, 0, 3], "at {now_ms} ms");
+        let mut spool = Spool::open(config.clone(), WallTime(now_ms)).unwrap();
+        spool.tick(clock_at(now_ms), || false).unwrap();
+        assert_eq!(line_counts(&spool, 0), [held_lines, 0, 3], "at {now_ms} ms");
     }
 }
 
 #[test]
 fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let both_links = holding(two_links(dir.path()));
-    let mut spool = Spool::open(both_links.clone(), Wall(0)).unwrap();
+    let both_links = with_hold(two_link_config(dir.path()));
+    let mut spool = Spool::open(both_links.clone(), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
 
     let mut one_link = both_links.clone();
     one_link.links.remove(0);
     one_link.link_sets = vec![LinkSet { queue: 0, links: vec![LINK] }];
-    let mut spool = Spool::open(one_link, Wall(0)).unwrap();
-    spool.tick(at(1000), || false).unwrap();
+    let mut spool = Spool::open(one_link, WallTime(0)).unwrap();
+    spool.tick(clock_at(1000), || false).unwrap();
     drop(spool);
 
-    assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
-    assert_eq!(counts(&Spool::open(both_links, Wall(0)).unwrap(), 0), [3, 0, 3]);
+    assert!(!ReadOnlySpool::open(dir.path()).unwrap().held_time_ranges().unwrap()[0].is_declared);
+    assert_eq!(line_counts(&Spool::open(both_links, WallTime(0)).unwrap(), 0), [3, 0, 3]);
 }
 
 #[test]
 fn replayed_batches_go_in_the_backlog_lane() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = holding(config(dir.path()));
+    let mut config = with_hold(one_link_config(dir.path()));
     config.links[0].fresh_first = true;
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..6, 0);
-    deliver(&mut spool, 0, Lane::Fresh, 0);
-    spool.links[0].leases.grow_old(BatchId(3));
+    deliver_all(&mut spool, 0, Lane::Fresh, 0);
+    spool.links[0].leases.advance_lane_border(BatchRowId(3));
 
-    replay(&mut spool, 0..=0, None);
+    run_replay(&mut spool, 0..=0, None);
     append_many(&mut spool, 6..7, 0);
 
-    assert_eq!(deliver(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 6);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 6);
 }
 
 #[test]
 fn held_batches_are_deleted_by_age_and_by_size() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = holding(config(dir.path()));
-    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    let mut config = with_hold(one_link_config(dir.path()));
+    let mut spool = Spool::open(config.clone(), WallTime(0)).unwrap();
     for at_ms in [0, 1000, 2000] {
-        append_now(&mut spool, &noise(1));
-        deliver(&mut spool, 0, Lane::Backlog, at_ms);
+        append_text(&mut spool, &incompressible_lines(1));
+        deliver_all(&mut spool, 0, Lane::Backlog, at_ms);
     }
 
     let held_after_maintenance = |spool: &mut Spool, now_ms| {
-        maintain(spool, at(now_ms));
+        run_maintenance(spool, clock_at(now_ms));
         spool.report().unwrap().links[0].held
     };
 
-    spool.measure();
+    spool.measure_usage();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 3);
     let two_batches = held_after_maintenance(&mut spool, HOUR_MS + 1);
     assert_eq!(two_batches.batches, 2);
     drop(spool);
 
     let batch_bytes = u64::try_from(two_batches.bytes / 2).unwrap();
-    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: Some(batch_bytes) });
-    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
+    config.links[0].hold =
+        Some(HoldRetention { time: Duration::from_secs(3600), max_size_bytes: Some(batch_bytes) });
+    let mut spool = Spool::open(config.clone(), WallTime(0)).unwrap();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 1);
     drop(spool);
 
     config.links[0].hold = None;
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
-    assert_eq!(tables::batches::last(&spool.db).unwrap(), BatchId::NONE);
+    assert_eq!(tables::batches::last_batch_id(&spool.db).unwrap(), BatchRowId::NONE);
 }
 
 /// Regardless of `when_full`, held batches are evicted before anything is rejected or dropped.
 #[tokio::test]
 #[ignore = "slow; tests/run includes it"]
 async fn held_batches_never_fill_the_spool() {
-    for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
+    for when_full in [OverflowPolicy::Refuse, OverflowPolicy::DropOldest] {
         let dir = tempfile::tempdir().unwrap();
-        let config = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
+        let config = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..one_link_config(dir.path()) };
 
-        with_spool_thread(Spool::open(holding(config), Wall(0)).unwrap(), async |handle| {
+        with_spool_thread(Spool::open(with_hold(config), WallTime(0)).unwrap(), async |handle| {
             let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
             for number in 0..1500 {
-                append(&handle, &noise(number)).await;
+                append_via_handle(&handle, &incompressible_lines(number)).await;
                 let lease = source.lease().await.unwrap();
-                handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
-                assert!(!handle.full().all(), "after {number} batches");
+                handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+                assert!(!handle.full_queues().are_all_full(), "after {number} batches");
             }
 
-            let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
+            let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
             assert!(report.links[0].held.batches > 100, "{:?}", report.links[0].held);
             assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
             assert_eq!(report.links[0].dropped_lines(), 0);
         })
         .await;
-        verify(dir.path());
+        assert_consistent(dir.path());
     }
 }
 
@@ -310,16 +319,16 @@ fn a_backlog_displaces_held_batches() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig {
         max_size_bytes: Some(4 << 20),
-        when_full: WhenFull::DropOldest,
-        ..two_links(dir.path())
+        when_full: OverflowPolicy::DropOldest,
+        ..two_link_config(dir.path())
     };
-    let mut spool = Spool::open(holding(config), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(config), WallTime(0)).unwrap();
 
     // The second link is down, so it needs every batch that the first one holds.
     for number in 0.. {
-        let sealed = raw(&noise(number)).seal(0);
+        let sealed = raw_batch(&incompressible_lines(number)).seal(0);
         ingest(&mut spool, &sealed);
-        deliver(&mut spool, 0, Lane::Backlog, 0);
+        deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
         let report = spool.report().unwrap();
         assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
@@ -330,118 +339,118 @@ fn a_backlog_displaces_held_batches() {
     }
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 #[test]
 fn a_full_disk_gets_the_space_of_held_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
 
-    spool.measure();
-    maintain(&mut spool, at(0));
-    assert_eq!(counts(&spool, 0), [5, 2, 5]);
+    spool.measure_usage();
+    run_maintenance(&mut spool, clock_at(0));
+    assert_eq!(line_counts(&spool, 0), [5, 2, 5]);
 
     spool.budget.is_disk_full = true;
-    work(&mut spool);
-    assert_eq!(counts(&spool, 0), [0, 2, 5]);
+    run_background_work(&mut spool);
+    assert_eq!(line_counts(&spool, 0), [0, 2, 5]);
 }
 
 /// The next hop has them, and the backlog must not wait for them.
 #[test]
 fn a_salvage_leaves_held_batches_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(two_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
-    deliver(&mut spool, 1, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 10..15, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    replace(&mut spool);
-    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 0, 15], [0, 5, 10]));
-    assert_eq!(spool.losses(Wall(0)).unwrap(), []);
+    replace_and_salvage(&mut spool);
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 0, 15], [0, 5, 10]));
+    assert_eq!(spool.losses(WallTime(0)).unwrap(), []);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// The target link has already confirmed some of the moved batches, and holds them.
 #[test]
 fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
+    let mut spool = Spool::open(with_hold(two_link_config(dir.path())), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
     let action = ChangeAction::MoveTo("eu".to_owned());
-    change(&mut spool, super::change::all_of("archive", action));
-    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
+    run_change(&mut spool, super::change::command_for_link("archive", action));
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
 
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
-    assert_eq!(counts(&spool, 0), [3, 0, 6]);
+    assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
+    assert_eq!(line_counts(&spool, 0), [3, 0, 6]);
 
     drop(spool);
-    verify(dir.path());
+    assert_consistent(dir.path());
 }
 
 /// The copies would displace queued batches.
 #[test]
 fn a_full_spool_rejects_a_replay() {
     let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
-    let mut spool = Spool::open(holding(config), Wall(0)).unwrap();
+    let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..one_link_config(dir.path()) };
+    let mut spool = Spool::open(with_hold(config), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(1000), None)).unwrap();
+    deliver_all(&mut spool, 0, Lane::Backlog, 1000);
+    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(1000), None)).unwrap();
 
     for number in 0.. {
-        append_now(&mut spool, &noise(number));
-        spool.measure();
+        append_text(&mut spool, &incompressible_lines(number));
+        spool.measure_usage();
         if spool.budget.excess_bytes() > 0 {
             break;
         }
     }
 
-    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
-    assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
-    assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
+    while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
+    assert!(matches!(progress.into_affected_batches(), Err(ChangeError::OutOfSpace { lines: 0 })));
+    assert_eq!(line_counts(&spool, 0)[0], 3, "they are still held");
 }
 
 #[test]
-fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
+fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
     drop(spool);
 
     std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
-    assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
+    assert!(ReadOnlySpool::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
 }
 
 /// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
     let action = ChangeAction::Replay {
-        confirmed_ms: Wall(from_ms)..=Wall(HOUR_MS),
+        confirmed_ms: WallTime(from_ms)..=WallTime(HOUR_MS),
         pattern,
         only_once,
         until_now: true,
     };
 
-    change(spool, Change { selection: Selection::default(), action, is_dry_run: false });
-    deliver(spool, 0, Lane::Backlog, HOUR_MS)
+    run_change(spool, SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false });
+    deliver_all(spool, 0, Lane::Backlog, HOUR_MS)
 }
 
 #[test]
 fn a_replay_with_a_pattern_sends_each_line_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    append_now(&mut spool, "web.a 1 1\ndb.a 1 1\n");
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "web.a 1 1\ndb.a 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
     assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "web.a 1 1\n");
     assert_eq!(replay_until_now(&mut spool, 0, "db.*", true), "db.a 1 1\n");
@@ -453,28 +462,28 @@ fn a_replay_with_a_pattern_sends_each_line_once() {
 #[test]
 fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
-    deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
 
     assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }
 
 /// A clock that reads `now_ms` after running for `elapsed_seconds`.
-fn stepped(elapsed_seconds: i64, now_ms: i64) -> Reading {
-    Reading { wall: Wall(now_ms), stepped: Offset(now_ms - elapsed_seconds * 1000) }
+fn stepped_clock(elapsed_seconds: i64, now_ms: i64) -> ClockReading {
+    ClockReading { wall: WallTime(now_ms), wall_offset: ClockOffset(now_ms - elapsed_seconds * 1000) }
 }
 
 #[test]
 fn a_jump_of_the_clock_does_not_shorten_a_hold() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
-    deliver(&mut spool, 0, Lane::Backlog, 0);
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
     for (elapsed_seconds, now_ms, held_lines) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
-        spool.tick(stepped(elapsed_seconds, now_ms), || false).unwrap();
-        assert_eq!(counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
+        spool.tick(stepped_clock(elapsed_seconds, now_ms), || false).unwrap();
+        assert_eq!(line_counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
     }
 }
 
@@ -483,16 +492,16 @@ fn a_jump_of_the_clock_does_not_shorten_a_hold() {
 fn a_reload_does_not_forget_a_jump_of_the_clock() {
     for before_ms in [5 * HOUR_MS, 0] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-        append_now(&mut spool, "a 1 1\n");
-        deliver(&mut spool, 0, Lane::Backlog, 0);
-        spool.tick(stepped(0, 0), || false).unwrap();
-        spool.tick(stepped(0, before_ms), || false).unwrap();
+        let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+        append_text(&mut spool, "a 1 1\n");
+        deliver_all(&mut spool, 0, Lane::Backlog, 0);
+        spool.tick(stepped_clock(0, 0), || false).unwrap();
+        spool.tick(stepped_clock(0, before_ms), || false).unwrap();
 
         for (elapsed_seconds, now_ms, held_lines) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
-            spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
-            spool.tick(stepped(elapsed_seconds, now_ms), || false).unwrap();
-            assert_eq!(counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
+            spool.reconfigure(with_hold(one_link_config(dir.path())), &[]).unwrap();
+            spool.tick(stepped_clock(elapsed_seconds, now_ms), || false).unwrap();
+            assert_eq!(line_counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
         }
     }
 }
@@ -502,16 +511,21 @@ fn a_reload_does_not_forget_a_jump_of_the_clock() {
 fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
     for (timestamp_hours, now_hours, held_lines) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
-        let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
+        let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+        let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw_batch("a 1 1\n") };
         let sealed = batch.seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-        deliver(&mut spool, 0, Lane::Backlog, 0);
+        deliver_all(&mut spool, 0, Lane::Backlog, 0);
         drop(spool);
 
-        let mut spool = Spool::open(holding(config(dir.path())), Wall(now_hours * HOUR_MS)).unwrap();
-        spool.tick(at(now_hours * HOUR_MS), || false).unwrap();
-        assert_eq!(counts(&spool, 0)[0], held_lines, "timestamp in hour {timestamp_hours}, now {now_hours}");
+        let mut spool =
+            Spool::open(with_hold(one_link_config(dir.path())), WallTime(now_hours * HOUR_MS)).unwrap();
+        spool.tick(clock_at(now_hours * HOUR_MS), || false).unwrap();
+        assert_eq!(
+            line_counts(&spool, 0)[0],
+            held_lines,
+            "timestamp in hour {timestamp_hours}, now {now_hours}"
+        );
     }
 }
 
@@ -519,18 +533,19 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
 #[test]
 fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let mut both_links = holding(two_links(dir.path()));
+    let mut both_links = with_hold(two_link_config(dir.path()));
     both_links.links[1].hold = both_links.links[0].hold;
-    let mut spool = Spool::open(both_links, Wall(0)).unwrap();
+    let mut spool = Spool::open(both_links, WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     for link in 0..2 {
-        deliver(&mut spool, link, Lane::Backlog, 0);
+        deliver_all(&mut spool, link, Lane::Backlog, 0);
     }
     drop(spool);
 
-    drop(Spool::open(holding(config(dir.path())), Wall(0)).unwrap());
-    let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), Wall(0)).unwrap();
+    drop(Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap());
+    let mut spool =
+        Spool::open(ReadOnlySpool::open(dir.path()).unwrap().config().unwrap(), WallTime(0)).unwrap();
 
-    assert_eq!(replay(&mut spool, 0..=0, None).len(), 1);
-    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
+    assert_eq!(run_replay(&mut spool, 0..=0, None).len(), 1);
+    assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
 }

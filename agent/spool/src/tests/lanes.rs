@@ -7,19 +7,19 @@ use forwarder::Lease;
 use proptest::prelude::*;
 use tokio::time::timeout;
 
-use super::change::{all_of, append_many, change};
-use super::faults::{append_now, two_links};
-use super::hold::{holding, replay_command};
+use super::change::{append_many, command_for_link, run_change};
+use super::faults::{append_text, two_link_config};
+use super::hold::{replay_command, with_hold};
 use super::peer_batches::peer_batch;
 use super::*;
 
-pub(super) fn with_lanes(dir: &Path) -> SpoolConfig {
-    let mut config = config(dir);
+pub(super) fn two_lane_config(dir: &Path) -> SpoolConfig {
+    let mut config = one_link_config(dir);
     config.links[0].fresh_first = true;
     config
 }
 
-fn line(number: usize) -> String {
+fn metric_line(number: usize) -> String {
     format!("m{number} 1 1\n")
 }
 
@@ -27,14 +27,14 @@ fn split_lines(text: &str) -> impl Iterator<Item = String> {
     text.split_inclusive('\n').map(str::to_owned)
 }
 
-fn lease(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<LeasedBatch> {
+fn lease_from_lane(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<LeasedBatch> {
     spool.lease(LINK, lane, max_bytes).unwrap()
 }
 
-fn lines(spool: &mut Spool, lane: Lane) -> String {
+fn lease_all_lines(spool: &mut Spool, lane: Lane) -> String {
     let mut lines = String::new();
-    while spool.links[0].leases.has_waiting(lane) {
-        for lease in lease(spool, lane, usize::MAX) {
+    while spool.links[0].leases.has_queued(lane) {
+        for lease in lease_from_lane(spool, lane, usize::MAX) {
             lines += &batch_text(&lease.batch);
         }
     }
@@ -44,42 +44,49 @@ fn lines(spool: &mut Spool, lane: Lane) -> String {
 #[test]
 fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, &line(1));
+    let mut spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, &metric_line(1));
     drop(spool);
 
-    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
     for number in 2..=5 {
-        append_now(&mut spool, &line(number));
+        append_text(&mut spool, &metric_line(number));
     }
-    spool.links[0].leases.grow_old(BatchId(3));
+    spool.links[0].leases.advance_lane_border(BatchRowId(3));
 
-    assert_eq!(lines(&mut spool, Lane::Fresh), line(4) + &line(5));
-    assert_eq!(lines(&mut spool, Lane::Backlog), line(1) + &line(2) + &line(3));
+    assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(4) + &metric_line(5));
+    assert_eq!(
+        lease_all_lines(&mut spool, Lane::Backlog),
+        metric_line(1) + &metric_line(2) + &metric_line(3)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
 
     for second in 0..20 {
         append_many(&mut spool, second..second + 1, 0);
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.tick(at(0), || false).unwrap();
+        spool.tick(clock_at(0), || false).unwrap();
     }
 
-    assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(Wall(0)), "the gauge shows the outage");
-    assert_eq!(lines(&mut spool, Lane::Fresh), line(18) + &line(19));
-    assert_eq!(lines(&mut spool, Lane::Backlog), (0..18).map(line).collect::<String>());
+    assert_eq!(
+        spool.report().unwrap().links[0].fresh_oldest_ms,
+        Some(WallTime(0)),
+        "the gauge shows the outage"
+    );
+    assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(18) + &metric_line(19));
+    assert_eq!(lease_all_lines(&mut spool, Lane::Backlog), (0..18).map(metric_line).collect::<String>());
 }
 
 /// Subscribers lease from both lanes. If both contained the same batches, some would be sent twice and out of order.
 #[test]
 fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, &line(1));
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, &metric_line(1));
 
     assert!(!spool.can_lease(LINK, Lane::Fresh));
     assert!(spool.can_lease(LINK, Lane::Backlog));
@@ -87,12 +94,12 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
 
 /// Prometheus rejects out-of-order samples.
 #[tokio::test]
-async fn in_strict_order_a_batch_that_came_back_goes_first() {
+async fn in_strict_order_a_released_batch_goes_first() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap(), async |handle| {
         // Batches of this size are not joined.
         for _ in 0..5 {
-            append(&handle, &line(1).repeat(7000)).await;
+            append_via_handle(&handle, &metric_line(1).repeat(7000)).await;
         }
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let first = source.lease().await.unwrap();
@@ -111,16 +118,16 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
 #[tokio::test]
 async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap(), async |handle| {
         handle.leases(LINK).set_backoff_policy(forwarder::BackoffPolicy::LINK);
-        append(&handle, &line(1)).await;
+        append_via_handle(&handle, &metric_line(1)).await;
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         source.back_off(lease);
-        assert_eq!(handle.leases(LINK).resting().len(), 1);
+        assert_eq!(handle.leases(LINK).rows_in_backoff().len(), 1);
 
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
-        assert_eq!(handle.leases(LINK).resting(), []);
+        assert_eq!(handle.leases(LINK).rows_in_backoff(), []);
         source.lease().await.unwrap();
     })
     .await;
@@ -129,37 +136,37 @@ async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
 #[test]
 fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
 
-    append_now(&mut spool, &line(1));
+    append_text(&mut spool, &metric_line(1));
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
-    append_now(&mut spool, &line(2));
+    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    append_text(&mut spool, &metric_line(2));
 
-    assert_eq!(lines(&mut spool, Lane::Fresh), line(1) + &line(2));
-    let lease = lease(&mut spool, Lane::Backlog, 1).remove(0);
+    assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(1) + &metric_line(2));
+    let lease = lease_from_lane(&mut spool, Lane::Backlog, 1).remove(0);
     assert_eq!(batch_text(&lease.batch), "a 1 1\n");
-    assert_eq!(lease.batch.label.map(|origin| origin.lane), Some(Lane::Backlog));
+    assert_eq!(lease.batch.origin.map(|origin| origin.lane), Some(Lane::Backlog));
 }
 
 #[test]
 fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
     let has_fresh = |spool: &Spool| spool.report().unwrap().links[0].fresh_oldest_ms.is_some();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
+    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
     assert!(!has_fresh(&spool), "only a backlog of another node waits");
 
-    lease(&mut spool, Lane::Backlog, 1);
+    lease_from_lane(&mut spool, Lane::Backlog, 1);
     assert!(!has_fresh(&spool), "it is in flight");
 
-    append_now(&mut spool, &line(2));
-    lease(&mut spool, Lane::Fresh, 1);
+    append_text(&mut spool, &metric_line(2));
+    lease_from_lane(&mut spool, Lane::Fresh, 1);
     assert!(has_fresh(&spool), "a batch in flight has not arrived yet");
 
-    spool.links[0].leases.grow_old(BatchId(2));
+    spool.links[0].leases.advance_lane_border(BatchRowId(2));
     assert!(!has_fresh(&spool));
 }
 
@@ -167,16 +174,16 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
 #[tokio::test]
 async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
     let dir = tempfile::tempdir().unwrap();
-    append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
-    let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    append_text(&mut Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap(), &metric_line(1));
+    let spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
 
     with_spool_thread(spool, async |handle| {
         assert!(handle.has_backlog(LINK));
         let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
         assert!(handle.has_backlog(LINK));
 
-        handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
-        append(&handle, &line(2)).await;
+        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        append_via_handle(&handle, &metric_line(2)).await;
         let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh).lease().await.unwrap();
         assert!(!handle.has_backlog(LINK));
     })
@@ -187,19 +194,19 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
 #[tokio::test]
 async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
     let dir = tempfile::tempdir().unwrap();
-    append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
-    let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+    append_text(&mut Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap(), &metric_line(1));
+    let spool = Spool::open(two_lane_config(dir.path()), WallTime(0)).unwrap();
 
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
         assert!(timeout(Duration::from_millis(10), source.lease()).await.is_err(), "nothing is fresh");
 
-        handle.strand_backlog(LINK, true);
+        handle.set_backlog_disconnected(LINK, true);
         let old = source.lease().await.unwrap();
-        append(&handle, &line(2)).await;
+        append_via_handle(&handle, &metric_line(2)).await;
         let fresh = source.lease().await.unwrap();
 
-        let lane = |lease: &Lease| lease.batch().label.as_ref().map(|origin| origin.lane);
+        let lane = |lease: &Lease| lease.batch().origin.as_ref().map(|origin| origin.lane);
         assert_eq!((lane(&old), lane(&fresh)), (Some(Lane::Backlog), Some(Lane::Fresh)));
     })
     .await;
@@ -209,89 +216,89 @@ async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
 #[test]
 fn a_late_batch_that_was_released_survives_a_move_of_others() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = two_links(dir.path());
+    let mut config = two_link_config(dir.path());
     config.links[0].fresh_first = true;
     config.link_sets[0].links = vec![LINK];
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
-    let lease = lease(&mut spool, Lane::Backlog, 1).remove(0);
-    spool.links[0].leases.release(key_of(lease.first));
-    append_now(&mut spool, &line(1));
-    assert_eq!(lines(&mut spool, Lane::Fresh), line(1));
+    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    let lease = lease_from_lane(&mut spool, Lane::Backlog, 1).remove(0);
+    spool.links[0].leases.release(lease_key(lease.first));
+    append_text(&mut spool, &metric_line(1));
+    assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(1));
 
-    let sealed = raw(&line(2)).seal(1);
+    let sealed = raw_batch(&metric_line(2)).seal(1);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-    change(&mut spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
-    assert_eq!(lines(&mut spool, Lane::Fresh), line(2));
-    assert_eq!(lines(&mut spool, Lane::Backlog), "a 1 1\n");
+    run_change(&mut spool, command_for_link("archive", ChangeAction::MoveTo("eu".to_owned())));
+    assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(2));
+    assert_eq!(lease_all_lines(&mut spool, Lane::Backlog), "a 1 1\n");
 }
 
 /// Otherwise the agent would search for them forever.
 #[test]
 fn a_link_does_not_wait_for_late_batches_of_another_link() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = two_links(dir.path());
+    let mut config = two_link_config(dir.path());
     config.links[1].fresh_first = true;
     config.link_sets[0].links = vec![LINK];
-    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
-    assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
+    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
 
     let mut second_late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    second_late_batch.number.seq += 1;
-    let sealed = raw(&line(1)).seal(1);
+    second_late_batch.id.seq += 1;
+    let sealed = raw_batch(&metric_line(1)).seal(1);
     let result = spool.transact(|transaction| {
-        transaction.take(&second_late_batch)?;
+        transaction.append_peer_batch(&second_late_batch)?;
         transaction.append(&sealed)
     });
     result.unwrap();
     assert!(spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().is_empty());
-    assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
+    assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
 }
 
 #[derive(Debug, Clone)]
-enum Operation {
+enum LaneOperation {
     Append,
     /// A batch comes from another node, which sent it in the backlog lane.
-    Late,
+    AppendLate,
     Lease(Lane),
     Confirm(usize),
-    GiveBack(usize),
+    Release(usize),
     BackOff(usize),
     SetAside(usize),
     /// All set-aside batches are requeued.
     Retry,
     /// A batch comes for another link.
-    AppendElsewhere,
+    AppendToOtherLink,
     /// All batches of the other link move to this one.
     Move,
     /// Everything that was confirmed is sent again.
     Replay,
     /// This fraction of the batches is no longer fresh.
-    GrowOld(f64),
+    AgeIntoBacklog(f64),
     Reopen,
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation_strategy() -> impl Strategy<Value = LaneOperation> {
     let lane = prop_oneof![Just(Lane::Fresh), Just(Lane::Backlog)];
     prop_oneof![
-        5 => Just(Operation::Append),
-        2 => Just(Operation::Late),
-        4 => lane.prop_map(Operation::Lease),
-        2 => (0..4_usize).prop_map(Operation::Confirm),
-        2 => (0..4_usize).prop_map(Operation::GiveBack),
-        1 => (0..4_usize).prop_map(Operation::BackOff),
-        2 => (0.0..1.0).prop_map(Operation::GrowOld),
-        2 => (0..2_usize).prop_map(Operation::SetAside),
-        2 => Just(Operation::Retry),
-        2 => Just(Operation::AppendElsewhere),
-        2 => Just(Operation::Move),
-        1 => Just(Operation::Reopen),
-        2 => Just(Operation::Replay),
+        5 => Just(LaneOperation::Append),
+        2 => Just(LaneOperation::AppendLate),
+        4 => lane.prop_map(LaneOperation::Lease),
+        2 => (0..4_usize).prop_map(LaneOperation::Confirm),
+        2 => (0..4_usize).prop_map(LaneOperation::Release),
+        1 => (0..4_usize).prop_map(LaneOperation::BackOff),
+        2 => (0.0..1.0).prop_map(LaneOperation::AgeIntoBacklog),
+        2 => (0..2_usize).prop_map(LaneOperation::SetAside),
+        2 => Just(LaneOperation::Retry),
+        2 => Just(LaneOperation::AppendToOtherLink),
+        2 => Just(LaneOperation::Move),
+        1 => Just(LaneOperation::Reopen),
+        2 => Just(LaneOperation::Replay),
     ]
 }
 
@@ -309,12 +316,12 @@ struct LaneModel {
 
 impl LaneModel {
     fn new(dir: &Path) -> Self {
-        let mut config = holding(two_links(dir));
+        let mut config = with_hold(two_link_config(dir));
         config.links[0].fresh_first = true;
         config.link_sets[0].links = vec![LINK];
 
         Self {
-            spool: Spool::open(config.clone(), Wall(0)).unwrap(),
+            spool: Spool::open(config.clone(), WallTime(0)).unwrap(),
             config,
             next_number: 0,
             queued_lines: BTreeSet::new(),
@@ -326,74 +333,82 @@ impl LaneModel {
     }
 
     /// Takes `self` by value, because the spool must be dropped before it can be reopened.
-    fn apply_operation(mut self, operation: Operation) -> Self {
+    fn apply_operation(mut self, operation: LaneOperation) -> Self {
         match operation {
-            Operation::Append => {
-                append_now(&mut self.spool, &line(self.next_number));
-                self.queued_lines.insert(line(self.next_number));
+            LaneOperation::Append => {
+                append_text(&mut self.spool, &metric_line(self.next_number));
+                self.queued_lines.insert(metric_line(self.next_number));
                 self.next_number += 1;
             }
-            Operation::Late => self.append_late_batch(),
-            Operation::AppendElsewhere => {
+            LaneOperation::AppendLate => self.append_late_batch(),
+            LaneOperation::AppendToOtherLink => {
                 append_many(&mut self.spool, self.next_number..self.next_number + 1, 1);
-                self.other_link_lines.insert(line(self.next_number));
+                self.other_link_lines.insert(metric_line(self.next_number));
                 self.next_number += 1;
             }
 
-            Operation::Lease(lane) => {
-                for lease in lease(&mut self.spool, lane, 20) {
+            LaneOperation::Lease(lane) => {
+                for lease in lease_from_lane(&mut self.spool, lane, 20) {
                     self.dequeue_lines(&batch_text(&lease.batch));
                     self.in_flight.push(lease);
                 }
             }
-            Operation::Confirm(nth)
-            | Operation::SetAside(nth)
-            | Operation::GiveBack(nth)
-            | Operation::BackOff(nth)
+            LaneOperation::Confirm(nth)
+            | LaneOperation::SetAside(nth)
+            | LaneOperation::Release(nth)
+            | LaneOperation::BackOff(nth)
                 if nth >= self.in_flight.len() => {}
-            Operation::Confirm(nth) => {
+            LaneOperation::Confirm(nth) => {
                 let lease = self.in_flight.remove(nth);
-                finish_lease(&mut self.spool, LINK, lease.first, &Verdict::Delivered);
+                finish_lease(&mut self.spool, LINK, lease.first, &DeliveryOutcome::Delivered);
                 self.held_lines.extend(split_lines(&batch_text(&lease.batch)));
             }
-            Operation::SetAside(nth) => {
+            LaneOperation::SetAside(nth) => {
                 let lease = self.in_flight.remove(nth);
-                finish_lease(&mut self.spool, LINK, lease.first, &Verdict::SetAside("loop".to_owned()));
+                finish_lease(
+                    &mut self.spool,
+                    LINK,
+                    lease.first,
+                    &DeliveryOutcome::SetAside("loop".to_owned()),
+                );
                 self.set_aside_lines.extend(split_lines(&batch_text(&lease.batch)));
             }
-            Operation::GiveBack(nth) => {
+            LaneOperation::Release(nth) => {
                 let lease = self.in_flight.remove(nth);
-                self.spool.links[0].leases.release(key_of(lease.first));
+                self.spool.links[0].leases.release(lease_key(lease.first));
                 self.requeue_lines(&lease);
             }
-            Operation::BackOff(nth) => {
+            LaneOperation::BackOff(nth) => {
                 let lease = self.in_flight.remove(nth);
-                self.spool.links[0].leases.back_off(key_of(lease.first));
-                self.spool.links[0].leases.wake_blameless();
+                self.spool.links[0].leases.back_off(lease_key(lease.first));
+                self.spool.links[0].leases.end_backoff_of_non_suspect();
                 self.requeue_lines(&lease);
             }
 
-            Operation::Retry => {
-                change(&mut self.spool, all_of("eu", ChangeAction::Retry));
+            LaneOperation::Retry => {
+                run_change(&mut self.spool, command_for_link("eu", ChangeAction::Retry));
                 self.queued_lines.append(&mut self.set_aside_lines);
             }
-            Operation::Move => {
-                change(&mut self.spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
+            LaneOperation::Move => {
+                run_change(
+                    &mut self.spool,
+                    command_for_link("archive", ChangeAction::MoveTo("eu".to_owned())),
+                );
                 self.queued_lines.append(&mut self.other_link_lines);
             }
-            Operation::Replay => {
-                change(&mut self.spool, replay_command(Wall(0)..=Wall::MAX, None));
+            LaneOperation::Replay => {
+                run_change(&mut self.spool, replay_command(WallTime(0)..=WallTime::MAX, None));
                 self.queued_lines.append(&mut self.held_lines);
             }
 
-            Operation::GrowOld(fraction) => {
+            LaneOperation::AgeIntoBacklog(fraction) => {
                 #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
                 let row = (fraction * self.spool.records.next_id.0 as f64) as i64;
-                self.spool.links[0].leases.grow_old(BatchId(row));
+                self.spool.links[0].leases.advance_lane_border(BatchRowId(row));
             }
-            Operation::Reopen => {
+            LaneOperation::Reopen => {
                 drop(self.spool);
-                self.spool = Spool::open(self.config.clone(), Wall(0)).unwrap();
+                self.spool = Spool::open(self.config.clone(), WallTime(0)).unwrap();
                 for lease in std::mem::take(&mut self.in_flight) {
                     self.requeue_lines(&lease);
                 }
@@ -404,12 +419,12 @@ impl LaneModel {
 
     fn append_late_batch(&mut self) {
         let mut batch = peer_batch("web", true);
-        batch.number.seq = self.next_number as u64 + 1;
+        batch.id.seq = self.next_number as u64 + 1;
         batch.lane = Lane::Backlog;
-        batch.kept = StoredAs::Whole(raw(&line(self.next_number)).seal(0));
-        self.spool.transact(|transaction| transaction.take(&batch)).unwrap();
+        batch.stored_as = PeerBatchStorage::Unchanged(raw_batch(&metric_line(self.next_number)).seal(0));
+        self.spool.transact(|transaction| transaction.append_peer_batch(&batch)).unwrap();
 
-        self.queued_lines.insert(line(self.next_number));
+        self.queued_lines.insert(metric_line(self.next_number));
         self.next_number += 1;
     }
 
@@ -429,7 +444,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
 
     #[test]
-    fn every_batch_is_leased_exactly_once(operations in prop::collection::vec(operation(), 1..80)) {
+    fn every_batch_is_leased_exactly_once(operations in prop::collection::vec(operation_strategy(), 1..80)) {
         let dir = tempfile::tempdir().unwrap();
         let mut model = LaneModel::new(dir.path());
         for operation in operations {
@@ -437,12 +452,12 @@ proptest! {
         }
 
         // After both lanes are drained, only the batches in retry backoff remain.
-        let backoff_ranges = model.spool.links[0].leases.resting();
+        let backoff_ranges = model.spool.links[0].leases.rows_in_backoff();
         for lane in Lane::ALL {
-            let text = lines(&mut model.spool, lane);
+            let text = lease_all_lines(&mut model.spool, lane);
             model.dequeue_lines(&text);
         }
-        let batches_in_backoff = backoff_ranges.iter().flat_map(BatchId::each).count();
+        let batches_in_backoff = backoff_ranges.iter().flat_map(BatchRowId::iter_range).count();
         prop_assert_eq!(model.queued_lines.len(), batches_in_backoff, "{:?}", model.queued_lines);
     }
 }
@@ -455,33 +470,36 @@ struct SiteLease {
 }
 
 /// A link with per-site ordering. Each batch is one line that starts with `site number`.
-struct BySite {
+struct SiteOrderedLink {
     spool: Spool,
-    sent: [u64; 3],
+    batches_per_site: [u64; 3],
     _dir: tempfile::TempDir,
 }
 
-impl BySite {
+impl SiteOrderedLink {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(dir.path());
-        config.links[0].is_by_site = true;
-        Self { spool: Spool::open(config, Wall(0)).unwrap(), sent: [0; 3], _dir: dir }
+        let mut config = one_link_config(dir.path());
+        config.links[0].is_ordered_per_site = true;
+        Self { spool: Spool::open(config, WallTime(0)).unwrap(), batches_per_site: [0; 3], _dir: dir }
     }
 
     fn append(&mut self, site: usize) {
-        self.sent[site] += 1;
+        self.batches_per_site[site] += 1;
 
-        let sealed = raw(&format!("{site} {} 1\n", self.sent[site])).seal(0);
-        let number =
-            Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 2 * self.sent.iter().sum::<u64>() };
+        let sealed = raw_batch(&format!("{site} {} 1\n", self.batches_per_site[site])).seal(0);
+        let number = GlobalBatchId {
+            origin: "web".into(),
+            epoch: Epoch([7; 16]),
+            seq: 2 * self.batches_per_site.iter().sum::<u64>(),
+        };
         let batch = PeerBatch {
-            number,
+            id: number,
             hops: format!("s{site}"),
-            kept: StoredAs::Whole(sealed),
+            stored_as: PeerBatchStorage::Unchanged(sealed),
             ..peer_batch("hub", true)
         };
-        self.spool.transact(|transaction| transaction.take(&batch)).unwrap();
+        self.spool.transact(|transaction| transaction.append_peer_batch(&batch)).unwrap();
     }
 
     /// Leases the next batch as a source does.
@@ -490,7 +508,7 @@ impl BySite {
 
         let leases = Arc::clone(&self.spool.links[0].leases);
         for _ in 0..MAX_READS {
-            self.spool.read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), at(0)).unwrap();
+            self.spool.read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), clock_at(0)).unwrap();
             let Some((key, batch)) = leases.take_ready(Lane::Backlog) else { continue };
 
             let line = batch_text(&batch);
@@ -505,14 +523,16 @@ impl BySite {
     }
 
     fn confirm(&mut self, key: forwarder::LeaseKey) {
-        let rows = self.spool.links[0].leases.end(key).unwrap();
-        self.spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+        let rows = self.spool.links[0].leases.end_lease(key).unwrap();
+        self.spool
+            .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+            .unwrap();
     }
 }
 
 #[test]
 fn a_site_does_not_wait_for_the_backlog_of_another() {
-    let mut link = BySite::new();
+    let mut link = SiteOrderedLink::new();
     for _ in 0..50 {
         link.append(0);
     }
@@ -537,7 +557,7 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
     const CONFIRM: u8 = 30;
 
     for seed in 0..10 {
-        let mut link = BySite::new();
+        let mut link = SiteOrderedLink::new();
         let mut random = fastrand::Rng::with_seed(seed);
         let mut in_flight = VecDeque::<SiteLease>::new();
         let mut confirmed_per_site = [0; 3];
@@ -578,6 +598,6 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
             }
         }
 
-        assert_eq!(confirmed_per_site, link.sent, "seed {seed}");
+        assert_eq!(confirmed_per_site, link.batches_per_site, "seed {seed}");
     }
 }

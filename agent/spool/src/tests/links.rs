@@ -1,12 +1,12 @@
 //! Spools whose links come from a topology.
 
 use topology::Topology;
-use topology::model::{QueueLink, Routes, backlog_name};
+use topology::model::{RoutableLink, RoutingTable, backlog_name};
 
 use super::*;
 
 /// A spool of 16 MiB with one link per queue and entry of `forward`. Links may lead to the agents `a` and `b`.
-pub(super) fn spool_of(dir: &Path, queues: &str, forward: &str) -> SpoolConfig {
+pub(super) fn config_from_topology(dir: &Path, queues: &str, forward: &str) -> SpoolConfig {
     let text = format!(
         "mesh: m
 {queues}
@@ -20,32 +20,38 @@ agents:
     let mut queue_configs = Vec::new();
     let mut links = Vec::new();
     let mut link_sets = Vec::new();
-    for (queue, declared_queue) in mesh.view("edge").queues.iter().enumerate() {
+    for (queue, declared_queue) in mesh.view_for_node("edge").queues.iter().enumerate() {
         let first = links.len();
         links.extend(mesh.agent("edge").unwrap().forward.iter().map(|link| LinkConfig {
             name: backlog_name(&link.name, &declared_queue.name, &mesh.queue),
-            takes: link.takes.clone(),
+            filter: link.filter.clone(),
             ring: link.ring.clone(),
             fresh_first: link.pacing.fresh_first,
             ..LinkConfig::default()
         }));
 
-        for set in routes(&links, first).link_sets() {
+        for set in build_routes(&links, first).link_sets() {
             link_sets.push(LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() });
         }
-        queue_configs.push(QueueConfig { name: declared_queue.name.clone(), refuse_at_bytes: None });
+        queue_configs.push(QueueConfig { name: declared_queue.name.clone(), reject_at_bytes: None });
     }
 
-    SpoolConfig { queues: queue_configs, links, link_sets, max_size_bytes: Some(16 << 20), ..config(dir) }
+    SpoolConfig {
+        queues: queue_configs,
+        links,
+        link_sets,
+        max_size_bytes: Some(16 << 20),
+        ..one_link_config(dir)
+    }
 }
 
 /// The routes to the links from index `first` onward.
-fn routes(links: &[LinkConfig], first: usize) -> Routes {
+fn build_routes(links: &[LinkConfig], first: usize) -> RoutingTable {
     let mut queue_links = Vec::new();
     for (link, config) in links.iter().enumerate().skip(first) {
-        queue_links.push(QueueLink { link, takes: config.takes.clone(), ring: config.ring.clone() });
+        queue_links.push(RoutableLink { link, filter: config.filter.clone(), ring: config.ring.clone() });
     }
-    Routes::new(&queue_links)
+    RoutingTable::new(&queue_links)
 }
 
 /// The name and line count of each backlog that is not empty.
@@ -60,27 +66,27 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
         let dir = tempfile::tempdir().unwrap();
         let forward =
             format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {filter} }}, {{ to: a }}]");
-        let mut spool = Spool::open(spool_of(dir.path(), "", &forward), Wall(0)).unwrap();
+        let mut spool = Spool::open(config_from_topology(dir.path(), "", &forward), WallTime(0)).unwrap();
 
-        let routes = routes(&spool.config.links, 0);
+        let routes = build_routes(&spool.config.links, 0);
         let mut batches = vec![String::new(); spool.config.link_sets.len()];
         for name in (0..100).map(|number| format!("web.m{number}")) {
-            for (link_set, _) in routes.sets_for(name.as_bytes()) {
+            for (link_set, _) in routes.link_sets_for_name(name.as_bytes()) {
                 batches[link_set] += &format!("{name} 1 1\n");
             }
         }
         for (link_set, lines) in batches.iter().enumerate() {
-            ingest(&mut spool, &raw(lines).seal(link_set));
+            ingest(&mut spool, &raw_batch(lines).seal(link_set));
         }
         let before = backlogs(&spool);
 
-        faults::damage_table(&spool, dir.path(), "delivery");
-        begin_to_replace(&mut spool);
+        faults::corrupt_table(&spool, dir.path(), "delivery");
+        begin_salvage(&mut spool);
         finish_salvage(&mut spool);
 
         // A link outside the ring may also get the shards' batches.
         let compared_links = if filter.is_empty() { ..3 } else { ..before.len() };
         assert_eq!(backlogs(&spool)[compared_links], before[compared_links]);
-        assert_eq!(spool.losses(Wall(0)).unwrap().len(), 0);
+        assert_eq!(spool.losses(WallTime(0)).unwrap().len(), 0);
     }
 }

@@ -5,18 +5,18 @@ use super::*;
 #[test]
 fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     let leases = Arc::clone(&spool.links[LINK].leases);
     let lease = |spool: &mut Spool| {
-        spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
+        spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
         leases.take_ready(Lane::Backlog).unwrap().0
     };
 
-    let ((), log) = with_log_at(tracing::Level::DEBUG, || {
-        ingest(&mut spool, &raw("a 1 1\n").seal(0));
+    let ((), log) = capture_log_at_level(tracing::Level::DEBUG, || {
+        ingest(&mut spool, &raw_batch("a 1 1\n").seal(0));
         leases.release(lease(&mut spool));
-        let rows = leases.end(lease(&mut spool)).unwrap();
-        spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+        let rows = leases.end_lease(lease(&mut spool)).unwrap();
+        spool.transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)).unwrap();
     });
 
     // The searches share one iterator, so the events must appear in this order.
@@ -31,5 +31,5 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     ] {
         assert!(lines.any(|line| line.contains(event)), "{event} is missing from {log}");
     }
-    assert!(!log.contains(&spool.records.epoch.of_sequence(0).to_string()), "{log}");
+    assert!(!log.contains(&spool.records.epoch.for_sequence(0).to_string()), "{log}");
 }

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::change::{all_of, change, verify};
-use super::faults::two_links;
-use super::hold::{holding, replay_command};
+use super::change::{assert_consistent, command_for_link, run_change};
+use super::faults::two_link_config;
+use super::hold::{replay_command, with_hold};
 use super::*;
 
-/// The links of [`two_links`]. The first one holds what it has delivered.
-const LINKS: [&str; 2] = ["eu", "archive"];
+/// The links of [`two_link_config`]. The first one holds what it has delivered.
+const LINK_NAMES: [&str; 2] = ["eu", "archive"];
 
 /// An operation on a spool with two links. Link set 0 has both links, set 1 has only the second one.
 #[derive(Debug, Clone)]
-enum Operation {
+enum SpoolOperation {
     Append {
         link_set: usize,
         lines: u32,
@@ -31,7 +31,7 @@ enum Operation {
         link: usize,
         nth: usize,
     },
-    GiveBack {
+    Release {
         link: usize,
         nth: usize,
     },
@@ -49,7 +49,7 @@ enum Operation {
     /// Replays the first link's held batches, as a command does.
     Replay,
     /// Replaces the file, as after corruption that affected no batch. Leases stay valid.
-    Replace,
+    ReplaceFile,
     /// Copies a few batches from a replaced file.
     Salvage,
     /// Compacts the queued batches, including leased ones.
@@ -58,23 +58,23 @@ enum Operation {
     Tick,
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation_strategy() -> impl Strategy<Value = SpoolOperation> {
     let link = 0..2_usize;
     prop_oneof![
-        4 => (0..2_usize, 1..50_u32).prop_map(|(link_set, lines)| Operation::Append { link_set, lines }),
-        3 => link.clone().prop_map(|link| Operation::Lease { link }),
-        2 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| Operation::Confirm { link, nth }),
-        1 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| Operation::SetAside { link, nth }),
-        1 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| Operation::GiveBack { link, nth }),
-        2 => Just(Operation::DropOldest),
-        2 => link.clone().prop_map(|link| Operation::Retry { link }),
-        1 => link.prop_map(|from| Operation::Move { from }),
-        1 => Just(Operation::Reopen),
-        2 => Just(Operation::Replay),
-        1 => Just(Operation::Replace),
-        2 => Just(Operation::Salvage),
-        4 => Just(Operation::Compact),
-        1 => Just(Operation::Tick),
+        4 => (0..2_usize, 1..50_u32).prop_map(|(link_set, lines)| SpoolOperation::Append { link_set, lines }),
+        3 => link.clone().prop_map(|link| SpoolOperation::Lease { link }),
+        2 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| SpoolOperation::Confirm { link, nth }),
+        1 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| SpoolOperation::SetAside { link, nth }),
+        1 => (link.clone(), 0..4_usize).prop_map(|(link, nth)| SpoolOperation::Release { link, nth }),
+        2 => Just(SpoolOperation::DropOldest),
+        2 => link.clone().prop_map(|link| SpoolOperation::Retry { link }),
+        1 => link.prop_map(|from| SpoolOperation::Move { from }),
+        1 => Just(SpoolOperation::Reopen),
+        2 => Just(SpoolOperation::Replay),
+        1 => Just(SpoolOperation::ReplaceFile),
+        2 => Just(SpoolOperation::Salvage),
+        4 => Just(SpoolOperation::Compact),
+        1 => Just(SpoolOperation::Tick),
     ]
 }
 
@@ -100,9 +100,9 @@ impl ModelLease {
 /// The expected state of one link. The maps hold the lines of each batch, by its number.
 #[derive(Debug, Default)]
 struct ModelLink {
-    waiting: BTreeMap<usize, String>,
-    leased: Vec<ModelLease>,
-    aside: BTreeMap<usize, String>,
+    queued: BTreeMap<usize, String>,
+    leases: Vec<ModelLease>,
+    set_aside: BTreeMap<usize, String>,
     held: BTreeMap<usize, String>,
     delivered_lines: i64,
     /// Lines that were dropped and not confirmed later.
@@ -113,58 +113,58 @@ struct ModelLink {
 
 impl ModelLink {
     fn is_leased(&self, number: usize) -> bool {
-        self.leased.iter().any(|lease| lease.numbers.contains(&number))
+        self.leases.iter().any(|lease| lease.numbers.contains(&number))
     }
 
     /// The numbers of the leased batches that have not been dropped.
     fn stored_leased_batches(&self) -> impl Iterator<Item = &usize> {
-        self.leased
+        self.leases
             .iter()
             .flat_map(|lease| &lease.numbers)
             .filter(|number| !self.dropped_while_leased.contains(number))
     }
 
     /// Whether the link still needs the batch.
-    fn needs(&self, number: usize) -> bool {
+    fn needs_batch(&self, number: usize) -> bool {
         let is_leased = self.is_leased(number) && !self.dropped_while_leased.contains(&number);
-        is_leased || self.waiting.contains_key(&number) || self.aside.contains_key(&number)
+        is_leased || self.queued.contains_key(&number) || self.set_aside.contains_key(&number)
     }
 
     fn drop_batch(&mut self, number: usize, lines: i64) {
-        if !self.needs(number) {
+        if !self.needs_batch(number) {
             return;
         }
 
         self.dropped_lines += lines;
-        self.waiting.remove(&number);
-        self.aside.remove(&number);
+        self.queued.remove(&number);
+        self.set_aside.remove(&number);
         if self.is_leased(number) {
             self.dropped_while_leased.insert(number);
         }
     }
 }
 
-struct Model {
+struct SpoolModel {
     dir: tempfile::TempDir,
     spool: Option<Spool>,
     /// The number of lines in each batch, by its number. A replay may add copies of batches.
-    lines: Vec<i64>,
+    lines_per_batch: Vec<i64>,
     /// How many sequence numbers the spool has assigned. A replay assigns new ones.
-    numbered: usize,
+    assigned_seq_count: usize,
     accepted_lines: i64,
     now_ms: i64,
     links: [ModelLink; 2],
 }
 
-impl Model {
+impl SpoolModel {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let spool = Some(Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap());
+        let spool = Some(Spool::open(with_hold(two_link_config(dir.path())), WallTime(0)).unwrap());
         Self {
             dir,
             spool,
-            lines: Vec::new(),
-            numbered: 0,
+            lines_per_batch: Vec::new(),
+            assigned_seq_count: 0,
             accepted_lines: 0,
             now_ms: 0,
             links: Default::default(),
@@ -175,45 +175,49 @@ impl Model {
         self.spool.as_mut().unwrap()
     }
 
-    fn apply(&mut self, operation: &Operation) {
+    fn apply(&mut self, operation: &SpoolOperation) {
         self.now_ms += 4 * 60 * 1000;
 
         match *operation {
-            Operation::Append { link_set, lines } => self.append(link_set, lines),
-            Operation::Lease { link } => self.lease(link),
-            Operation::Confirm { link, nth } => self.settle(link, nth, &Verdict::Delivered),
-            Operation::SetAside { link, nth } => self.settle(link, nth, &Verdict::SetAside("bad".to_owned())),
-            Operation::GiveBack { link, nth } => self.release(link, nth),
-            Operation::DropOldest => self.drop_oldest(),
-            Operation::Retry { link } => {
-                finish_salvage(self.spool());
-                change(self.spool(), all_of(LINKS[link], ChangeAction::Retry));
-                let aside = std::mem::take(&mut self.links[link].aside);
-                self.links[link].waiting.extend(aside);
+            SpoolOperation::Append { link_set, lines } => self.append(link_set, lines),
+            SpoolOperation::Lease { link } => self.lease(link),
+            SpoolOperation::Confirm { link, nth } => {
+                self.finish_nth_lease(link, nth, &DeliveryOutcome::Delivered)
             }
-            Operation::Move { from } => {
+            SpoolOperation::SetAside { link, nth } => {
+                self.finish_nth_lease(link, nth, &DeliveryOutcome::SetAside("bad".to_owned()))
+            }
+            SpoolOperation::Release { link, nth } => self.release(link, nth),
+            SpoolOperation::DropOldest => self.drop_oldest(),
+            SpoolOperation::Retry { link } => {
+                finish_salvage(self.spool());
+                run_change(self.spool(), command_for_link(LINK_NAMES[link], ChangeAction::Retry));
+                let aside = std::mem::take(&mut self.links[link].set_aside);
+                self.links[link].queued.extend(aside);
+            }
+            SpoolOperation::Move { from } => {
                 finish_salvage(self.spool());
                 self.move_all(from);
             }
-            Operation::Reopen => self.reopen(),
-            Operation::Replay => self.replay(),
-            Operation::Replace => self.replace(),
-            Operation::Salvage => drop(self.spool().salvage(Wall(0)).unwrap()),
-            Operation::Compact => self.compact(),
-            Operation::Tick => self.spool().tick_compaction().unwrap(),
+            SpoolOperation::Reopen => self.reopen(),
+            SpoolOperation::Replay => self.replay(),
+            SpoolOperation::ReplaceFile => self.replace_file(),
+            SpoolOperation::Salvage => drop(self.spool().run_salvage_step(WallTime(0)).unwrap()),
+            SpoolOperation::Compact => self.compact(),
+            SpoolOperation::Tick => self.spool().tick_compaction().unwrap(),
         }
 
-        self.compare();
+        self.assert_matches_spool();
     }
 
     fn append(&mut self, link_set: usize, lines: u32) {
-        let number = self.lines.len();
+        let number = self.lines_per_batch.len();
         let body: String = (0..lines).map(|line| format!("m{number}.{line} 1 1\n")).collect();
-        let sealed = raw(&body).seal(link_set);
+        let sealed = raw_batch(&body).seal(link_set);
 
         let append = |transaction: &mut SpoolTransaction<'_>| {
             if lines.is_multiple_of(3) {
-                transaction.spare_pages()?;
+                transaction.enable_inline_bodies()?;
             }
             transaction.append(&sealed)
         };
@@ -221,16 +225,16 @@ impl Model {
 
         let links: &[usize] = if link_set == 0 { &[0, 1] } else { &[1] };
         for &link in links {
-            self.links[link].waiting.insert(number, body.clone());
+            self.links[link].queued.insert(number, body.clone());
         }
-        self.lines.push(i64::from(lines));
-        self.numbered += 1;
+        self.lines_per_batch.push(i64::from(lines));
+        self.assigned_seq_count += 1;
         self.accepted_lines += i64::from(lines);
     }
 
     fn compact(&mut self) {
         self.spool().compact_all();
-        self.spool().forget_recent();
+        self.spool().clear_batch_cache();
     }
 
     /// Leases batches and checks that they are the oldest queued batches, in order and without gaps.
@@ -243,22 +247,22 @@ impl Model {
             let mut numbers = Vec::new();
             while expected.len() < actual.len() {
                 let (number, body) =
-                    self.links[link].waiting.pop_first().expect("more batches were leased than waited");
+                    self.links[link].queued.pop_first().expect("more batches were leased than waited");
                 expected.push_str(&body);
                 numbers.push(number);
             }
 
             assert_eq!(actual, expected);
-            self.links[link].leased.push(ModelLease { inner: lease, numbers });
+            self.links[link].leases.push(ModelLease { inner: lease, numbers });
         }
     }
 
     fn take_lease(&mut self, link: usize, nth: usize) -> Option<ModelLease> {
-        let leases = &mut self.links[link].leased;
+        let leases = &mut self.links[link].leases;
         if nth < leases.len() { Some(leases.remove(nth)) } else { None }
     }
 
-    fn settle(&mut self, link: usize, nth: usize, outcome: &Verdict) {
+    fn finish_nth_lease(&mut self, link: usize, nth: usize, outcome: &DeliveryOutcome) {
         let Some(lease) = self.take_lease(link, nth) else {
             return;
         };
@@ -268,15 +272,15 @@ impl Model {
         let model_link = &mut self.links[link];
         for (number, body) in lease.bodies() {
             let was_dropped = model_link.dropped_while_leased.remove(&number);
-            if matches!(outcome, Verdict::Delivered) {
-                model_link.delivered_lines += self.lines[number];
+            if matches!(outcome, DeliveryOutcome::Delivered) {
+                model_link.delivered_lines += self.lines_per_batch[number];
                 if was_dropped {
-                    model_link.dropped_lines -= self.lines[number];
+                    model_link.dropped_lines -= self.lines_per_batch[number];
                 } else if holds_batches {
                     model_link.held.insert(number, body);
                 }
             } else if !was_dropped {
-                model_link.aside.insert(number, body);
+                model_link.set_aside.insert(number, body);
             }
         }
     }
@@ -284,25 +288,25 @@ impl Model {
     /// Replays the first link's held batches. A batch that the second link also needs is copied.
     fn replay(&mut self) {
         finish_salvage(self.spool());
-        change(self.spool(), replay_command(Wall(0)..=Wall::MAX, None));
+        run_change(self.spool(), replay_command(WallTime(0)..=WallTime::MAX, None));
 
         for (mut number, body) in std::mem::take(&mut self.links[0].held) {
-            self.numbered += 1;
-            if self.links[1].needs(number) {
-                self.lines.push(self.lines[number]);
-                number = self.lines.len() - 1;
+            self.assigned_seq_count += 1;
+            if self.links[1].needs_batch(number) {
+                self.lines_per_batch.push(self.lines_per_batch[number]);
+                number = self.lines_per_batch.len() - 1;
             }
-            self.links[0].waiting.insert(number, body);
+            self.links[0].queued.insert(number, body);
         }
     }
 
-    fn replace(&mut self) {
-        if !self.spool().in_memory.postponed.is_empty() {
+    fn replace_file(&mut self) {
+        if !self.spool().in_memory.postponed_outcomes.is_empty() {
             // These batches become held once they are copied.
             finish_salvage(self.spool());
         }
 
-        begin_to_replace(self.spool());
+        begin_salvage(self.spool());
         self.links[0].held.clear();
     }
 
@@ -316,43 +320,45 @@ impl Model {
         }
 
         // If every batch is leased, a leased batch goes. A batch that is only set aside goes last.
-        let undelivered_batches =
-            (0..self.lines.len()).filter(|&number| self.links.iter().any(|link| link.needs(number)));
+        let undelivered_batches = (0..self.lines_per_batch.len())
+            .filter(|&number| self.links.iter().any(|link| link.needs_batch(number)));
         let oldest = undelivered_batches.min_by_key(|&number| {
-            let is_only_set_aside =
-                self.links.iter().all(|link| !link.needs(number) || link.aside.contains_key(&number));
+            let is_only_set_aside = self
+                .links
+                .iter()
+                .all(|link| !link.needs_batch(number) || link.set_aside.contains_key(&number));
             let is_leased = self.links.iter().any(|link| link.is_leased(number));
             (is_only_set_aside, is_leased, number)
         });
         if let Some(number) = oldest {
-            let lines = self.lines[number];
+            let lines = self.lines_per_batch[number];
             for link in &mut self.links {
                 link.drop_batch(number, lines);
             }
         }
 
         let now_ms = self.now_ms;
-        self.spool().transact(|transaction| transaction.drop_oldest(1, Wall(now_ms))).unwrap();
+        self.spool().transact(|transaction| transaction.drop_oldest(1, WallTime(now_ms))).unwrap();
     }
 
     fn release(&mut self, link: usize, nth: usize) {
         let Some(lease) = self.take_lease(link, nth) else {
             return;
         };
-        self.return_to_waiting(link, &lease);
-        self.spool().links[link].leases.release(key_of(lease.inner.first));
+        self.requeue(link, &lease);
+        self.spool().links[link].leases.release(lease_key(lease.inner.first));
     }
 
-    fn return_to_waiting(&mut self, link: usize, lease: &ModelLease) {
+    fn requeue(&mut self, link: usize, lease: &ModelLease) {
         for (number, body) in lease.bodies() {
             if !self.links[link].dropped_while_leased.remove(&number) {
-                self.links[link].waiting.insert(number, body);
+                self.links[link].queued.insert(number, body);
             }
         }
     }
 
     fn move_all(&mut self, from: usize) {
-        while !self.links[from].leased.is_empty() {
+        while !self.links[from].leases.is_empty() {
             self.release(from, 0);
         }
 
@@ -362,53 +368,56 @@ impl Model {
         if !self.links[to].dropped_while_leased.is_empty() {
             return;
         }
-        change(self.spool(), all_of(LINKS[from], ChangeAction::MoveTo(LINKS[to].to_owned())));
+        run_change(
+            self.spool(),
+            command_for_link(LINK_NAMES[from], ChangeAction::MoveTo(LINK_NAMES[to].to_owned())),
+        );
 
-        let queued_batches = std::mem::take(&mut self.links[from].waiting);
-        let set_aside_batches = std::mem::take(&mut self.links[from].aside);
+        let queued_batches = std::mem::take(&mut self.links[from].queued);
+        let set_aside_batches = std::mem::take(&mut self.links[from].set_aside);
         for (number, body) in queued_batches.into_iter().chain(set_aside_batches) {
-            if !self.links[to].needs(number) {
+            if !self.links[to].needs_batch(number) {
                 self.links[to].held.remove(&number);
-                self.links[to].waiting.insert(number, body);
+                self.links[to].queued.insert(number, body);
             }
         }
     }
 
     fn reopen(&mut self) {
         for link in 0..2 {
-            for lease in std::mem::take(&mut self.links[link].leased) {
-                self.return_to_waiting(link, &lease);
+            for lease in std::mem::take(&mut self.links[link].leases) {
+                self.requeue(link, &lease);
             }
         }
 
-        if !self.spool().in_memory.postponed.is_empty() {
+        if !self.spool().in_memory.postponed_outcomes.is_empty() {
             // A crash would lose these outcomes, and the batches would be sent again.
             finish_salvage(self.spool());
         }
 
         self.spool = None;
-        self.spool = Some(Spool::open(holding(two_links(self.dir.path())), Wall(0)).unwrap());
+        self.spool = Some(Spool::open(with_hold(two_link_config(self.dir.path())), WallTime(0)).unwrap());
     }
 
     fn count_lines<'a>(&self, numbers: impl Iterator<Item = &'a usize>) -> i64 {
-        numbers.map(|&number| self.lines[number]).sum()
+        numbers.map(|&number| self.lines_per_batch[number]).sum()
     }
 
     /// Checks that the spool's tally balances and matches the model.
-    fn compare(&mut self) {
+    fn assert_matches_spool(&mut self) {
         let report = self.spool().report().unwrap();
-        let losses = self.spool().losses(Wall(0)).unwrap();
+        let losses = self.spool().losses(WallTime(0)).unwrap();
         assert_eq!(report.accepted.lines, self.accepted_lines);
         if !self.spool().records.salvages.is_empty() {
             return;
         }
 
-        self.every_number_is_explained();
+        self.assert_all_seqs_accounted_for();
         for (model, link) in self.links.iter().zip(&report.links) {
             let leased_lines = self.count_lines(model.stored_leased_batches());
-            assert_eq!(link.backlog.lines, leased_lines + self.count_lines(model.waiting.keys()));
+            assert_eq!(link.backlog.lines, leased_lines + self.count_lines(model.queued.keys()));
             assert_eq!(link.delivered.lines, model.delivered_lines);
-            assert_eq!(link.aside.lines, self.count_lines(model.aside.keys()));
+            assert_eq!(link.set_aside.lines, self.count_lines(model.set_aside.keys()));
             assert_eq!(link.held.lines, self.count_lines(model.held.keys()));
             assert_eq!(link.dropped(DropReason::SpoolLimit).lines, model.dropped_lines);
             assert_eq!(link.dropped_lines(), model.dropped_lines);
@@ -420,25 +429,25 @@ impl Model {
     }
 
     /// Checks that every batch that the spool has numbered is still stored or has a recorded outcome.
-    fn every_number_is_explained(&self) {
-        let NumberAccount { kept: stored_seqs, records, .. } =
-            Inspection::open(self.dir.path()).unwrap().numbers().unwrap();
+    fn assert_all_seqs_accounted_for(&self) {
+        let AuditRecords { kept: stored_seqs, records, .. } =
+            ReadOnlySpool::open(self.dir.path()).unwrap().audit_records().unwrap();
 
         let mut assigned_seqs = BTreeSet::new();
         let mut accounted_seqs = BTreeSet::new();
         for (record, epochs) in records.into_iter().chain([("kept".to_owned(), stored_seqs)]) {
-            let target = if matches!(Record::of(&record), Record::Numbered(_)) {
+            let target = if matches!(SeqRecordKind::parse(&record), SeqRecordKind::NumberedBy(_)) {
                 &mut assigned_seqs
             } else {
                 &mut accounted_seqs
             };
             for (epoch, chunks) in epochs {
-                let seqs = chunks.iter().flat_map(Chunks::ranges).flat_map(|(first, last)| first..=last);
+                let seqs = chunks.iter().flat_map(SeqChunks::ranges).flat_map(|(first, last)| first..=last);
                 target.extend(seqs.map(|seq| (epoch.clone(), seq)));
             }
         }
 
-        assert_eq!(assigned_seqs.len(), self.numbered);
+        assert_eq!(assigned_seqs.len(), self.assigned_seq_count);
         assert!(assigned_seqs.is_subset(&accounted_seqs), "{:?}", assigned_seqs.difference(&accounted_seqs));
     }
 }
@@ -447,8 +456,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(48)))]
 
     #[test]
-    fn the_spool_agrees_with_the_model(operations in prop::collection::vec(operation(), 1..60)) {
-        let mut model = Model::new();
+    fn the_spool_agrees_with_the_model(operations in prop::collection::vec(operation_strategy(), 1..60)) {
+        let mut model = SpoolModel::new();
         for operation in &operations {
             model.apply(operation);
         }
@@ -459,11 +468,11 @@ proptest! {
         for link in 0..2 {
             let expected = &model.links[link];
             let leased_batches = expected.stored_leased_batches().count();
-            let set_aside_batches = usize::try_from(spool.report().unwrap().links[link].aside.batches).unwrap();
+            let set_aside_batches = usize::try_from(spool.report().unwrap().links[link].set_aside.batches).unwrap();
 
             let sql = "SELECT count(*) FROM delivery WHERE link = ?1";
             let rows: usize = spool.db.query_row(sql, [spool.links[link].id], |row| row.get(0)).unwrap();
-            prop_assert_eq!(rows, leased_batches + expected.waiting.len() + set_aside_batches + expected.held.len());
+            prop_assert_eq!(rows, leased_batches + expected.queued.len() + set_aside_batches + expected.held.len());
         }
 
         let sql = "SELECT count(*) FROM batch WHERE id NOT IN (SELECT batch FROM delivery)";
@@ -475,6 +484,6 @@ proptest! {
         prop_assert!(!has_orphaned_segments);
 
         spool.transact(|_| Ok(())).unwrap();
-        verify(model.dir.path());
+        assert_consistent(model.dir.path());
     }
 }

@@ -4,28 +4,28 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use super::faults::{append_now, damage_table, two_links};
+use super::faults::{append_text, corrupt_table, two_link_config};
 use super::*;
 
-const BATCHES: usize = 20;
+const BATCH_COUNT: usize = 20;
 
-fn line(number: usize) -> String {
+fn metric_line(number: usize) -> String {
     format!("m{number} 1 1\n")
 }
 
 /// A spool with single-line batches queued for two links.
-fn filled(dir: &Path) -> Spool {
-    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
-    for number in 0..BATCHES {
-        append_now(&mut spool, &line(number));
+fn spool_with_backlog(dir: &Path) -> Spool {
+    let mut spool = Spool::open(two_link_config(dir), WallTime(0)).unwrap();
+    for number in 0..BATCH_COUNT {
+        append_text(&mut spool, &metric_line(number));
     }
     spool
 }
 
 /// Leases everything queued for a link and returns its lines in order.
-fn leased(spool: &mut Spool, link: usize) -> String {
+fn lease_all_lines(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_waiting(Lane::Backlog) {
+    while spool.links[link].leases.has_queued(Lane::Backlog) {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
         }
@@ -33,22 +33,22 @@ fn leased(spool: &mut Spool, link: usize) -> String {
     String::from_utf8(lines).unwrap()
 }
 
-fn check_all_waits(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
-    let expected: String = numbers.map(line).collect();
+fn assert_all_queued(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
+    let expected: String = numbers.map(metric_line).collect();
     for link in 0..2 {
-        assert_eq!(leased(spool, link), expected);
+        assert_eq!(lease_all_lines(spool, link), expected);
         let report = &spool.report().unwrap().links[link];
         let lines = i64::try_from(expected.lines().count()).unwrap();
         assert_eq!((report.backlog.lines, report.dropped_lines()), (lines, 0));
     }
 
-    assert_eq!(Inspection::open(&spool.config.dir).unwrap().verify().unwrap(), [""; 0]);
+    assert_eq!(ReadOnlySpool::open(&spool.config.dir).unwrap().verify().unwrap(), [""; 0]);
 }
 
 /// Leases and confirms everything queued for the first link.
-fn deliver(spool: &mut Spool) {
+fn deliver_backlog(spool: &mut Spool) {
     for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-        finish_lease(spool, LINK, lease.first, &Verdict::Delivered);
+        finish_lease(spool, LINK, lease.first, &DeliveryOutcome::Delivered);
     }
 }
 
@@ -57,44 +57,44 @@ fn deliver(spool: &mut Spool) {
 #[test]
 fn a_batch_that_was_delivered_during_a_salvage_is_not_leased_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = filled(dir.path());
-    deliver(&mut spool);
-    damage_table(&spool, dir.path(), "delivery");
+    let mut spool = spool_with_backlog(dir.path());
+    deliver_backlog(&mut spool);
+    corrupt_table(&spool, dir.path(), "delivery");
 
-    begin_to_replace(&mut spool);
-    append_now(&mut spool, &line(BATCHES));
-    deliver(&mut spool);
+    begin_salvage(&mut spool);
+    append_text(&mut spool, &metric_line(BATCH_COUNT));
+    deliver_backlog(&mut spool);
     finish_salvage(&mut spool);
 
-    let old_lines: String = (0..BATCHES).map(line).collect();
-    assert_eq!(leased(&mut spool, 0), old_lines);
-    assert_eq!(leased(&mut spool, 1), old_lines + &line(BATCHES));
+    let old_lines: String = (0..BATCH_COUNT).map(metric_line).collect();
+    assert_eq!(lease_all_lines(&mut spool, 0), old_lines);
+    assert_eq!(lease_all_lines(&mut spool, 1), old_lines + &metric_line(BATCH_COUNT));
 }
 
 #[test]
 fn a_salvage_continues_after_a_crash_between_any_two_slices() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = filled(dir.path());
-    begin_to_replace(&mut spool);
+    let mut spool = spool_with_backlog(dir.path());
+    begin_salvage(&mut spool);
 
     let mut restarts = 0;
     while !spool.records.salvages.is_empty() {
         let backlog = spool.report().unwrap().links[0].backlog.lines;
         assert_eq!(
             backlog,
-            i64::try_from(BATCHES + restarts).unwrap(),
+            i64::try_from(BATCH_COUNT + restarts).unwrap(),
             "batches that are not copied yet count"
         );
 
-        assert!(spool.salvage(Wall(0)).unwrap());
+        assert!(spool.run_salvage_step(WallTime(0)).unwrap());
         drop(spool);
-        spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-        append_now(&mut spool, &line(BATCHES + restarts));
+        spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
+        append_text(&mut spool, &metric_line(BATCH_COUNT + restarts));
         restarts += 1;
     }
 
     assert!(restarts > 5, "{restarts}");
-    check_all_waits(&mut spool, 0..BATCHES + restarts);
+    assert_all_queued(&mut spool, 0..BATCH_COUNT + restarts);
 }
 
 /// The spool renames the corrupt file, then its WAL, and then moves the new file into place.
@@ -102,8 +102,8 @@ fn a_salvage_continues_after_a_crash_between_any_two_slices() {
 fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
     for steps in 0..=2 {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = filled(dir.path());
-        begin_to_replace(&mut spool);
+        let mut spool = spool_with_backlog(dir.path());
+        begin_salvage(&mut spool);
         let corrupt_path = spool.records.salvages[0].path().to_owned();
         drop(spool);
 
@@ -118,11 +118,11 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
             fs::rename(&corrupt_path, path("spool.db")).unwrap();
         }
 
-        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+        let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
         let expected_salvages = if steps == 0 { 0 } else { 1 };
         assert_eq!(spool.records.salvages.len(), expected_salvages);
         finish_salvage(&mut spool);
-        check_all_waits(&mut spool, 0..BATCHES);
+        assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
 }
 
@@ -130,7 +130,7 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
 #[test]
 fn a_corrupt_first_page_loses_no_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = filled(dir.path());
+    let spool = spool_with_backlog(dir.path());
     let damage = |dir: &Path| {
         let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 4096], 0).unwrap();
@@ -146,10 +146,10 @@ fn a_corrupt_first_page_loses_no_batches() {
 
     for (dir, salvages) in [(copy, 0), (dir, 1)] {
         damage(dir.path());
-        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+        let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
         assert_eq!(spool.records.salvages.len(), salvages);
         finish_salvage(&mut spool);
-        check_all_waits(&mut spool, 0..BATCHES);
+        assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
 }
 
@@ -158,17 +158,17 @@ fn a_corrupt_first_page_loses_no_batches() {
 #[test]
 fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     for number in 0..2000 {
-        append_now(&mut spool, &faults::noise(number));
+        append_text(&mut spool, &faults::incompressible_lines(number));
     }
-    begin_to_replace(&mut spool);
+    begin_salvage(&mut spool);
     spool.db.pragma_update(None, "max_page_count", 1000).unwrap();
 
     let mut delivered_lines = 0;
     let mut waits = 0;
-    while !spool.records.salvages.is_empty() || spool.links[0].leases.has_waiting(Lane::Backlog) {
-        while spool.salvage(Wall(0)).unwrap() {}
+    while !spool.records.salvages.is_empty() || spool.links[0].leases.has_queued(Lane::Backlog) {
+        while spool.run_salvage_step(WallTime(0)).unwrap() {}
         if !spool.records.salvages.is_empty() {
             waits += 1;
         }
@@ -177,7 +177,7 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
         assert!(!leases.is_empty(), "no batch can be leased");
         for lease in leases {
             delivered_lines += lease.batch.lines();
-            finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
+            finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
         }
     }
 
@@ -191,12 +191,12 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
 #[test]
 fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = filled(dir.path());
+    let mut spool = spool_with_backlog(dir.path());
 
     spool.db.execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally").unwrap();
-    replace(&mut spool);
+    replace_and_salvage(&mut spool);
 
-    let lost_lines: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+    let lost_lines: i64 = spool.losses(WallTime(0)).unwrap().iter().map(|loss| loss.lines).sum();
     assert_eq!(lost_lines, 2, "one line for each of two links");
 }
 
@@ -205,14 +205,17 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
 fn a_batch_lost_here_is_accepted_again() {
     for peer_batch in [peer_batches::peer_batch("hub", true), peer_batches::peer_batch("new", false)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-        spool.transact(|transaction| transaction.take(&peer_batch)).unwrap();
+        let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+        spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap();
 
         spool.db.execute("DELETE FROM body", []).unwrap();
-        replace(&mut spool);
+        replace_and_salvage(&mut spool);
 
         for expected in [InsertOutcome::New, InsertOutcome::Duplicate] {
-            assert_eq!(spool.transact(|transaction| transaction.take(&peer_batch)).unwrap(), expected);
+            assert_eq!(
+                spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap(),
+                expected
+            );
         }
     }
 }
@@ -222,8 +225,8 @@ fn a_batch_lost_here_is_accepted_again() {
 #[test]
 fn corrupt_counters_are_found_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    append_now(&mut spool, "a 1 1\n");
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_text(&mut spool, "a 1 1\n");
 
     let page: u64 = spool
         .db
@@ -233,8 +236,8 @@ fn corrupt_counters_are_found_at_the_start() {
     let file = fs::File::options().write(true).open(dir.path().join("spool.db")).unwrap();
     file.write_all_at(&[0xa5; 4096], (page - 1) * 4096).unwrap();
 
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    while spool.salvage(Wall(0)).unwrap() {}
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    while spool.run_salvage_step(WallTime(0)).unwrap() {}
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 1);
 }
 
@@ -242,15 +245,15 @@ fn corrupt_counters_are_found_at_the_start() {
 #[test]
 fn a_batch_lost_here_does_not_count_as_missing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     for seq in 1..=3 {
         let mut peer_batch = peer_batches::peer_batch("web", true);
-        peer_batch.number.seq = seq;
-        spool.transact(|transaction| transaction.take(&peer_batch)).unwrap();
+        peer_batch.id.seq = seq;
+        spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap();
     }
 
     spool.db.execute("DELETE FROM body WHERE id = 2", []).unwrap();
-    replace(&mut spool);
+    replace_and_salvage(&mut spool);
 
     assert_eq!(spool.report().unwrap().missing["web"], 0);
 }

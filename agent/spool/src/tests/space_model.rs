@@ -5,23 +5,23 @@ use std::fmt::Write as _;
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use super::change::{all_of, verify};
-use super::hold::holding;
+use super::change::{assert_consistent, command_for_link};
+use super::hold::with_hold;
 use super::*;
 use crate::file::small_disk;
 
 const KIB: u64 = 1024;
-const MAX_SIZE: u64 = 2048 * KIB;
-const SERIES: usize = 200;
+const MAX_SPOOL_BYTES: u64 = 2048 * KIB;
+const SERIES_COUNT: usize = 200;
 /// Lines per batch: tiny, typical and full.
 const BATCH_LINES: [usize; 3] = [10, 150, 1000];
 /// New metrics go to `a`, and in some spools to `b` as well. The two shards of the ring get only what is moved to them.
-const LINKS: &str = "forward: [{ to: a }, { to: b }, { graphite: { ring: [x:1, y:1], replicas: 2 } }]";
+const LINKS_YAML: &str = "forward: [{ to: a }, { to: b }, { graphite: { ring: [x:1, y:1], replicas: 2 } }]";
 /// The content that may stay uncompacted: less than one segment for each of the five possible sets of links.
-const UNCOMPACTED_MAX: u64 = 5 * 256 * KIB;
+const MAX_UNCOMPACTED_BYTES: u64 = 5 * 256 * KIB;
 
 #[derive(Debug, Clone, Copy)]
-enum Response {
+enum NextHopResponse {
     Accept,
     Reject,
     AcceptOneLine,
@@ -34,63 +34,65 @@ struct DroppedLineCounts {
     link_limit: i64,
 }
 
-struct Model {
+struct SpaceModel {
     spool: Option<Spool>,
     dir: TempDir,
     random: Rng,
-    lines: usize,
+    generated_lines: usize,
     /// The lowest usage since the limit was lowered, as long as that is above the limit.
     inherited_bytes: u64,
 }
 
-impl Model {
+impl SpaceModel {
     fn new(seed: u64, adjust: impl FnOnce(SpoolConfig) -> SpoolConfig) -> Self {
         small_disk::SIZE.set(None);
         let dir = tempfile::tempdir().unwrap();
 
-        let mut config =
-            SpoolConfig { max_size_bytes: Some(MAX_SIZE), ..links::spool_of(dir.path(), "", LINKS) };
+        let mut config = SpoolConfig {
+            max_size_bytes: Some(MAX_SPOOL_BYTES),
+            ..links::config_from_topology(dir.path(), "", LINKS_YAML)
+        };
         for link in &mut config.links {
             link.fresh_first = false;
         }
         config.link_sets = (0..4).map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] }).collect();
 
-        let spool = Spool::open(adjust(config), Wall(0)).unwrap();
-        Self { spool: Some(spool), dir, random: Rng::with_seed(seed), lines: 0, inherited_bytes: 0 }
+        let spool = Spool::open(adjust(config), WallTime(0)).unwrap();
+        Self { spool: Some(spool), dir, random: Rng::with_seed(seed), generated_lines: 0, inherited_bytes: 0 }
     }
 
     fn spool(&mut self) -> &mut Spool {
         self.spool.as_mut().unwrap()
     }
 
-    fn count(&mut self, sql: &str) -> u64 {
+    fn query_number(&mut self, sql: &str) -> u64 {
         self.spool().db.query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
     /// The pages in use, read independently of the budget.
     fn used_bytes(&mut self) -> u64 {
-        self.count(
+        self.query_number(
             "SELECT (page_count - freelist_count) * 4096 FROM pragma_page_count, pragma_freelist_count",
         )
     }
 
-    fn lines_in(&mut self, select: impl Fn(&LinkReport) -> Amount) -> i64 {
+    fn sum_lines(&mut self, select: impl Fn(&LinkReport) -> BatchTotals) -> i64 {
         self.spool().report().unwrap().links.iter().map(|link| select(link).lines).sum()
     }
 
-    fn dropped(&mut self) -> DroppedLineCounts {
+    fn dropped_lines(&mut self) -> DroppedLineCounts {
         DroppedLineCounts {
-            spool_limit: self.lines_in(|link| link.dropped(DropReason::SpoolLimit)),
-            link_limit: self.lines_in(|link| link.dropped(DropReason::LinkLimit)),
+            spool_limit: self.sum_lines(|link| link.dropped(DropReason::SpoolLimit)),
+            link_limit: self.sum_lines(|link| link.dropped(DropReason::LinkLimit)),
         }
     }
 
     /// Runs `operation` and the background work that follows, and checks the invariants.
-    fn step<T>(&mut self, operation: impl FnOnce(&mut Spool) -> T) -> T {
-        let drops_before = self.dropped();
+    fn run_and_check<T>(&mut self, operation: impl FnOnce(&mut Spool) -> T) -> T {
+        let drops_before = self.dropped_lines();
 
         let result = operation(self.spool());
-        work(self.spool());
+        run_background_work(self.spool());
 
         self.assert_drops_were_necessary(drops_before);
         self.assert_within_size_limit();
@@ -99,21 +101,21 @@ impl Model {
     }
 
     fn assert_drops_were_necessary(&mut self, drops_before: DroppedLineCounts) {
-        let drops = self.dropped();
+        let drops = self.dropped_lines();
 
         if drops != drops_before && !self.spool().is_disk_full() {
             let sql = "SELECT coalesce(sum(raw_bytes), 0) FROM batch WHERE block IS NULL
                        AND id IN (SELECT batch FROM delivery WHERE state <> 1)";
-            assert!(self.count(sql) < UNCOMPACTED_MAX, "compaction could have made space");
+            assert!(self.query_number(sql) < MAX_UNCOMPACTED_BYTES, "compaction could have made space");
         }
 
         if drops.spool_limit > drops_before.spool_limit {
             let used_bytes = self.used_bytes();
             let limits = self.spool().budget.limits;
-            assert_eq!(limits.when_full, WhenFull::DropOldest);
-            assert_eq!(self.lines_in(|link| link.held), 0, "eviction could have made space");
+            assert_eq!(limits.when_full, OverflowPolicy::DropOldest);
+            assert_eq!(self.sum_lines(|link| link.held), 0, "eviction could have made space");
             assert!(
-                used_bytes + 96 * KIB > limits.close_at_bytes,
+                used_bytes + 96 * KIB > limits.full_at_bytes,
                 "too much was dropped: {used_bytes} bytes remain"
             );
         }
@@ -130,7 +132,7 @@ impl Model {
     fn assert_within_size_limit(&mut self) {
         let used_bytes = self.used_bytes();
         let limits = self.spool().budget.limits;
-        self.inherited_bytes = self.inherited_bytes.min(used_bytes + limits.margin_bytes());
+        self.inherited_bytes = self.inherited_bytes.min(used_bytes + limits.headroom_bytes());
 
         let bound = self.inherited_bytes.max(limits.max_size_bytes) + limits.max_size_bytes / 8;
         assert!(used_bytes <= bound, "{used_bytes} bytes in use: {:?}", self.spool().budget);
@@ -150,51 +152,51 @@ impl Model {
     }
 
     /// A batch of counters that are reported every ten seconds.
-    fn batch(&mut self, lines: usize) -> Sealed {
+    fn generate_batch(&mut self, lines: usize) -> SealedBatch {
         let mut text = String::new();
-        for line in self.lines..self.lines + lines {
-            let series = line % SERIES;
-            let round = line / SERIES;
+        for line in self.generated_lines..self.generated_lines + lines {
+            let series = line % SERIES_COUNT;
+            let round = line / SERIES_COUNT;
             let value = series * 7_777_777_777_777 + round * 100_000_000 + self.random.usize(..100_000_000);
             let timestamp = 1_700_000_000 + 10 * round;
             writeln!(text, "web{}.if{}.octets {value} {timestamp}", series / 9, series % 9).unwrap();
         }
 
-        self.lines += lines;
-        raw(&text).seal(0)
+        self.generated_lines += lines;
+        raw_batch(&text).seal(0)
     }
 
     /// Commits 3,000 lines as the spool thread would. Returns false if the spool applies backpressure.
     fn ingest(&mut self, batch_lines: usize) -> bool {
         if !self.spool().is_full() {
-            let preallocation = self.spool().claim_growth();
+            let preallocation = self.spool().preallocate_growth();
             if preallocation.is_err() {
-                self.step(Spool::give_up_reserve);
+                self.run_and_check(Spool::release_disk_reserve);
             }
         }
         if self.spool().is_full() {
             return false;
         }
 
-        let batches: Vec<_> = (0..3000 / batch_lines).map(|_| self.batch(batch_lines)).collect();
-        self.step(|spool| append_in_one_commit(spool, batches));
+        let batches: Vec<_> = (0..3000 / batch_lines).map(|_| self.generate_batch(batch_lines)).collect();
+        self.run_and_check(|spool| append_in_one_commit(spool, batches));
         true
     }
 
     /// Ingests until the spool blocks or drops.
-    fn fill(&mut self, batch_lines: usize) {
-        let drops_before = self.dropped().spool_limit;
+    fn fill_spool(&mut self, batch_lines: usize) {
+        let drops_before = self.dropped_lines().spool_limit;
         while self.ingest(batch_lines) {
-            if self.dropped().spool_limit != drops_before {
+            if self.dropped_lines().spool_limit != drops_before {
                 break;
             }
         }
     }
 
     /// Sends some of the backlog of `link`. Returns false if it has none.
-    fn deliver(&mut self, link: usize, response: Response) -> bool {
-        self.step(|spool| {
-            let has_backlog = spool.links[link].leases.has_waiting(Lane::Backlog);
+    fn deliver(&mut self, link: usize, response: NextHopResponse) -> bool {
+        self.run_and_check(|spool| {
+            let has_backlog = spool.links[link].leases.has_queued(Lane::Backlog);
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
                 let mut lines = Vec::new();
                 lease.batch.append_lines(&mut lines).unwrap();
@@ -203,9 +205,11 @@ impl Model {
 
                 let reason = "no".to_owned();
                 let outcome = match response {
-                    Response::Accept => Verdict::Delivered,
-                    Response::Reject => Verdict::SetAside(reason),
-                    Response::AcceptOneLine => Verdict::TakenInPart { left: other_lines, reason },
+                    NextHopResponse::Accept => DeliveryOutcome::Delivered,
+                    NextHopResponse::Reject => DeliveryOutcome::SetAside(reason),
+                    NextHopResponse::AcceptOneLine => {
+                        DeliveryOutcome::PartiallyAccepted { rejected_lines: other_lines, reason }
+                    }
                 };
                 finish_lease(spool, LinkIndex(link), lease.first, &outcome);
             }
@@ -214,21 +218,23 @@ impl Model {
     }
 
     /// Runs a command until it is done or has to wait. Returns whether it is done.
-    fn command(&mut self, change: Change) -> bool {
+    fn run_command(&mut self, change: SpoolChange) -> bool {
         println!("{}", change.action);
         let mut progress = self.spool().begin_change(change).unwrap();
-        while self.step(|spool| spool.change_slice(&mut progress, Wall(0)).unwrap()) {}
-        progress.into_touched().is_ok_and(|summaries| summaries.iter().all(|summary| !summary.is_unfinished))
+        while self.run_and_check(|spool| spool.apply_change_slice(&mut progress, WallTime(0)).unwrap()) {}
+        progress
+            .into_affected_batches()
+            .is_ok_and(|summaries| summaries.iter().all(|summary| !summary.is_unfinished))
     }
 
-    fn move_to(&mut self, target: &str) -> bool {
-        self.command(all_of("a", ChangeAction::MoveTo(target.to_owned())))
+    fn move_backlog_to(&mut self, target: &str) -> bool {
+        self.run_command(command_for_link("a", ChangeAction::MoveTo(target.to_owned())))
     }
 
     fn reload(&mut self, max_size_bytes: u64) {
-        self.inherited_bytes = self.used_bytes() + self.spool().budget.limits.margin_bytes();
+        self.inherited_bytes = self.used_bytes() + self.spool().budget.limits.headroom_bytes();
         let config = SpoolConfig { max_size_bytes: Some(max_size_bytes), ..self.spool().config.clone() };
-        self.step(|spool| spool.reconfigure(config, &[]).unwrap());
+        self.run_and_check(|spool| spool.reconfigure(config, &[]).unwrap());
     }
 
     /// Another program takes all but `free_bytes` of the disk.
@@ -241,11 +247,11 @@ impl Model {
 
     fn tick(&mut self, seconds: usize) {
         for _ in 0..seconds {
-            self.step(|spool| spool.tick(at(0), || false).unwrap());
+            self.run_and_check(|spool| spool.tick(clock_at(0), || false).unwrap());
         }
     }
 
-    fn random_operation(&mut self) {
+    fn run_random_operation(&mut self) {
         let mut random = self.random.fork();
         let batch_lines = random.choice(BATCH_LINES).unwrap();
         let times = random.usize(1..20);
@@ -256,26 +262,26 @@ impl Model {
         };
 
         match random.u8(..20) {
-            0..3 => deliver(0, Response::Accept),
-            3..5 => deliver(random.usize(1..4), Response::Accept),
-            5 => deliver(0, Response::Reject),
-            6 => deliver(0, Response::AcceptOneLine),
+            0..3 => deliver(0, NextHopResponse::Accept),
+            3..5 => deliver(random.usize(1..4), NextHopResponse::Accept),
+            5 => deliver(0, NextHopResponse::Reject),
+            6 => deliver(0, NextHopResponse::AcceptOneLine),
             7..9 => {
                 for _ in 0..times {
                     self.ingest(batch_lines);
                 }
             }
-            9 => self.fill(batch_lines),
+            9 => self.fill_spool(batch_lines),
             10 => self.tick(times),
             11 => {
                 let pattern = if random.bool() { Some("web1*.**") } else { None };
-                self.command(replay_space::replay_all(pattern));
+                self.run_command(replay_space::replay_all_command(pattern));
             }
-            12 => _ = self.move_to("graphite"),
-            13 => _ = self.move_to("b"),
-            14 => _ = self.command(all_of("a", ChangeAction::Retry)),
-            15 => _ = self.command(all_of("b", ChangeAction::Discard)),
-            16 => self.reload(random.u64(MAX_SIZE / 4 * 3..=MAX_SIZE)),
+            12 => _ = self.move_backlog_to("graphite"),
+            13 => _ = self.move_backlog_to("b"),
+            14 => _ = self.run_command(command_for_link("a", ChangeAction::Retry)),
+            15 => _ = self.run_command(command_for_link("b", ChangeAction::Discard)),
+            16 => self.reload(random.u64(MAX_SPOOL_BYTES / 4 * 3..=MAX_SPOOL_BYTES)),
             17 => self.fill_disk(random.u64(..256 * KIB)),
             18 => {
                 small_disk::SIZE.set(None);
@@ -283,7 +289,7 @@ impl Model {
             }
             _ => {
                 let config = self.spool.take().unwrap().config.clone();
-                self.spool = Some(Spool::open(config, Wall(0)).unwrap());
+                self.spool = Some(Spool::open(config, WallTime(0)).unwrap());
             }
         }
     }
@@ -291,11 +297,11 @@ impl Model {
     /// Drains `a` through the ring, which needs the most space, and all other links directly.
     fn drain(mut self) {
         loop {
-            let is_moved = self.move_to("graphite");
+            let is_moved = self.move_backlog_to("graphite");
 
             let mut had_backlog = false;
             for link in 1..4 {
-                had_backlog |= self.deliver(link, Response::Accept);
+                had_backlog |= self.deliver(link, NextHopResponse::Accept);
             }
             if !had_backlog {
                 assert!(is_moved, "the move is stuck: {:?}", self.spool().budget);
@@ -303,43 +309,43 @@ impl Model {
             }
         }
 
-        assert_eq!(self.lines_in(|link| link.backlog.plus(link.aside)), 0);
-        verify(self.dir.path());
+        assert_eq!(self.sum_lines(|link| link.backlog.plus(link.set_aside)), 0);
+        assert_consistent(self.dir.path());
     }
 }
 
-fn dropping(config: SpoolConfig) -> SpoolConfig {
-    SpoolConfig { when_full: WhenFull::DropOldest, ..config }
+fn with_drop_oldest(config: SpoolConfig) -> SpoolConfig {
+    SpoolConfig { when_full: OverflowPolicy::DropOldest, ..config }
 }
 
 /// The low bits of the seed select the configuration.
-fn run(seed: u64) {
+fn run_with_seed(seed: u64) {
     println!("seed {seed}");
     let drops_oldest = seed & 1 == 0;
     let holds_batches = seed & 2 == 0;
     let sends_to_both_links = seed & 4 != 0;
     let has_link_limit = seed & 8 != 0;
 
-    let mut model = Model::new(seed, |mut config| {
+    let mut model = SpaceModel::new(seed, |mut config| {
         if sends_to_both_links {
             config.link_sets[0].links.push(LinkIndex(1));
         }
         if has_link_limit {
-            config.links[1].max_size_bytes = Some(MAX_SIZE / 2);
+            config.links[1].max_size_bytes = Some(MAX_SPOOL_BYTES / 2);
         }
         if drops_oldest {
-            config = dropping(config);
+            config = with_drop_oldest(config);
         }
         if holds_batches {
-            config = holding(config);
+            config = with_hold(config);
         }
         config
     });
 
     let batch_lines = model.random.choice(BATCH_LINES).unwrap();
-    model.fill(batch_lines);
+    model.fill_spool(batch_lines);
     for _ in 0..25 {
-        model.random_operation();
+        model.run_random_operation();
     }
     model.drain();
 }
@@ -347,32 +353,36 @@ fn run(seed: u64) {
 #[test]
 fn random_operations_keep_the_budget() {
     if let Ok(seed) = std::env::var("PACKETBOAT_SEED") {
-        run(seed.parse().unwrap());
+        run_with_seed(seed.parse().unwrap());
         return;
     }
 
     for seed in 0..crate::cases::scaled(16) {
-        run(seed.into());
+        run_with_seed(seed.into());
     }
 }
 
 #[test]
 fn a_lower_limit_drops_about_what_an_inspection_predicts() {
-    let mut model = Model::new(0, |config| SpoolConfig { max_size_bytes: Some(1 << 32), ..dropping(config) });
-    while model.used_bytes() < MAX_SIZE / 8 * 5 {
+    let mut model = SpaceModel::new(0, |config| SpoolConfig {
+        max_size_bytes: Some(1 << 32),
+        ..with_drop_oldest(config)
+    });
+    while model.used_bytes() < MAX_SPOOL_BYTES / 8 * 5 {
         model.ingest(10);
         model.spool().compact_all();
     }
 
-    let usage = Inspection::open_own(model.dir.path()).unwrap().usage().unwrap();
-    let limits = SpoolLimits::of_size(MAX_SIZE / 2, WhenFull::DropOldest);
-    let prediction = model.lines as u64 * limits.excess_bytes(usage) / limits.needed_bytes(usage);
+    let usage = ReadOnlySpool::open_in_owner_process(model.dir.path()).unwrap().usage().unwrap();
+    let limits = SpoolLimits::with_max_size(MAX_SPOOL_BYTES / 2, OverflowPolicy::DropOldest);
+    let prediction =
+        model.generated_lines as u64 * limits.excess_bytes(usage) / limits.unevictable_bytes(usage);
 
-    model.reload(MAX_SIZE / 2);
-    let fresh_batch = model.batch(1);
-    model.step(|spool| ingest(spool, &fresh_batch));
+    model.reload(MAX_SPOOL_BYTES / 2);
+    let fresh_batch = model.generate_batch(1);
+    model.run_and_check(|spool| ingest(spool, &fresh_batch));
 
-    let dropped_lines = model.dropped().spool_limit.unsigned_abs();
+    let dropped_lines = model.dropped_lines().spool_limit.unsigned_abs();
     assert!(
         dropped_lines.abs_diff(prediction) < prediction / 5,
         "{dropped_lines} dropped, {prediction} predicted"
@@ -382,29 +392,30 @@ fn a_lower_limit_drops_about_what_an_inspection_predicts() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_drains_a_full_disk_without_using_up_the_reserve() {
-    let mut model = Model::new(0, |config| SpoolConfig { max_size_bytes: Some(4 * MAX_SIZE), ..config });
+    let mut model =
+        SpaceModel::new(0, |config| SpoolConfig { max_size_bytes: Some(4 * MAX_SPOOL_BYTES), ..config });
     for _ in 0..60 {
         model.ingest(1000);
     }
     model.tick(12);
     model.fill_disk(0);
 
-    assert!(!model.move_to("graphite"), "the move waits for the shards");
+    assert!(!model.move_backlog_to("graphite"), "the move waits for the shards");
     model.drain();
 }
 
 #[test]
 fn held_batches_are_compacted_like_a_backlog() {
     let [backlog, held] = [false, true].map(|is_delivered| {
-        let mut model = Model::new(0, holding);
+        let mut model = SpaceModel::new(0, with_hold);
         for _ in 0..6 {
             model.ingest(1000);
             if is_delivered {
-                while model.deliver(0, Response::Accept) {}
+                while model.deliver(0, NextHopResponse::Accept) {}
             }
         }
         model.tick(12);
-        model.count("SELECT count(*) FROM batch WHERE block IS NOT NULL")
+        model.query_number("SELECT count(*) FROM batch WHERE block IS NOT NULL")
     });
 
     assert_eq!([backlog, held], [18; 2]);

@@ -3,26 +3,27 @@
 use forwarder::crc::crc32c;
 
 use super::SpoolTransaction;
-use crate::Amount;
-use crate::block::{BlockReader, Contents, Segment};
-use crate::ids::BatchId;
-use crate::ids::DeliveryState::{self, Aside, Held, Unacknowledged, Waiting};
+use crate::BatchTotals;
+use crate::block::{BlockReader, BlockSegment, SegmentContents};
+use crate::ids::BatchRowId;
+use crate::ids::DeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::tables::names::OriginEpoch;
-use crate::tables::tally::Account;
+use crate::tables::tally::TallyAccount;
 use crate::tables::{batches, bodies, compaction, segments};
 
 impl SpoolTransaction<'_> {
     /// Replaces the bodies of `contents` with `segment`, which `reader` has just verified. The segment's size is
     /// divided among the batches in proportion to their content length.
-    pub(crate) fn compact(
+    pub(crate) fn replace_bodies_with_segment(
         &mut self,
         reader: &BlockReader,
-        segment: &Segment,
-        contents: &Contents,
+        segment: &BlockSegment,
+        contents: &SegmentContents,
     ) -> Result<(), rusqlite::Error> {
         let mut remaining_bytes = segment.bytes.len() as u64;
         let mut remaining_raw_bytes: u64 = contents.iter().map(|(_, content)| content.len() as u64).sum();
-        let states = compaction::states(self.tx, &(contents.first()..=segment.last))?;
+        let states =
+            compaction::delivery_states_in_range(self.tx, &(contents.first_batch_id()..=segment.last))?;
 
         for (id, content) in contents.iter() {
             let raw_bytes = content.len() as u64;
@@ -31,50 +32,60 @@ impl SpoolTransaction<'_> {
             remaining_raw_bytes -= raw_bytes;
 
             // Zero the checksum to make space for the block id. A row that grew would split its page.
-            self.store(id, &states, share.max(1), 0, Some(reader.block))?;
-            bodies::delete(self.tx, id)?;
+            self.update_batch_storage(id, &states, share.max(1), 0, Some(reader.block))?;
+            bodies::delete_body(self.tx, id)?;
             tracing::debug!(batch = %id, block = %reader.block, "batch compacted");
         }
 
         // Insert the segment last, so that it reuses the pages freed by the bodies.
-        segments::insert(self.tx, reader.block, reader.segments - 1, segment)
+        segments::insert(self.tx, reader.block, reader.segment_count - 1, segment)
     }
 
     /// Restores separate bodies for the batches `ids` of `block`. Skips corrupt batches.
-    pub(crate) fn expand(&mut self, block: BatchId, ids: &[BatchId]) -> Result<(), rusqlite::Error> {
+    pub(crate) fn restore_bodies_from_block(
+        &mut self,
+        block: BatchRowId,
+        ids: &[BatchRowId],
+    ) -> Result<(), rusqlite::Error> {
         for &id in ids {
-            let Some(body) = self.records.readers.expansion.of_batch(self.tx, id)? else { continue };
-            bodies::insert(self.tx, id, &body.bytes)?;
-            self.store(id, &DeliveryState::ALL, body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            let Some(body) = self.records.body_readers.expansion.read_by_id(self.tx, id)? else { continue };
+            bodies::insert_body(self.tx, id, &body.bytes)?;
+            self.update_batch_storage(
+                id,
+                &DeliveryState::ALL,
+                body.bytes.len() as u64,
+                crc32c(&body.bytes),
+                None,
+            )?;
             tracing::debug!(batch = %id, %block, "batch expanded");
         }
 
         // The block may be empty now, which `finish` checks.
-        self.thinned.entry(block).or_default();
+        self.deleted_bytes_by_block.entry(block).or_default();
         Ok(())
     }
 
     /// Records how batch `id` is now stored. `states` lists the states of its deliveries. For links that still need the
     /// batch, the accepted bytes are also adjusted to the new size.
-    fn store(
+    fn update_batch_storage(
         &mut self,
-        id: BatchId,
+        id: BatchRowId,
         states: &[DeliveryState],
         bytes: u64,
         checksum: u32,
-        block: Option<BatchId>,
+        block: Option<BatchRowId>,
     ) -> Result<(), rusqlite::Error> {
         for &state in states {
-            let accounts: &[Account] = match state {
-                Waiting => &[Account::Accepted, Account::Backlog],
-                Aside => &[Account::Accepted, Account::Aside],
-                Held => &[Account::Held],
-                Unacknowledged => &[Account::Unacknowledged],
+            let accounts: &[TallyAccount] = match state {
+                Queued => &[TallyAccount::Accepted, TallyAccount::Backlog],
+                SetAside => &[TallyAccount::Accepted, TallyAccount::Aside],
+                Held => &[TallyAccount::Held],
+                Unacknowledged => &[TallyAccount::Unacknowledged],
             };
 
-            for (link, identity, old_bytes) in compaction::deliveries_of(self.tx, id, state)? {
-                let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, identity)?;
-                let change = Amount { bytes: bytes.cast_signed() - old_bytes, ..Amount::default() };
+            for (link, identity, old_bytes) in compaction::batch_deliveries(self.tx, id, state)? {
+                let OriginEpoch { origin, .. } = self.records.names.look_up_identity(self.tx, identity)?;
+                let change = BatchTotals { bytes: bytes.cast_signed() - old_bytes, ..BatchTotals::default() };
                 for &account in accounts {
                     self.tallies.add(link, &origin, account, change);
                 }

@@ -3,47 +3,51 @@
 
 use std::sync::Arc;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
-use super::{DELETED_AT_ONCE, SpoolTransaction};
+use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
 use crate::ids::DeliveryState::{Held, Unacknowledged};
-use crate::ids::{BatchId, LinkId, LinkIndex};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::held::{self, HeldBatch};
-use crate::tables::tally::Account;
+use crate::tables::tally::TallyAccount;
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{batches, evicted, links, losses};
-use crate::{Amount, UnverifiedMetrics};
+use crate::{BatchTotals, UnverifiedMetrics};
 
 impl SpoolTransaction<'_> {
     /// Evicts the oldest held batches of all links, up to about `bytes` of file space.
-    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&links::ids(self.tx)?, |total, _| total.file_bytes() < bytes)
+    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<BatchTotals, rusqlite::Error> {
+        self.evict_held_while(&links::all_ids(self.tx)?, |total, _| total.estimated_file_bytes() < bytes)
     }
 
     /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`.
-    pub(crate) fn evict_held_of(&mut self, link: LinkIndex, bytes: u64) -> Result<Amount, rusqlite::Error> {
-        self.evict_while(&[self.links[link].id], |total, _| total.bytes.unsigned_abs() < bytes)
+    pub(crate) fn evict_held_for_link(
+        &mut self,
+        link: LinkIndex,
+        bytes: u64,
+    ) -> Result<BatchTotals, rusqlite::Error> {
+        self.evict_held_while(&[self.links[link].id], |total, _| total.bytes.unsigned_abs() < bytes)
     }
 
     /// Evicts the oldest batches that `links` hold while `should_evict` returns true. The predicate receives the amount
     /// evicted so far and the next batch. Returns the total evicted.
-    pub(crate) fn evict_while(
+    pub(crate) fn evict_held_while(
         &mut self,
-        links: &[LinkId],
-        should_evict: impl Fn(&Amount, HeldBatch) -> bool,
-    ) -> Result<Amount, rusqlite::Error> {
-        let mut total = Amount::default();
-        while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
-            && total.batches < DELETED_AT_ONCE
+        links: &[LinkRowId],
+        should_evict: impl Fn(&BatchTotals, HeldBatch) -> bool,
+    ) -> Result<BatchTotals, rusqlite::Error> {
+        let mut total = BatchTotals::default();
+        while let Some(oldest) = held::oldest_unpinned(self.tx, links, &self.pinned_ids)?
+            && total.batches < MAX_DELETIONS_PER_TRANSACTION
             && should_evict(&total, oldest)
         {
-            if let Some(delivery) = self.remove_confirmed(oldest.link, Held, oldest.batch)? {
+            if let Some(delivery) = self.remove_confirmed_delivery(oldest.link, Held, oldest.batch)? {
                 total = total.plus(delivery.amount);
             }
 
-            links::note_purged(self.tx, oldest.link, oldest.confirmed_at)?;
+            links::record_purge(self.tx, oldest.link, oldest.confirmed_at)?;
             tracing::debug!(batch = %oldest.batch, link = self.link_name(oldest.link), "held batch evicted");
-            self.release(&[oldest.batch])?;
+            self.delete_unreferenced(&[oldest.batch])?;
         }
         Ok(total)
     }
@@ -52,12 +56,12 @@ impl SpoolTransaction<'_> {
     /// `keeps_tombstones`, their metrics are listed as unverified for good. Returns the total evicted.
     pub(crate) fn evict_unacknowledged(
         &mut self,
-        links: &[LinkId],
-        ids: &[BatchId],
+        links: &[LinkRowId],
+        ids: &[BatchRowId],
         keeps_tombstones: bool,
-        now: Wall,
-    ) -> Result<Amount, rusqlite::Error> {
-        let mut total = Amount::default();
+        now: WallTime,
+    ) -> Result<BatchTotals, rusqlite::Error> {
+        let mut total = BatchTotals::default();
         for &link in links {
             let mut batches = Vec::new();
             for &id in ids {
@@ -68,40 +72,40 @@ impl SpoolTransaction<'_> {
             }
         }
 
-        self.release(ids)?;
+        self.delete_unreferenced(ids)?;
         Ok(total)
     }
 
     /// Removes the deliveries of some batches of one `message`.
     fn evict_message(
         &mut self,
-        link: LinkId,
+        link: LinkRowId,
         message: &[UnacknowledgedBatch],
         keeps_tombstone: bool,
-        now: Wall,
-    ) -> Result<Amount, rusqlite::Error> {
+        now: WallTime,
+    ) -> Result<BatchTotals, rusqlite::Error> {
         let first = &message[0];
-        let mut amount = Amount::default();
-        let mut accepted_at = batches::summary(self.tx, first.id)?.accepted_at;
+        let mut amount = BatchTotals::default();
+        let mut accepted_at = batches::read_summary(self.tx, first.id)?.accepted_at;
         for batch in message {
-            let summary = batches::summary(self.tx, batch.id)?;
+            let summary = batches::read_summary(self.tx, batch.id)?;
             amount = amount.plus(summary.amount);
-            accepted_at = accepted_at.join(summary.accepted_at);
-            self.remove_confirmed(link, Unacknowledged, batch.id)?;
+            accepted_at = accepted_at.union(summary.accepted_at);
+            self.remove_confirmed_delivery(link, Unacknowledged, batch.id)?;
             tracing::debug!(batch = %batch.id, link = self.link_name(link), "unacknowledged batch evicted");
         }
 
         let metrics = UnverifiedMetrics { lines: amount.lines, accepted_at, deleted_at: now };
         if keeps_tombstone {
-            evicted::insert(self.tx, link, first, metrics)?;
-            let tombstone = Amount { batches: 1, lines: amount.lines, bytes: 0 };
-            self.tallies.add(link, &Arc::default(), Account::Evicted, tombstone);
+            evicted::insert_tombstone(self.tx, link, first, metrics)?;
+            let tombstone = BatchTotals { batches: 1, lines: amount.lines, bytes: 0 };
+            self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, tombstone);
         } else {
-            losses::add_unverified(self.tx, link, metrics)?;
+            losses::record_unverified(self.tx, link, metrics)?;
         }
 
-        links::note_purged(self.tx, link, now)?;
-        self.written.retention.evicted_lines.push((link, amount.lines));
+        links::record_purge(self.tx, link, now)?;
+        self.effects.retention.evicted_lines.push((link, amount.lines));
         Ok(amount)
     }
 }

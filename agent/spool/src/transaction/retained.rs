@@ -3,132 +3,148 @@
 
 use std::sync::Arc;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
-use super::{Counted, SpoolTransaction};
+use super::{DeliveryGroup, SpoolTransaction};
 use crate::ids::DeliveryState::Unacknowledged;
-use crate::ids::{BatchId, LinkId};
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::retention::ResentBatch;
-use crate::retention::ledger::{Decision, Outcome};
+use crate::retention::ledger::{AckDecision, AckOutcome};
 use crate::tables::losses::{self, InputLoss};
-use crate::tables::tally::Account;
+use crate::tables::tally::TallyAccount;
 use crate::tables::{evicted, links, runs, unacknowledged};
-use crate::{Amount, DropReason, LinkConfig, SpoolLink, UnverifiedMetrics};
+use crate::{BatchTotals, DropReason, LinkConfig, SpoolLink, UnverifiedMetrics};
 
 impl<'a> SpoolTransaction<'a> {
     /// Writes the next `decisions` of the ledgers. Skips batches that a command has requeued in the meantime.
-    pub(crate) fn decide(
+    pub(crate) fn apply_ack_decisions(
         &mut self,
-        decisions: &[(LinkId, Decision)],
-        now: Wall,
+        decisions: &[(LinkRowId, AckDecision)],
+        now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let mut delivered_ids = Vec::new();
         for &(link, ref decision) in decisions {
-            let outcome = self.final_outcome(link, decision)?;
+            let outcome = self.resolve_ack_outcome(link, decision)?;
 
-            for batch in unacknowledged::of_message(self.tx, link, &decision.rows, decision.send_seq)? {
+            for batch in unacknowledged::find_by_send_seq(self.tx, link, &decision.rows, decision.send_seq)? {
                 tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
-                if outcome == Outcome::Acknowledged {
+                if outcome == AckOutcome::Acknowledged {
                     self.finish_delivery(link, batch.id, now)?;
                     delivered_ids.push(batch.id);
                 } else {
                     let lines = self.requeue_unacknowledged(link, batch.id)?;
                     let is_repeated = batch.resends > 0;
-                    self.written.retention.resent.push(ResentBatch { link, lines, is_repeated, at: now });
+                    self.effects.retention.resent.push(ResentBatch {
+                        link,
+                        lines,
+                        is_repeated,
+                        resent_at: now,
+                    });
                 }
             }
 
             self.resolve_tombstones(link, decision, outcome, now)?;
         }
-        self.written.retention.decision_count = decisions.len();
+        self.effects.retention.decision_count = decisions.len();
 
         delivered_ids.sort_unstable();
         delivered_ids.dedup();
-        self.release(&delivered_ids)
+        self.delete_unreferenced(&delivered_ids)
     }
 
     /// A link that has switched to `acks: broker` hands its messages over to the readers, which verify them from the
     /// link's watermarks. All other outcomes stand.
-    fn final_outcome(&mut self, link: LinkId, decision: &Decision) -> Result<Outcome, rusqlite::Error> {
-        if decision.outcome == Outcome::Unawaited
+    fn resolve_ack_outcome(
+        &mut self,
+        link: LinkRowId,
+        decision: &AckDecision,
+    ) -> Result<AckOutcome, rusqlite::Error> {
+        if decision.outcome == AckOutcome::Unawaited
             && let Some(LinkConfig { broker_queue: Some(queue), .. }) = self.link_config(link)
             && runs::was_sent_to(self.tx, decision.send_seq.run, queue)?
         {
-            self.record_issued(queue, decision.send_seq);
-            return Ok(Outcome::Acknowledged);
+            self.record_confirmed_send_seq(queue, decision.send_seq);
+            return Ok(AckOutcome::Acknowledged);
         }
         Ok(decision.outcome)
     }
 
     /// Holds or removes an acknowledged delivery. A removed link holds it, and its stored `hold` decides for how long.
-    fn finish_delivery(&mut self, link: LinkId, id: BatchId, now: Wall) -> Result<(), rusqlite::Error> {
+    fn finish_delivery(
+        &mut self,
+        link: LinkRowId,
+        id: BatchRowId,
+        now: WallTime,
+    ) -> Result<(), rusqlite::Error> {
         if self.link_config(link).is_some_and(|config| config.hold.is_none()) {
-            self.remove_confirmed(link, Unacknowledged, id)?;
-            return links::note_purged(self.tx, link, now);
+            self.remove_confirmed_delivery(link, Unacknowledged, id)?;
+            return links::record_purge(self.tx, link, now);
         }
 
-        for Counted { origin, amount, .. } in self.list_deliveries(link, Unacknowledged, &(id..=id))? {
-            self.tallies.transfer(link, &origin, Account::Unacknowledged, Account::Held, amount);
+        for DeliveryGroup { origin, amount, .. } in self.list_deliveries(link, Unacknowledged, &(id..=id))? {
+            self.tallies.transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Held, amount);
         }
-        unacknowledged::hold(self.tx, link, id, now)
+        unacknowledged::mark_held(self.tx, link, id, now)
     }
 
     /// Queues batch `id` again if it is unacknowledged, and returns its line count. It keeps its sequence number, so
     /// that a reader that already has it can skip it.
     pub(crate) fn requeue_unacknowledged(
         &mut self,
-        link: LinkId,
-        id: BatchId,
+        link: LinkRowId,
+        id: BatchRowId,
     ) -> Result<i64, rusqlite::Error> {
-        let Some(Counted { origin, amount, .. }) = self.find_delivery(link, Unacknowledged, id)? else {
+        let Some(DeliveryGroup { origin, amount, .. }) = self.find_delivery(link, Unacknowledged, id)? else {
             return Ok(0);
         };
 
         unacknowledged::requeue(self.tx, link, id)?;
-        self.tallies.transfer(link, &origin, Account::Unacknowledged, Account::Backlog, amount);
-        self.tallies.add(link, &origin, Account::Accepted, amount);
+        self.tallies.transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Backlog, amount);
+        self.tallies.add(link, &origin, TallyAccount::Accepted, amount);
 
         // The link rewinds to this batch, and later batches in the cache may already be delivered.
-        self.written.recent = None;
-        self.written.retention.requeued.entry(link).or_default().push(id);
+        self.effects.batches_to_cache = None;
+        self.effects.retention.requeued.entry(link).or_default().push(id);
         Ok(amount.lines)
     }
 
     /// Removes the tombstones of a decided message. Unless it was acknowledged, their metrics are lost or unverified.
     fn resolve_tombstones(
         &mut self,
-        link: LinkId,
-        decision: &Decision,
-        outcome: Outcome,
-        now: Wall,
+        link: LinkRowId,
+        decision: &AckDecision,
+        outcome: AckOutcome,
+        now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         // There is rarely a tombstone, and a lookup is much cheaper than a deletion.
-        if evicted::find(self.tx, link, &decision.rows, 1)?.is_empty() {
+        if evicted::find_tombstones(self.tx, link, &decision.rows, 1)?.is_empty() {
             return Ok(());
         }
 
-        for metrics in evicted::remove(self.tx, link, &decision.rows, decision.send_seq)? {
-            let change = Amount { batches: -1, lines: -metrics.lines, bytes: 0 };
-            self.tallies.add(link, &Arc::default(), Account::Evicted, change);
+        for metrics in evicted::remove_tombstones(self.tx, link, &decision.rows, decision.send_seq)? {
+            let change = BatchTotals { batches: -1, lines: -metrics.lines, bytes: 0 };
+            self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, change);
 
             match outcome {
-                Outcome::Acknowledged => links::note_purged(self.tx, link, now)?,
-                Outcome::Lost => {
+                AckOutcome::Acknowledged => links::record_purge(self.tx, link, now)?,
+                AckOutcome::Lost => {
                     let lines = metrics.lines.unsigned_abs();
                     let loss =
-                        InputLoss { reason: DropReason::AtBroker, lines, came_at: metrics.accepted_at };
-                    self.lose_at(&loss, self.config.node.as_str().into(), now)?;
+                        InputLoss { reason: DropReason::AtBroker, lines, arrived_at: metrics.accepted_at };
+                    self.record_loss_at(&loss, self.config.node.as_str().into(), now)?;
                 }
-                Outcome::Unreported | Outcome::Unawaited => {
-                    losses::add_unverified(self.tx, link, UnverifiedMetrics { deleted_at: now, ..metrics })?
-                }
+                AckOutcome::Unreported | AckOutcome::Unawaited => losses::record_unverified(
+                    self.tx,
+                    link,
+                    UnverifiedMetrics { deleted_at: now, ..metrics },
+                )?,
             }
         }
         Ok(())
     }
 
     /// `None` if the link is no longer in the topology.
-    fn link_config(&self, link: LinkId) -> Option<&'a LinkConfig> {
+    fn link_config(&self, link: LinkRowId) -> Option<&'a LinkConfig> {
         let index = SpoolLink::index_of(self.links, link)?;
         Some(&self.config.links[index])
     }

@@ -5,61 +5,61 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
-use forwarder::{Lane, Period, Wall, remote_write};
+use forwarder::batch::{MAX_BATCH_LINES, MAX_BATCH_RAW_BYTES};
+use forwarder::{Lane, TimeRange, WallTime, remote_write};
 use topology::exporter_label;
-use topology::model::{Ring, RingPlace, Shards};
+use topology::model::{HashRing, RingShard, ShardMask};
 
-use super::{Counted, ReplayNumbers, SpoolTransaction};
-use crate::ids::{BatchId, DeliveryState, LinkId, LinkIndex};
+use super::{DeliveryGroup, ReplaySequence, SpoolTransaction};
+use crate::ids::{BatchRowId, DeliveryState, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
-use crate::tables::seen::Record;
-use crate::{DropReason, RawBatch, Sealed};
+use crate::tables::seen::SeqRecordKind;
+use crate::{DropReason, RawBatch, SealedBatch};
 
 /// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
-const AGES_APART_MAX: Duration = Duration::from_secs(10);
+const MAX_JOINED_AGE_DIFFERENCE: Duration = Duration::from_secs(10);
 
 /// The new batches of one shard.
 #[derive(Default)]
-struct Share(Vec<RawBatch>);
+struct ShardBatches(Vec<RawBatch>);
 
 /// Lines from other nodes that a transaction has accepted but not yet appended. They all arrived in the same lane.
 #[derive(Default)]
-pub(super) struct Joined {
+pub(super) struct PendingShardLines {
     lane: Lane,
     /// By link set.
-    shares: BTreeMap<usize, Share>,
+    by_link_set: BTreeMap<usize, ShardBatches>,
 }
 
-impl Joined {
-    pub(super) fn add(&mut self, sealed: &Sealed) {
-        let share = self.shares.entry(sealed.link_set).or_default();
+impl PendingShardLines {
+    pub(super) fn add(&mut self, sealed: &SealedBatch) {
+        let share = self.by_link_set.entry(sealed.link_set).or_default();
         let batch = share.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
-        batch.copies += sealed.lines - sealed.originals;
+        batch.copies += sealed.lines - sealed.original_lines;
     }
 }
 
 impl SpoolTransaction<'_> {
     /// Prepares to join lines that came in `lane`.
-    pub(super) fn join_in(&mut self, lane: Lane) -> Result<(), rusqlite::Error> {
-        if self.joined.lane != lane {
-            self.append_joined()?;
-            self.joined.lane = lane;
+    pub(super) fn switch_shard_lines_lane(&mut self, lane: Lane) -> Result<(), rusqlite::Error> {
+        if self.pending_shard_lines.lane != lane {
+            self.flush_shard_lines()?;
+            self.pending_shard_lines.lane = lane;
         }
         Ok(())
     }
 
-    pub(super) fn append_joined(&mut self) -> Result<(), rusqlite::Error> {
-        let first = self.written.next_id;
-        let lane = self.joined.lane;
+    pub(super) fn flush_shard_lines(&mut self) -> Result<(), rusqlite::Error> {
+        let first = self.effects.next_id;
+        let lane = self.pending_shard_lines.lane;
 
-        for (link_set, Share(batches)) in std::mem::take(&mut self.joined.shares) {
+        for (link_set, ShardBatches(batches)) in std::mem::take(&mut self.pending_shard_lines.by_link_set) {
             for batch in batches {
-                self.append_own(&batch.seal(link_set), None, None, lane)?;
+                self.append_with_own_seq(&batch.seal(link_set), None, None, lane)?;
             }
         }
 
-        self.note_lane(first, lane);
+        self.record_arrival_lane(first, lane);
         Ok(())
     }
 
@@ -69,48 +69,48 @@ impl SpoolTransaction<'_> {
     /// The new batches are numbered as in a replay, so that the next hops of other links see no gaps.
     pub(crate) fn move_into_ring(
         &mut self,
-        from: LinkId,
+        from: LinkRowId,
         state: DeliveryState,
-        batches: &[(BatchId, Period)],
+        batches: &[(BatchRowId, TimeRange)],
         shards: &[LinkIndex],
-        numbers: &mut ReplayNumbers,
-        now: Wall,
+        numbers: &mut ReplaySequence,
+        now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
-        let Some(RingPlace { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
+        let Some(RingShard { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
 
-        let mut shares: Vec<Share> = shards.iter().map(|_| Share::default()).collect();
+        let mut shares: Vec<ShardBatches> = shards.iter().map(|_| ShardBatches::default()).collect();
         for &(id, accepted_at) in batches {
-            let body = self.records.readers.other.of_batch(self.tx, id)?;
-            let Some(content) = body.and_then(|body| body.content()) else {
+            let body = self.records.body_readers.general.read_by_id(self.tx, id)?;
+            let Some(content) = body.and_then(|body| body.decode_content()) else {
                 self.drop_batch(from, id, DropReason::Corrupt, now)?;
                 continue;
             };
 
-            if let Some(Counted { epoch, seqs, .. }) = self.withdraw(from, state, id)? {
-                self.ends.add(Record::Renumbered, epoch, seqs);
+            if let Some(DeliveryGroup { epoch, seqs, .. }) = self.withdraw_delivery(from, state, id)? {
+                self.seq_records.add(SeqRecordKind::Renumbered, epoch, seqs);
                 tracing::debug!(batch = %id, link = self.link_name(from), "batch moved into a ring");
             }
 
-            let mut target_shards: Shards = 0;
+            let mut target_shards: ShardMask = 0;
             for (shard, &link) in shards.iter().enumerate() {
-                if !deliveries::is_needed_by(self.tx, self.links[link].id, id)? {
+                if !deliveries::is_undelivered(self.tx, self.links[link].id, id)? {
                     target_shards |= 1 << shard;
                 }
             }
 
-            sort(&content, accepted_at, ring, target_shards, &mut shares);
-            self.release(&[id])?;
+            distribute_to_shards(&content, accepted_at, ring, target_shards, &mut shares);
+            self.delete_unreferenced(&[id])?;
         }
 
-        for (&link, Share(batches)) in shards.iter().zip(shares) {
+        for (&link, ShardBatches(batches)) in shards.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
-                let sealed = RawBatch::of_content(raw, accepted_at).seal(config.set_of(link));
-                let label = self.take_number(numbers)?;
+                let sealed = RawBatch::from_content(raw, accepted_at).seal(config.link_set_index(link));
+                let label = self.allocate_replay_seq(numbers)?;
 
-                let id = self.written.next_id;
-                self.written.late.push(id..=id);
-                self.append_for(&[link], &sealed, label)?;
+                let id = self.effects.next_id;
+                self.effects.late_rows.push(id..=id);
+                self.append_for_links(&[link], &sealed, label)?;
             }
         }
         Ok(())
@@ -118,12 +118,20 @@ impl SpoolTransaction<'_> {
 }
 
 /// Distributes a batch's `content` to the `shares` of the `target_shards`. Remote write content keeps its format.
-fn sort(content: &[u8], accepted_at: Period, ring: &Ring, target_shards: Shards, shares: &mut [Share]) {
-    let shards_of = |name: &[u8]| target_shards & ring.shards_of(&exporter_label::for_graphite(name));
+fn distribute_to_shards(
+    content: &[u8],
+    accepted_at: TimeRange,
+    ring: &HashRing,
+    target_shards: ShardMask,
+    shares: &mut [ShardBatches],
+) {
+    let shards_of =
+        |name: &[u8]| target_shards & ring.shards_for_name(&exporter_label::to_graphite_name(name));
 
-    if remote_write::is_request(content) {
-        for (shard, Share(batches)) in shares.iter_mut().enumerate() {
-            if let Some(raw) = remote_write::select_by_name(content, |name| has_shard(shards_of(name), shard))
+    if remote_write::is_remote_write_chunk(content) {
+        for (shard, ShardBatches(batches)) in shares.iter_mut().enumerate() {
+            if let Some(raw) =
+                remote_write::select_entries_by_name(content, |name| has_shard(shards_of(name), shard))
             {
                 batches.push(RawBatch { raw, accepted_at, ..RawBatch::default() });
             }
@@ -144,13 +152,19 @@ fn sort(content: &[u8], accepted_at: Period, ring: &Ring, target_shards: Shards,
     }
 }
 
-fn has_shard(shards: Shards, shard: usize) -> bool {
+fn has_shard(shards: ShardMask, shard: usize) -> bool {
     shards & (1 << shard) != 0
 }
 
-impl Share {
+impl ShardBatches {
     /// Appends `raw`, which contains this many `lines`, to the last batch or to a new one. Returns that batch.
-    fn add(&mut self, raw: &[u8], lines: u32, accepted_at: Period, timestamps: (i64, i64)) -> &mut RawBatch {
+    fn add(
+        &mut self,
+        raw: &[u8],
+        lines: u32,
+        accepted_at: TimeRange,
+        timestamps: (i64, i64),
+    ) -> &mut RawBatch {
         if !self.fits_in_last_batch(raw, lines, accepted_at) {
             self.0.push(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
         }
@@ -159,7 +173,7 @@ impl Share {
         let batch = &mut self.0[last_index];
         batch.raw.extend_from_slice(raw);
         batch.lines += lines;
-        batch.accepted_at = batch.accepted_at.join(accepted_at);
+        batch.accepted_at = batch.accepted_at.union(accepted_at);
 
         let (earliest, latest) = timestamps;
         batch.timestamps.0 = batch.timestamps.0.min(earliest);
@@ -167,17 +181,17 @@ impl Share {
         batch
     }
 
-    fn fits_in_last_batch(&self, raw: &[u8], lines: u32, accepted_at: Period) -> bool {
+    fn fits_in_last_batch(&self, raw: &[u8], lines: u32, accepted_at: TimeRange) -> bool {
         let Some(batch) = self.0.last() else { return false };
 
-        let joined_period = batch.accepted_at.join(accepted_at);
-        let max_duration = accepted_at.last.since(accepted_at.first) + AGES_APART_MAX;
+        let joined_period = batch.accepted_at.union(accepted_at);
+        let max_duration = accepted_at.last.since(accepted_at.first) + MAX_JOINED_AGE_DIFFERENCE;
         let has_similar_age = joined_period.last.since(joined_period.first) <= max_duration;
 
         has_similar_age
-            && batch.lines + lines <= BATCH_LINES_MAX
-            && batch.raw.len() + raw.len() <= BATCH_RAW_BYTES_MAX
-            && !remote_write::is_request(&batch.raw)
+            && batch.lines + lines <= MAX_BATCH_LINES
+            && batch.raw.len() + raw.len() <= MAX_BATCH_RAW_BYTES
+            && !remote_write::is_remote_write_chunk(&batch.raw)
     }
 }
 
@@ -187,11 +201,11 @@ mod tests {
 
     #[test]
     fn only_lines_of_about_the_same_age_share_a_batch() {
-        let mut share = Share::default();
+        let mut share = ShardBatches::default();
         let periods = [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)];
 
         for (first, last) in periods {
-            share.add(b"a 1 1\n", 1, Period::from_ms(first, last), (1, 1));
+            share.add(b"a 1 1\n", 1, TimeRange::from_ms(first, last), (1, 1));
         }
 
         let line_counts: Vec<_> = share.0.iter().map(|batch| batch.lines).collect();

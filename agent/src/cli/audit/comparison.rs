@@ -5,19 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use forwarder::Wall;
-use forwarder::humanize::grouped;
+use forwarder::WallTime;
+use forwarder::humanize::format_thousands;
 use serde::Serialize;
-use spool::NumberSet;
-use spool::{Chunks, EpochNumbers, NumberAccount, Record};
-use topology::model::{Agent, Mesh, Paths};
+use spool::SeqRangeSet;
+use spool::{AuditRecords, SeqChunks, SeqRecordKind, SeqsByEpoch};
+use topology::model::{Agent, LinkGraph, Mesh};
 
 /// The records of each reachable agent, by name.
-pub(super) type Accounts = BTreeMap<String, NumberAccount>;
+pub(super) type AuditRecordsByNode = BTreeMap<String, AuditRecords>;
 
 /// The audit result for one agent, or for the batches confirmed by one of its next hops.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Finding {
+pub(super) struct AuditFinding {
     /// The agent.
     pub(super) agent: String,
     /// The next hops that may have confirmed the batches, joined by commas; `None` for all batches of the agent.
@@ -25,45 +25,49 @@ pub(super) struct Finding {
     /// The batch count, broken down by outcome.
     pub(super) summary: String,
     /// Batches that no record accounts for.
-    pub(super) unexplained: NumberSet,
+    pub(super) unexplained: SeqRangeSet,
     /// Batches that cannot be verified because a record was evicted or a node is unreachable.
-    pub(super) not_provable: NumberSet,
+    pub(super) not_provable: SeqRangeSet,
 }
 
 /// The meaning of a record for its batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum AuditRecordCategory {
     /// The agent accepted them from another node.
-    Taken,
+    Received,
     /// The agent assigned their sequence numbers.
     Numbered,
     /// They left the agent.
-    Left,
+    Departed,
 }
 
 /// The records of a whole mesh. Batches keep moving during an audit, so each agent is queried twice: the batches sent
 /// according to the first responses are compared with the batches accepted according to the second.
-pub(super) struct Comparison<'a> {
-    paths: Paths<'a>,
+pub(super) struct AuditComparison<'a> {
+    paths: LinkGraph<'a>,
     /// The nodes that fetch from each broker.
-    fetchers: HashMap<&'a str, BTreeSet<&'a str>>,
-    first: &'a Accounts,
-    second: HashMap<&'a str, Receiver<'a>>,
+    readers_by_broker: HashMap<&'a str, BTreeSet<&'a str>>,
+    sender_records: &'a AuditRecordsByNode,
+    receivers: HashMap<&'a str, ReceiverAuditRecords<'a>>,
 }
 
 /// An agent's second response. Its records are merged once and shared by all links that lead to it.
-struct Receiver<'a> {
-    account: &'a NumberAccount,
-    taken: NumberSet,
+struct ReceiverAuditRecords<'a> {
+    records: &'a AuditRecords,
+    accepted: SeqRangeSet,
     /// Sequence numbers that may have been evicted from its records of accepted batches.
-    forgotten: NumberSet,
+    evicted: SeqRangeSet,
 }
 
-/// A per-agent cache of `Paths::complete_origins`.
-type CompleteOrigins = HashMap<String, HashSet<String>>;
+/// A per-agent cache of `LinkGraph::complete_origins`.
+type CompleteOriginsCache = HashMap<String, HashSet<String>>;
 
-impl<'a> Comparison<'a> {
-    pub(super) fn new(mesh: &'a Mesh, sender_records: &'a Accounts, receiver_records: &'a Accounts) -> Self {
+impl<'a> AuditComparison<'a> {
+    pub(super) fn new(
+        mesh: &'a Mesh,
+        sender_records: &'a AuditRecordsByNode,
+        receiver_records: &'a AuditRecordsByNode,
+    ) -> Self {
         let mut fetchers: HashMap<&str, BTreeSet<&str>> =
             mesh.brokers.iter().map(|broker| (broker.name.as_str(), BTreeSet::new())).collect();
         for agent in &mesh.agents {
@@ -81,36 +85,36 @@ impl<'a> Comparison<'a> {
 
         let mut receivers = HashMap::new();
         for (name, account) in receiver_records {
-            let receiver = Receiver {
-                account,
-                taken: numbers(records(account, Kind::Taken)),
-                forgotten: numbers(forgotten(account, Kind::Taken)),
+            let receiver = ReceiverAuditRecords {
+                records: account,
+                accepted: collect_seqs(records_in_category(account, AuditRecordCategory::Received)),
+                evicted: collect_seqs(evicted_records(account, AuditRecordCategory::Received)),
             };
             receivers.insert(name.as_str(), receiver);
         }
 
-        Self { paths: Paths::of(mesh), fetchers, first: sender_records, second: receivers }
+        Self { paths: LinkGraph::from_mesh(mesh), readers_by_broker: fetchers, sender_records, receivers }
     }
 
     /// Returns one finding per reachable agent and one per link.
-    pub(super) fn findings(&self) -> Vec<Finding> {
+    pub(super) fn findings(&self) -> Vec<AuditFinding> {
         let mut findings = Vec::new();
-        let mut complete_origins = CompleteOrigins::new();
+        let mut complete_origins = CompleteOriginsCache::new();
 
         for agent in &self.paths.mesh().agents {
-            let Some(account) = self.first.get(&agent.name) else {
-                findings.extend(self.known_behind(agent, &mut complete_origins));
+            let Some(account) = self.sender_records.get(&agent.name) else {
+                findings.extend(self.audit_unreachable_agent(agent, &mut complete_origins));
                 continue;
             };
-            findings.push(of_agent(&agent.name, account));
+            findings.push(audit_agent(&agent.name, account));
 
             let mut next_hops = self.next_hops(agent);
             for name in account.records.keys() {
-                if let Record::Confirmed(to) = Record::of(name) {
+                if let SeqRecordKind::ConfirmedBy(to) = SeqRecordKind::parse(name) {
                     next_hops.insert(to.to_owned());
                 }
             }
-            findings.extend(next_hops.iter().map(|to| self.of_link(&agent.name, to, account)));
+            findings.extend(next_hops.iter().map(|to| self.audit_link(&agent.name, to, account)));
         }
 
         findings
@@ -122,7 +126,7 @@ impl<'a> Comparison<'a> {
         if agent.serve {
             for queue in &self.paths.mesh().queues {
                 let fetchers: Vec<_> =
-                    self.paths.fetchers(&agent.name, &queue.name).iter().map(|(name, _)| *name).collect();
+                    self.paths.subscribers(&agent.name, &queue.name).iter().map(|(name, _)| *name).collect();
                 next_hops.insert(fetchers.join(","));
             }
         }
@@ -130,47 +134,47 @@ impl<'a> Comparison<'a> {
     }
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
-    fn of_link(&self, agent: &str, to: &str, account: &NumberAccount) -> Finding {
-        let confirmed = numbers(account.records.get(&Record::Confirmed(to).to_string()));
-        let mut finding = Finding {
+    fn audit_link(&self, agent: &str, to: &str, account: &AuditRecords) -> AuditFinding {
+        let confirmed = collect_seqs(account.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
+        let mut finding = AuditFinding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
-            summary: format!("{} confirmed", batches(confirmed.count())),
-            ..Finding::default()
+            summary: format!("{} confirmed", format_batch_count(confirmed.count())),
+            ..AuditFinding::default()
         };
 
         // A broker keeps no records, so the nodes that consume from it take its place.
         let mut receiver_names: Vec<&str> = Vec::new();
         for name in to.split(',') {
-            match self.fetchers.get(name) {
+            match self.readers_by_broker.get(name) {
                 Some(readers) => receiver_names.extend(readers),
                 None => receiver_names.push(name),
             }
         }
-        if let Some(reason) = self.have_no_record(to, &receiver_names) {
+        if let Some(reason) = self.unprovable_reason(to, &receiver_names) {
             finding.summary += &format!("; not provable, because {reason}");
             return finding;
         }
 
-        let (receivers, all_responded) = self.receivers(agent, &receiver_names);
-        let accepted = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
+        let (receivers, all_responded) = self.find_receivers(agent, &receiver_names);
+        let accepted = confirmed.intersection_with_any(receivers.iter().map(|receiver| &receiver.accepted));
         let missing = confirmed.difference(&accepted);
-        let too_old = too_old(&missing, account, &receivers);
+        let too_old = seqs_in_evicted_epochs(&missing, account, &receivers);
         let missing = missing.difference(&too_old);
 
         // Consumers from older releases keep records only while they have a ring.
         let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|node| node.is_consumer));
-        let before_ring = if has_ring { missing.before(&accepted) } else { NumberSet::default() };
+        let before_ring = if has_ring { missing.below_lowest_of(&accepted) } else { SeqRangeSet::default() };
 
         let (reason, unprovable) = if !all_responded {
             ("not provable, because a node cannot be reached", missing.clone())
-        } else if to.split(',').any(|name| self.fetchers.contains_key(name)) {
+        } else if to.split(',').any(|name| self.readers_by_broker.contains_key(name)) {
             ("not consumed (queued or lost at the broker)", missing.clone())
         } else if receiver_names.iter().any(|name| self.paths.agent(name).is_none()) {
             // A consumer keeps running without updating its record while its disk is full.
             ("not recorded by a consumer", missing.clone())
         } else {
-            let evicted = missing.found_in(receivers.iter().map(|receiver| &receiver.forgotten));
+            let evicted = missing.intersection_with_any(receivers.iter().map(|receiver| &receiver.evicted));
             ("no longer provable", evicted.union(&before_ring))
         };
         finding.not_provable = missing.intersection(&unprovable);
@@ -182,18 +186,18 @@ impl<'a> Comparison<'a> {
             (&finding.not_provable, reason),
             (&finding.unexplained, "UNEXPLAINED"),
         ];
-        finding.summary += &in_words(&parts);
+        finding.summary += &format_breakdown(&parts);
         finding
     }
 
     /// Returns the records of the nodes that may have accepted batches over a link. If one is unreachable, the records
     /// of its next hops are used instead, and the second value is false.
-    fn receivers(&self, agent: &str, receiver_names: &[&str]) -> (Vec<&Receiver<'a>>, bool) {
+    fn find_receivers(&self, agent: &str, receiver_names: &[&str]) -> (Vec<&ReceiverAuditRecords<'a>>, bool) {
         let mut names = BTreeSet::new();
         let mut all_responded = true;
         for &name in receiver_names {
             names.insert(name.to_owned());
-            if self.second.contains_key(name) {
+            if self.receivers.contains_key(name) {
                 continue;
             }
 
@@ -206,13 +210,13 @@ impl<'a> Comparison<'a> {
         }
         names.remove(agent);
 
-        let receivers = names.iter().filter_map(|name| self.second.get(name.as_str())).collect();
+        let receivers = names.iter().filter_map(|name| self.receivers.get(name.as_str())).collect();
         (receivers, all_responded)
     }
 
     /// Returns the reason if delivery to the next hops `to` cannot be verified. `receiver_names` lists those next hops, with
     /// each broker replaced by the nodes that consume from it.
-    fn have_no_record(&self, to: &str, receiver_names: &[&str]) -> Option<String> {
+    fn unprovable_reason(&self, to: &str, receiver_names: &[&str]) -> Option<String> {
         let unknown_name =
             receiver_names.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
         match unknown_name {
@@ -227,7 +231,7 @@ impl<'a> Comparison<'a> {
 
         let has_records = receiver_names.iter().any(|name| {
             self.paths.agent(name).is_some()
-                || self.second.get(name).is_some_and(|receiver| !receiver.taken.is_empty())
+                || self.receivers.get(name).is_some_and(|receiver| !receiver.accepted.is_empty())
         });
         if has_records {
             return None;
@@ -237,11 +241,15 @@ impl<'a> Comparison<'a> {
 
     /// Reports on an unreachable agent from the records of its next hops. If one next hop receives all its batches, a
     /// gap in the sequence is a batch that may still be queued.
-    fn known_behind(&self, agent: &Agent, complete_origins: &mut CompleteOrigins) -> Vec<Finding> {
+    fn audit_unreachable_agent(
+        &self,
+        agent: &Agent,
+        complete_origins: &mut CompleteOriginsCache,
+    ) -> Vec<AuditFinding> {
         let mut findings = Vec::new();
         for to in self.next_hops(agent) {
-            let Some(receiver) = self.second.get(to.as_str()) else { continue };
-            let accepted = numbers(receiver.account.records.get(&agent.name));
+            let Some(receiver) = self.receivers.get(to.as_str()) else { continue };
+            let accepted = collect_seqs(receiver.records.records.get(&agent.name));
 
             let mut missing = accepted.gaps();
             if !missing.is_empty() {
@@ -250,17 +258,17 @@ impl<'a> Comparison<'a> {
                     .or_insert_with(|| self.paths.complete_origins(&to).into_iter().collect());
                 if !origins.contains(&agent.name) {
                     // The batches in the gaps may have taken another route.
-                    missing = NumberSet::default();
+                    missing = SeqRangeSet::default();
                 }
             }
 
             let parts = [(&accepted, "accepted"), (&missing, "missing (may still be queued)")];
-            findings.push(Finding {
+            findings.push(AuditFinding {
                 agent: agent.name.clone(),
-                summary: format!("`{}` cannot be reached{}", agent.name, in_words(&parts)),
+                summary: format!("`{}` cannot be reached{}", agent.name, format_breakdown(&parts)),
                 to: Some(to),
                 not_provable: missing,
-                ..Finding::default()
+                ..AuditFinding::default()
             });
         }
         findings
@@ -269,35 +277,41 @@ impl<'a> Comparison<'a> {
 
 /// Returns the `missing` numbers in epochs that a receiver may have evicted. A hub with many peers retains fewer epochs
 /// than each peer does. A `sender` from an older release reports no timestamps, so any of its epochs may be that old.
-fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'_>]) -> NumberSet {
+fn seqs_in_evicted_epochs(
+    missing: &SeqRangeSet,
+    sender: &AuditRecords,
+    receivers: &[&ReceiverAuditRecords<'_>],
+) -> SeqRangeSet {
     if missing.is_empty() {
-        return NumberSet::default();
+        return SeqRangeSet::default();
     }
 
-    let origins = origins([sender]);
-    missing.of_epochs(|epoch| {
-        let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(Wall::MIN);
+    let origins = origins_by_epoch([sender]);
+    missing.filter_epochs(|epoch| {
+        let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(WallTime::MIN);
         let origin = origins.get(epoch).map(String::as_str);
         receivers
             .iter()
-            .filter_map(|receiver| receiver.account.forgotten_until(epoch, origin))
+            .filter_map(|receiver| receiver.records.evicted_until(epoch, origin))
             .any(|evicted_until| evicted_until >= earliest)
     })
 }
 
 /// Checks that every batch that an agent accepted has a known outcome.
-fn of_agent(name: &str, account: &NumberAccount) -> Finding {
-    let received = numbers(records(account, Kind::Taken));
-    let numbered = numbers(records(account, Kind::Numbered));
-    let departed = numbers(records(account, Kind::Left));
-    let in_spool = numbers([&account.kept]);
+fn audit_agent(name: &str, account: &AuditRecords) -> AuditFinding {
+    let received = collect_seqs(records_in_category(account, AuditRecordCategory::Received));
+    let numbered = collect_seqs(records_in_category(account, AuditRecordCategory::Numbered));
+    let departed = collect_seqs(records_in_category(account, AuditRecordCategory::Departed));
+    let in_spool = collect_seqs([&account.kept]);
     // A batch can stay queued after its epoch has been evicted from the records.
     let accepted = received.union(&numbered).union(&in_spool);
 
-    let dropped = numbers(
-        [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
+    let dropped = collect_seqs(
+        [SeqRecordKind::Dropped, SeqRecordKind::Lost]
+            .iter()
+            .filter_map(|record| account.records.get(&record.to_string())),
     );
-    let renumbered = numbers(account.records.get(&Record::Renumbered.to_string()));
+    let renumbered = collect_seqs(account.records.get(&SeqRecordKind::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
     let forwarded =
         accepted.intersection(&departed).difference(&dropped).difference(&in_spool).difference(&merged);
@@ -306,7 +320,7 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let (reason, unprovable) = if account.is_salvaging {
         ("not provable until its corrupt spool is salvaged", missing.clone())
     } else {
-        ("no longer provable", numbers(forgotten(account, Kind::Left)))
+        ("no longer provable", collect_seqs(evicted_records(account, AuditRecordCategory::Departed)))
     };
     let not_provable = missing.intersection(&unprovable);
     let unexplained = missing.difference(&unprovable);
@@ -319,15 +333,19 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
         (&not_provable, reason),
         (&unexplained, "UNEXPLAINED"),
     ];
-    let summary = format!("{} accepted{}", batches(accepted.count()), in_words(&parts));
-    Finding { agent: name.to_owned(), to: None, summary, unexplained, not_provable }
+    let summary = format!("{} accepted{}", format_batch_count(accepted.count()), format_breakdown(&parts));
+    AuditFinding { agent: name.to_owned(), to: None, summary, unexplained, not_provable }
 }
 
 /// Maps every epoch in any agent's records to its origin.
-pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>) -> BTreeMap<String, String> {
+pub(super) fn origins_by_epoch<'a>(
+    accounts: impl IntoIterator<Item = &'a AuditRecords>,
+) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
     for (record, numbers) in accounts.into_iter().flat_map(|account| &account.records) {
-        if let Some(Record::Origin(name)) = Record::source_of(record).map(Record::of) {
+        if let Some(SeqRecordKind::Origin(name)) =
+            SeqRecordKind::source_name(record).map(SeqRecordKind::parse)
+        {
             origins.extend(numbers.keys().map(|epoch| (epoch.clone(), name.to_owned())));
         }
     }
@@ -335,47 +353,58 @@ pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>)
 }
 
 /// Returns the union of the sequence numbers in `records`.
-fn numbers<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> NumberSet {
-    let ranges = |chunks: &[Chunks]| chunks.iter().flat_map(Chunks::ranges).collect();
+fn collect_seqs<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) -> SeqRangeSet {
+    let ranges = |chunks: &[SeqChunks]| chunks.iter().flat_map(SeqChunks::ranges).collect();
     records.into_iter().flatten().map(|(epoch, chunks)| (epoch.clone(), ranges(chunks))).collect()
 }
 
-fn kind(record: &str) -> Option<Kind> {
-    match Record::of(record) {
-        Record::Forgotten(_) => None,
-        Record::Numbered(_) => Some(Kind::Numbered),
-        Record::Confirmed(_) | Record::Dropped | Record::Renumbered | Record::Lost => Some(Kind::Left),
-        _ => Some(Kind::Taken),
+fn record_category(record: &str) -> Option<AuditRecordCategory> {
+    match SeqRecordKind::parse(record) {
+        SeqRecordKind::EvictedFrom(_) => None,
+        SeqRecordKind::NumberedBy(_) => Some(AuditRecordCategory::Numbered),
+        SeqRecordKind::ConfirmedBy(_)
+        | SeqRecordKind::Dropped
+        | SeqRecordKind::Renumbered
+        | SeqRecordKind::Lost => Some(AuditRecordCategory::Departed),
+        _ => Some(AuditRecordCategory::Received),
     }
 }
 
-fn records(account: &NumberAccount, wanted_kind: Kind) -> impl Iterator<Item = &EpochNumbers> {
+fn records_in_category(
+    account: &AuditRecords,
+    wanted_kind: AuditRecordCategory,
+) -> impl Iterator<Item = &SeqsByEpoch> {
     account
         .records
         .iter()
-        .filter(move |(record, _)| kind(record) == Some(wanted_kind))
+        .filter(move |(record, _)| record_category(record) == Some(wanted_kind))
         .map(|(_, numbers)| numbers)
 }
 
 /// Returns the sequence numbers that may have been evicted from records of this kind. Corruption affects every kind.
-fn forgotten(account: &NumberAccount, wanted_kind: Kind) -> impl Iterator<Item = &EpochNumbers> {
-    let is_wanted = move |record: &str| match Record::of(record) {
-        Record::Forgotten(original) => original.is_empty() || kind(original) == Some(wanted_kind),
+fn evicted_records(
+    account: &AuditRecords,
+    wanted_kind: AuditRecordCategory,
+) -> impl Iterator<Item = &SeqsByEpoch> {
+    let is_wanted = move |record: &str| match SeqRecordKind::parse(record) {
+        SeqRecordKind::EvictedFrom(original) => {
+            original.is_empty() || record_category(original) == Some(wanted_kind)
+        }
         _ => false,
     };
     account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
 }
 
-fn batches(count: u64) -> String {
-    if count == 1 { "1 batch".to_owned() } else { format!("{} batches", grouped(count)) }
+fn format_batch_count(count: u64) -> String {
+    if count == 1 { "1 batch".to_owned() } else { format!("{} batches", format_thousands(count)) }
 }
 
 /// Formats counts as in `: 4,990 accepted, 10 UNEXPLAINED`, omitting empty sets.
-fn in_words(parts: &[(&NumberSet, &str)]) -> String {
+fn format_breakdown(parts: &[(&SeqRangeSet, &str)]) -> String {
     let counts: Vec<String> = parts
         .iter()
         .filter(|(numbers, _)| !numbers.is_empty())
-        .map(|(numbers, label)| format!("{} {label}", grouped(numbers.count())))
+        .map(|(numbers, label)| format!("{} {label}", format_thousands(numbers.count())))
         .collect();
     if counts.is_empty() { String::new() } else { format!(": {}", counts.join(", ")) }
 }

@@ -1,6 +1,6 @@
 //! The interactive demo. Draws the mesh with live statistics and lets the user cut and restore the link.
 
-mod picture;
+mod render;
 mod terminal;
 mod view;
 
@@ -9,20 +9,20 @@ use std::io::{self, Write};
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use self::terminal::{KeyCommand, Terminal};
-use self::view::View;
-use crate::cli::status::screen::Screen;
+use self::terminal::{KeyCommand, RawTerminal};
+use self::view::DemoView;
+use crate::cli::status::screen::OutputScreen;
 use crate::demo::log_tail::LogTail;
-use crate::demo::stage::{self, Controls};
-use crate::demo::verdict::DemoVerdict;
+use crate::demo::outcome::DemoOutcome;
+use crate::demo::runner::{self, DemoControls};
 
 /// Runs the demo until the user quits, or until `quit`. `log` holds the log lines of the nodes.
-pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> Result<DemoVerdict> {
+pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> Result<DemoOutcome> {
     let mut out = io::stdout();
     writeln!(out, "packetboat demo: setting up a mesh on loopback")?;
 
-    let outcome = stage::run(rate, async |controls| {
-        play(rate, controls, quit, log).await?;
+    let outcome = runner::run_demo(rate, async |controls| {
+        run_event_loop(rate, controls, quit, log).await?;
         writeln!(io::stdout(), "packetboat demo: no metrics left in transit; stopping the nodes")?;
         Ok(())
     })
@@ -33,21 +33,26 @@ pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> R
 }
 
 /// Redraws on each snapshot and handles key presses, until the user has quit and no metrics are in transit.
-async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log: &LogTail) -> Result<()> {
-    let Controls { link, seen: snapshots, enough: stop_producers, .. } = controls;
-    let terminal = Terminal::open()?;
-    let mut keys = terminal.keys().context("cannot read the keyboard")?;
-    let mut view = View::new(rate, controls.http, snapshots.borrow_and_update().clone());
+async fn run_event_loop(
+    rate: u32,
+    controls: &mut DemoControls,
+    quit: &CancellationToken,
+    log: &LogTail,
+) -> Result<()> {
+    let DemoControls { link, snapshots, stop_producers, .. } = controls;
+    let terminal = RawTerminal::open()?;
+    let mut keys = terminal.spawn_key_reader().context("cannot read the keyboard")?;
+    let mut view = DemoView::new(rate, controls.us_http_address, snapshots.borrow_and_update().clone());
 
-    while !(view.is_finishing && view.seen().is_settled()) {
+    while !(view.is_finishing && view.latest_snapshot().is_finished()) {
         // The window may have been resized.
-        let screen = Screen::of_stdout();
-        terminal.write(&screen.replace(&picture::picture(&view, &log.lines(), &screen)))?;
+        let screen = OutputScreen::from_stdout();
+        terminal.write(&screen.format_redraw(&render::render_screen(&view, &log.lines(), &screen)))?;
 
         let command = tokio::select! {
             changed = snapshots.changed() => {
                 changed?;
-                view.take(snapshots.borrow_and_update().clone());
+                view.push_snapshot(snapshots.borrow_and_update().clone());
                 continue;
             }
             Some(command) = keys.recv() => command?,
@@ -55,8 +60,8 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
         };
 
         match command {
-            KeyCommand::CutOrRestore if link.is_cut() || view.is_finishing => link.restore(),
-            KeyCommand::CutOrRestore => link.cut(),
+            KeyCommand::ToggleLink if link.is_cut() || view.is_finishing => link.end_outage(),
+            KeyCommand::ToggleLink => link.start_outage(),
             KeyCommand::Quit if view.is_finishing => {
                 bail!("stopped before all metrics had arrived, so there is no result")
             }
@@ -64,7 +69,7 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
             KeyCommand::Quit => {
                 view.is_finishing = true;
                 stop_producers.cancel();
-                link.restore();
+                link.end_outage();
             }
         }
         view.link_is_cut = link.is_cut();

@@ -6,19 +6,19 @@ use std::io::{self, Read};
 
 use anyhow::{Result, anyhow, ensure};
 use forwarder::Clock;
-use line::unfinished::Unfinished;
-use line::{Checked, Reason, Refused};
+use line::partial_line::PartialLine;
+use line::{RejectedLine, RejectionReason, ValidatedLines};
 use tokio::sync::mpsc;
-use topology::text::Visible;
+use topology::text::EscapedBytes;
 
-use crate::cli::emit::producer::Producer;
+use crate::cli::emit::producer::ProducerSession;
 
 /// Read buffer size.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of reads queued for sending.
-const READS_WAITING: usize = 4;
+const MAX_QUEUED_READS: usize = 4;
 /// Maximum length of a rejected line quoted in an error.
-const QUOTED_BYTES_MAX: usize = 80;
+const MAX_QUOTED_BYTES: usize = 80;
 /// The name, the value and the timestamp.
 const FIELDS_WITH_TIMESTAMP: usize = 3;
 
@@ -26,38 +26,42 @@ const FIELDS_WITH_TIMESTAMP: usize = 3;
 #[derive(Debug, Default)]
 pub(super) struct LineCounts {
     read: u64,
-    taken: u64,
+    accepted: u64,
     /// Lines that passed local validation but were rejected by the agent.
-    refused_there: u64,
-    /// Lines that failed local validation, in the order of [`Reason::ALL`].
-    refused: [u64; Reason::ALL.len()],
-    first_refused: Option<Refused>,
+    rejected_by_agent: u64,
+    /// Lines that failed local validation, in the order of [`RejectionReason::ALL`].
+    rejected_locally: [u64; RejectionReason::ALL.len()],
+    first_rejection: Option<RejectedLine>,
 }
 
 /// Sends all lines of `input`, prepending `prefix` to each name. Returns `Ok` if all were accepted, ignoring lines with
 /// the value `nan`. If the session closes early, unacknowledged lines may still have been accepted.
-pub(super) async fn stream(
-    mut producer: Producer,
+pub(super) async fn stream_lines(
+    mut producer: ProducerSession,
     prefix: Option<&str>,
     clock: &Clock,
     input: impl Read + Send + 'static,
 ) -> Result<LineCounts> {
-    let (chunk_sender, mut chunks) = mpsc::channel(READS_WAITING);
+    let (chunk_sender, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // Use a detached thread: a runtime may join its own threads at shutdown, and this one can block on input.
-    std::thread::spawn(move || read_all(input, &chunk_sender));
+    std::thread::spawn(move || read_chunks(input, &chunk_sender));
 
     let mut sender = LineSender { prefix, ..LineSender::default() };
     let result = sender.send_all(&mut chunks, &mut producer, clock).await;
-    let counts = LineCounts { taken: producer.taken, refused_there: producer.refused, ..sender.counts };
+    let counts = LineCounts {
+        accepted: producer.accepted_lines,
+        rejected_by_agent: producer.rejected_lines,
+        ..sender.counts
+    };
     result.map_err(|cause| anyhow!("{counts}: {cause}"))?;
 
-    producer.leave().await;
-    ensure!(counts.taken + counts.nan() >= counts.read, "{counts}");
+    producer.close().await;
+    ensure!(counts.accepted + counts.nan_lines() >= counts.read, "{counts}");
     Ok(counts)
 }
 
-fn read_all(mut input: impl Read, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
-    let mut buffer = vec![0; READ_BYTES];
+fn read_chunks(mut input: impl Read, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         let chunk = match input.read(&mut buffer) {
             Ok(0) => return,
@@ -78,7 +82,7 @@ fn read_all(mut input: impl Read, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
 #[derive(Default)]
 struct LineSender<'a> {
     prefix: Option<&'a str>,
-    unfinished: Unfinished,
+    partial_line: PartialLine,
     /// Whether the last whole line had a timestamp.
     has_timestamps: bool,
     counts: LineCounts,
@@ -89,34 +93,34 @@ impl LineSender<'_> {
     async fn send_all(
         &mut self,
         chunks: &mut mpsc::Receiver<io::Result<Vec<u8>>>,
-        producer: &mut Producer,
+        producer: &mut ProducerSession,
         clock: &Clock,
     ) -> Result<()> {
         let input_result = loop {
             tokio::select! {
-                chunk = chunks.recv(), if producer.has_room() => match chunk {
+                chunk = chunks.recv(), if producer.has_capacity() => match chunk {
                     Some(Ok(bytes)) => self.send_chunk(&bytes, producer, clock),
                     Some(Err(error)) => break Err(anyhow!("cannot read standard input: {error}")),
                     None => break Ok(()),
                 },
-                receipt = producer.receipt() => receipt?,
+                receipt = producer.wait_for_receipt() => receipt?,
             }
         };
 
         self.send_last_line(producer, clock);
-        producer.all_answered().await?;
+        producer.wait_for_all_receipts().await?;
         input_result
     }
 
     /// Sends the lines that `chunk` completes.
-    fn send_chunk(&mut self, chunk: &[u8], producer: &mut Producer, clock: &Clock) {
+    fn send_chunk(&mut self, chunk: &[u8], producer: &mut ProducerSession, clock: &Clock) {
         let now_seconds = clock.now_seconds();
         let mut bytes = Vec::new();
-        self.unfinished.continue_in(&mut bytes);
+        self.partial_line.move_into(&mut bytes);
         bytes.extend_from_slice(chunk);
 
-        let mut validated = Checked::default();
-        self.unfinished.check(&bytes, now_seconds, &mut validated);
+        let mut validated = ValidatedLines::default();
+        self.partial_line.validate_complete_lines(&bytes, now_seconds, &mut validated);
 
         // Find the last whole line that is not blank.
         let whole_lines = bytes.rsplit(|byte| *byte == b'\n').skip(1);
@@ -128,28 +132,33 @@ impl LineSender<'_> {
     }
 
     /// Sends the partial line that remains at the end of the input.
-    fn send_last_line(&mut self, producer: &mut Producer, clock: &Clock) {
+    fn send_last_line(&mut self, producer: &mut ProducerSession, clock: &Clock) {
         let now_seconds = clock.now_seconds();
-        let last_line = self.unfinished.finish();
+        let last_line = self.partial_line.finish();
 
         // The last line needs no LF, but counts as truncated if it has no timestamp and the previous line had one.
-        let mut validated = Checked::default();
+        let mut validated = ValidatedLines::default();
         if self.has_timestamps {
-            line::check_last(&last_line, now_seconds, &mut validated);
+            line::validate_unterminated_line(&last_line, now_seconds, &mut validated);
         } else {
-            line::check(&last_line, now_seconds, &mut validated);
+            line::validate_lines(&last_line, now_seconds, &mut validated);
         }
 
         self.send_validated(validated, producer, now_seconds);
     }
 
-    fn send_validated(&mut self, mut validated: Checked, producer: &mut Producer, now_seconds: i64) {
+    fn send_validated(
+        &mut self,
+        mut validated: ValidatedLines,
+        producer: &mut ProducerSession,
+        now_seconds: i64,
+    ) {
         self.counts.read += validated.line_count();
-        self.counts.add_refused(&validated);
+        self.counts.record_rejections(&validated);
 
         if let Some(prefix) = self.prefix {
-            validated = prefixed(prefix, &validated.lines, now_seconds);
-            self.counts.add_refused(&validated);
+            validated = prefix_lines(prefix, &validated.lines, now_seconds);
+            self.counts.record_rejections(&validated);
         }
 
         producer.send(&validated.lines);
@@ -157,7 +166,7 @@ impl LineSender<'_> {
 }
 
 /// Prepends `prefix` to each of the validated `lines` and revalidates them, because a line may now be too long.
-fn prefixed(prefix: &str, lines: &[u8], now_seconds: i64) -> Checked {
+fn prefix_lines(prefix: &str, lines: &[u8], now_seconds: i64) -> ValidatedLines {
     let mut body = Vec::with_capacity(lines.len() * 2);
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
         body.extend_from_slice(prefix.as_bytes());
@@ -165,23 +174,23 @@ fn prefixed(prefix: &str, lines: &[u8], now_seconds: i64) -> Checked {
         body.extend_from_slice(line);
     }
 
-    let mut validated = Checked::default();
-    line::check(&body, now_seconds, &mut validated);
+    let mut validated = ValidatedLines::default();
+    line::validate_lines(&body, now_seconds, &mut validated);
     validated
 }
 
 impl LineCounts {
     /// The number of lines with the value `nan`, which do not count as an error.
-    fn nan(&self) -> u64 {
-        self.refused[Reason::Nan as usize]
+    fn nan_lines(&self) -> u64 {
+        self.rejected_locally[RejectionReason::Nan as usize]
     }
 
-    fn add_refused(&mut self, validated: &Checked) {
-        for rejection in &validated.refused {
-            self.refused[rejection.reason as usize] += 1;
-            self.first_refused.get_or_insert_with(|| rejection.clone());
+    fn record_rejections(&mut self, validated: &ValidatedLines) {
+        for rejection in &validated.rejected {
+            self.rejected_locally[rejection.reason as usize] += 1;
+            self.first_rejection.get_or_insert_with(|| rejection.clone());
         }
-        for (count, increment) in self.refused.iter_mut().zip(validated.refused_only_counted) {
+        for (count, increment) in self.rejected_locally.iter_mut().zip(validated.unlisted_rejection_counts) {
             *count += u64::from(increment);
         }
     }
@@ -189,34 +198,34 @@ impl LineCounts {
 
 impl fmt::Display for LineCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "accepted {} of {}", self.taken, self.read)?;
-        if self.nan() > 0 {
-            write!(f, ", skipped {} nan", self.nan())?;
+        write!(f, "accepted {} of {}", self.accepted, self.read)?;
+        if self.nan_lines() > 0 {
+            write!(f, ", skipped {} nan", self.nan_lines())?;
         }
-        if self.refused_there > 0 {
+        if self.rejected_by_agent > 0 {
             write!(
                 f,
                 ", {} rejected by the agent (see `packetboat spool dead-letters` on its host)",
-                self.refused_there
+                self.rejected_by_agent
             )?;
         }
 
-        let Some(first) = &self.first_refused else {
+        let Some(first) = &self.first_rejection else {
             return Ok(());
         };
-        write!(f, ", rejected {}", self.refused.iter().sum::<u64>() - self.nan())?;
+        write!(f, ", rejected {}", self.rejected_locally.iter().sum::<u64>() - self.nan_lines())?;
 
         let mut separator = " (";
-        for (reason, count) in Reason::ALL.iter().zip(self.refused) {
-            if count > 0 && *reason != Reason::Nan {
+        for (reason, count) in RejectionReason::ALL.iter().zip(self.rejected_locally) {
+            if count > 0 && *reason != RejectionReason::Nan {
                 write!(f, "{separator}{} {count}", reason.as_str())?;
                 separator = ", ";
             }
         }
 
-        let excerpt = &first.line[..first.line.len().min(QUOTED_BYTES_MAX)];
-        write!(f, "), first \"{}\"", Visible(excerpt))?;
-        if let Some(hint) = line::hint(first.reason.as_str(), &first.line) {
+        let excerpt = &first.line[..first.line.len().min(MAX_QUOTED_BYTES)];
+        write!(f, "), first \"{}\"", EscapedBytes(excerpt))?;
+        if let Some(hint) = line::rejection_hint(first.reason.as_str(), &first.line) {
             write!(f, ": {hint}")?;
         }
         Ok(())

@@ -12,22 +12,22 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 #[derive(Debug, Parser)]
-struct Cli {
+struct EmitCli {
     #[command(flatten)]
     emit: EmitArguments,
 }
 
-fn args(words: &[&str]) -> Result<EmitArguments, clap::Error> {
-    Cli::try_parse_from(std::iter::once(&"emit").chain(words)).map(|cli| cli.emit)
+fn parse_args(words: &[&str]) -> Result<EmitArguments, clap::Error> {
+    EmitCli::try_parse_from(std::iter::once(&"emit").chain(words)).map(|cli| cli.emit)
 }
 
 /// How the peer behaves after CONNECT.
 #[derive(Debug, Clone, Copy)]
-enum Script {
+enum PeerBehaviour {
     /// Sends every receipt.
     Receipts,
     /// Sends every receipt, and rejects one line of each SEND.
-    Refuses,
+    Rejects,
     /// Sends no receipt.
     Silence,
     /// Sends this many receipts, then ERROR.
@@ -38,22 +38,22 @@ enum Script {
     Mute,
 }
 
-struct Peer {
+struct ScriptedStompPeer {
     listener: TcpListener,
-    script: Script,
+    script: PeerBehaviour,
 }
 
-impl Peer {
-    async fn new(script: Script) -> Self {
+impl ScriptedStompPeer {
+    async fn new(script: PeerBehaviour) -> Self {
         Self { listener: TcpListener::bind("127.0.0.1:0").await.unwrap(), script }
     }
 
-    fn to(&self) -> String {
+    fn address(&self) -> String {
         self.listener.local_addr().unwrap().to_string()
     }
 
     /// Serves one session to its end and returns its SENDs.
-    async fn serve(&self) -> Vec<Frame> {
+    async fn serve(&self) -> Vec<RecordedFrame> {
         let (mut stream, _) = self.listener.accept().await.unwrap();
         // Closing the socket would discard receipts still delayed by Nagle's algorithm.
         stream.set_nodelay(true).unwrap();
@@ -62,14 +62,16 @@ impl Peer {
         let mut buffer = Vec::new();
         while let Some(frame) = read_frame(&mut stream, &mut buffer).await {
             let response = match (frame.command.as_str(), self.script) {
-                ("CONNECT", Script::Mute) => String::new(),
+                ("CONNECT", PeerBehaviour::Mute) => String::new(),
                 ("CONNECT", _) => "CONNECTED\nversion:1.2\n\n\0\n".to_owned(),
-                ("SEND", Script::Error(receipt_count)) if sends.len() == receipt_count => {
+                ("SEND", PeerBehaviour::Error(receipt_count)) if sends.len() == receipt_count => {
                     "ERROR\nmessage:no more\n\n\0\n".to_owned()
                 }
-                ("SEND", Script::HangUp(receipt_count)) if sends.len() == receipt_count => return sends,
-                ("SEND", Script::Silence) => String::new(),
-                ("SEND", Script::Refuses) => format!(
+                ("SEND", PeerBehaviour::HangUp(receipt_count)) if sends.len() == receipt_count => {
+                    return sends;
+                }
+                ("SEND", PeerBehaviour::Silence) => String::new(),
+                ("SEND", PeerBehaviour::Rejects) => format!(
                     "RECEIPT\nreceipt-id:{}\npacketboat-refused-lines:1\n\n\0\n",
                     frame.header("receipt")
                 ),
@@ -86,13 +88,13 @@ impl Peer {
     }
 
     /// Runs `emit` against this peer. Returns its result and the SENDs of the session.
-    async fn run(
+    async fn run_emit(
         &self,
         words: &[&str],
         input: impl io::Read + Send + 'static,
-    ) -> (Result<Option<String>, EmitError>, Vec<Frame>) {
-        let to = self.to();
-        let args = args(&[words, &["--to", to.as_str()]].concat()).unwrap();
+    ) -> (Result<Option<String>, EmitError>, Vec<RecordedFrame>) {
+        let to = self.address();
+        let args = parse_args(&[words, &["--to", to.as_str()]].concat()).unwrap();
         let clock = Clock::manual(Arc::new(AtomicI64::new(1_700_000_000_500)));
 
         tokio::join!(emit(&args, "web1.us.example.net", &clock, input), self.serve())
@@ -100,27 +102,27 @@ impl Peer {
 }
 
 #[derive(Debug)]
-struct Frame {
+struct RecordedFrame {
     command: String,
     headers: String,
     body: String,
 }
 
-impl Frame {
+impl RecordedFrame {
     fn header(&self, name: &str) -> &str {
         let value = self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
     }
 }
 
-async fn read_frame(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<Frame> {
+async fn read_frame(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<RecordedFrame> {
     loop {
         if let Some(nul) = memchr::memchr(0, buffer) {
             let text = String::from_utf8(buffer.drain(..=nul).collect()).unwrap();
             let (head, body) = text.trim_start_matches('\n').split_once("\n\n").unwrap();
             let (command, headers) = head.split_once('\n').unwrap();
             let body = body.trim_end_matches('\0').to_owned();
-            return Some(Frame { command: command.to_owned(), headers: headers.to_owned(), body });
+            return Some(RecordedFrame { command: command.to_owned(), headers: headers.to_owned(), body });
         }
         if stream.read_buf(buffer).await.unwrap_or(0) == 0 {
             return None;
@@ -130,7 +132,10 @@ async fn read_frame(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<Fram
 
 #[tokio::test]
 async fn a_metric_is_sent_under_the_host_name_with_a_receipt() {
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["load.1m", "0.25"], io::empty()).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["load.1m", "0.25"], io::empty())
+        .await;
 
     assert_eq!(result.unwrap(), None, "a success prints nothing");
     let [send] = &sends[..] else { panic!("{sends:?}") };
@@ -143,12 +148,13 @@ async fn a_metric_is_sent_under_the_host_name_with_a_receipt() {
 
 #[tokio::test]
 async fn the_host_prefix_can_be_left_out_or_replaced() {
-    let peer = Peer::new(Script::Receipts).await;
-    let (_, sends) = peer.run(&["--no-host", "load;dc=us", "-1.5e-3"], io::empty()).await;
+    let peer = ScriptedStompPeer::new(PeerBehaviour::Receipts).await;
+    let (_, sends) = peer.run_emit(&["--no-host", "load;dc=us", "-1.5e-3"], io::empty()).await;
     assert_eq!(sends[0].body, "load;dc=us -1.5e-3 1700000000");
 
-    let (_, sends) =
-        peer.run(&["--prefix", "dc1.web", "load", "-.5", "--destination", "/queue/x"], io::empty()).await;
+    let (_, sends) = peer
+        .run_emit(&["--prefix", "dc1.web", "load", "-.5", "--destination", "/queue/x"], io::empty())
+        .await;
     assert_eq!(sends[0].body, "dc1.web.load -.5 1700000000");
     assert_eq!(sends[0].header("destination"), "/queue/x");
 }
@@ -156,7 +162,7 @@ async fn the_host_prefix_can_be_left_out_or_replaced() {
 #[tokio::test]
 async fn invalid_metrics_are_not_sent() {
     let run_offline = async |words: &[&str]| {
-        let args = args(words).unwrap();
+        let args = parse_args(words).unwrap();
         emit(&args, "h", &Clock::system(), io::empty()).await.unwrap_err()
     };
 
@@ -170,7 +176,7 @@ async fn invalid_metrics_are_not_sent() {
     for name in ["", "a b", "a\nb", "a\u{7f}", "x".repeat(5000).as_str()] {
         for words in [&[name, "1"][..], &["--no-host", name, "1"]] {
             let error = run_offline(words).await;
-            assert!(matches!(error, EmitError::Name(_)), "{name:?}: {error}");
+            assert!(matches!(error, EmitError::InvalidName(_)), "{name:?}: {error}");
         }
     }
 
@@ -181,7 +187,7 @@ async fn invalid_metrics_are_not_sent() {
 #[tokio::test]
 async fn a_refused_connection_is_an_error_that_names_the_remedy() {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
-    let args = args(&["a", "1", "--to", &format!("127.0.0.1:{port}")]).unwrap();
+    let args = parse_args(&["a", "1", "--to", &format!("127.0.0.1:{port}")]).unwrap();
 
     let error = emit(&args, "h", &Clock::system(), io::empty()).await.unwrap_err().to_string();
     assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("--to HOST:PORT"), "{error}");
@@ -189,8 +195,11 @@ async fn a_refused_connection_is_an_error_that_names_the_remedy() {
 
 #[tokio::test]
 async fn emit_fails_without_a_receipt_in_time() {
-    for script in [Script::Silence, Script::Mute] {
-        let (result, _) = Peer::new(script).await.run(&["a", "1", "--timeout", "100ms"], io::empty()).await;
+    for script in [PeerBehaviour::Silence, PeerBehaviour::Mute] {
+        let (result, _) = ScriptedStompPeer::new(script)
+            .await
+            .run_emit(&["a", "1", "--timeout", "100ms"], io::empty())
+            .await;
         let error = result.unwrap_err().to_string();
         assert!(error.contains("within 100ms") && !error.contains('\n'), "{error}");
     }
@@ -198,7 +207,8 @@ async fn emit_fails_without_a_receipt_in_time() {
 
 #[tokio::test]
 async fn the_text_of_an_error_frame_is_shown() {
-    let (result, _) = Peer::new(Script::Error(0)).await.run(&["a", "1"], io::empty()).await;
+    let (result, _) =
+        ScriptedStompPeer::new(PeerBehaviour::Error(0)).await.run_emit(&["a", "1"], io::empty()).await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("the upstream reported: no more"), "{error}");
 }
@@ -206,13 +216,16 @@ async fn the_text_of_an_error_frame_is_shown() {
 #[tokio::test]
 async fn lines_of_standard_input_are_sent_as_they_are() {
     let input = "a 1 1700000001\r\n\nb\t2\nlast.without.lf 3 1700000000";
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+    let (result, sends) =
+        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 3 of 3"));
     let bodies: Vec<&str> = sends.iter().map(|send| send.body.as_str()).collect();
     assert_eq!(bodies, ["a 1 1700000001\nb 2 1700000000", "last.without.lf 3 1700000000"]);
 
-    let (result, sends) =
-        Peer::new(Script::Receipts).await.run(&["-", "--prefix", "p"], Cursor::new(input)).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-", "--prefix", "p"], Cursor::new(input))
+        .await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 3 of 3"));
     assert_eq!(sends[0].body, "p.a 1 1700000001\np.b 2 1700000000");
 }
@@ -221,7 +234,8 @@ async fn lines_of_standard_input_are_sent_as_they_are() {
 #[tokio::test]
 async fn an_unfinished_last_line_is_rejected() {
     let input = "a 1 1700000001\nrequests 123";
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+    let (result, sends) =
+        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
 
     let error = result.unwrap_err().to_string();
     assert!(error.contains("unfinished"), "{error}");
@@ -231,7 +245,8 @@ async fn an_unfinished_last_line_is_rejected() {
 #[tokio::test]
 async fn a_last_line_like_the_others_needs_no_line_end() {
     for input in ["a 1\nb 2", "a 1 1700000000\nb 2 1700000000"] {
-        let (result, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+        let (result, _) =
+            ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
         assert_eq!(result.unwrap().as_deref(), Some("accepted 2 of 2"));
     }
 }
@@ -239,7 +254,8 @@ async fn a_last_line_like_the_others_needs_no_line_end() {
 #[tokio::test]
 async fn rejected_lines_are_counted_and_the_others_are_sent() {
     let input = "a 1 1700000001\nb x 1\nc\nd nan 1700000001\ne 5 1700000005\n";
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+    let (result, sends) =
+        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
     let error = result.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -247,22 +263,27 @@ async fn rejected_lines_are_counted_and_the_others_are_sent() {
     );
     assert_eq!(sends[0].body, "a 1 1700000001\ne 5 1700000005");
 
-    let (result, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new("a nan\nb 1\n")).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], Cursor::new("a nan\nb 1\n"))
+        .await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 1 of 2, skipped 1 nan"));
 
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], io::empty()).await;
+    let (result, sends) =
+        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], io::empty()).await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 0 of 0"));
     assert_eq!(sends.len(), 0);
 }
 
 #[tokio::test]
 async fn lines_that_the_agent_rejects_are_reported() {
-    let (result, _) = Peer::new(Script::Refuses).await.run(&["a", "1"], io::empty()).await;
+    let (result, _) =
+        ScriptedStompPeer::new(PeerBehaviour::Rejects).await.run_emit(&["a", "1"], io::empty()).await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("rejected the metric; run `packetboat spool dead-letters`"), "{error}");
 
     let input = Cursor::new("a 1 1700000001\nb 1 1700000001\nc\n");
-    let (result, _) = Peer::new(Script::Refuses).await.run(&["-"], input).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Rejects).await.run_emit(&["-"], input).await;
     let error = result.unwrap_err().to_string();
     let expected = "accepted 1 of 3, 1 rejected by the agent (see `packetboat spool dead-letters` on its host), rejected 1 ";
     assert!(error.starts_with(expected), "{error}");
@@ -272,7 +293,10 @@ async fn lines_that_the_agent_rejects_are_reported() {
 async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
     let lines: String =
         (0..200_000).map(|line| format!("some.metric.name{line} {line} 1700000000\n")).collect();
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(lines.clone())).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], Cursor::new(lines.clone()))
+        .await;
 
     assert_eq!(result.unwrap().as_deref(), Some("accepted 200000 of 200000"));
     assert!(sends.iter().all(|send| send.body.len() <= 64 * 1024));
@@ -284,15 +308,18 @@ async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
 #[tokio::test]
 async fn a_lost_session_reports_how_many_lines_were_accepted() {
     let lines: String = (0..50_000).map(|line| format!("m{line} 1 1700000000\n")).collect();
-    for script in [Script::Error(2), Script::HangUp(2)] {
-        let (result, sends) = Peer::new(script).await.run(&["-"], Cursor::new(lines.clone())).await;
+    for script in [PeerBehaviour::Error(2), PeerBehaviour::HangUp(2)] {
+        let (result, sends) =
+            ScriptedStompPeer::new(script).await.run_emit(&["-"], Cursor::new(lines.clone())).await;
         let acknowledged_lines: usize = sends[..2].iter().map(|send| send.body.lines().count()).sum();
         let error = result.unwrap_err().to_string();
         assert!(error.starts_with(&format!("accepted {acknowledged_lines} of ")), "{error}");
     }
 
-    let (result, _) =
-        Peer::new(Script::Silence).await.run(&["-", "--timeout", "100ms"], Cursor::new(lines)).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Silence)
+        .await
+        .run_emit(&["-", "--timeout", "100ms"], Cursor::new(lines))
+        .await;
     let error = result.unwrap_err().to_string();
     assert!(error.starts_with("accepted 0 of ") && error.contains("no receipt"), "{error}");
 }
@@ -310,7 +337,8 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_accepted() {
         }
     }
 
-    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], FailingInput(false)).await;
+    let (result, sends) =
+        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], FailingInput(false)).await;
     assert_eq!(
         result.unwrap_err().to_string(),
         "accepted 1 of 1: cannot read standard input: the disk is gone"
@@ -321,7 +349,7 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_accepted() {
 #[test]
 fn the_target_may_be_a_name_or_an_address_with_or_without_a_port() {
     let check = |options: &[&str], expected| {
-        let args = args(&[&["a", "1"], options].concat()).unwrap();
+        let args = parse_args(&[&["a", "1"], options].concat()).unwrap();
         assert_eq!(args.endpoint().to_string(), expected, "{options:?}");
     };
 
@@ -334,7 +362,7 @@ fn the_target_may_be_a_name_or_an_address_with_or_without_a_port() {
     check(&["--to", "[::1]"], "[::1]:61613");
 
     for invalid in ["", ":1", "a:", "a:0", "a:b", "a:65536", "::1", "[::1", "[::1]5", "[]:1", "[::1]:"] {
-        assert!(address(invalid).is_err(), "{invalid:?}");
+        assert!(parse_address(invalid).is_err(), "{invalid:?}");
     }
 }
 
@@ -347,7 +375,7 @@ fn options_may_appear_anywhere() {
         &["-", "--to", "h:1"],
         &["--to", "h:1", "-"],
     ] {
-        let args = args(words).unwrap();
+        let args = parse_args(words).unwrap();
         let value = if args.name == "-" { None } else { Some("-1") };
         assert_eq!(args.value.as_deref(), value, "{words:?}");
         assert_eq!(args.endpoint().to_string(), "h:1", "{words:?}");
@@ -364,6 +392,6 @@ fn the_parser_rejects_invalid_arguments() {
         &["a", "1", "--login", "x"],
         &["a", "1", "--cert", "x"],
     ] {
-        assert_eq!(args(words).unwrap_err().exit_code(), 2, "{words:?}");
+        assert_eq!(parse_args(words).unwrap_err().exit_code(), 2, "{words:?}");
     }
 }

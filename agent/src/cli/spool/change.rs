@@ -11,23 +11,26 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::grouped;
+use forwarder::humanize::format_thousands;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
-use spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched, is_owned};
+use spool::{
+    AffectedBatches, BatchSelection, ChangeAction, ReadOnlySpool, Spool, SpoolChange, SpoolHandle,
+    SpoolOpenError, is_spool_locked,
+};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
-use crate::cli::Failure;
-use crate::cli::reach::block_on;
+use crate::cli::CliError;
+use crate::cli::query::block_on;
 use crate::cli::spool::SpoolArguments;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::node::control;
-use crate::node::control::Request;
-use crate::status::losses::range;
+use crate::node::control::ControlRequest;
+use crate::status::losses::format_time_range;
 
 /// Retry interval for a move that is waiting for free space.
-const ROOM_WAIT: Duration = Duration::from_millis(250);
+const FREE_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MoveArguments {
@@ -78,61 +81,62 @@ pub(in crate::cli) struct DiscardArguments {
 }
 
 impl MoveArguments {
-    pub(super) fn run(&self) -> Result<(), Failure> {
-        let selection = Selection {
+    pub(super) fn run(&self) -> Result<(), CliError> {
+        let selection = BatchSelection {
             link: Some(self.from.clone()),
             waiting: true,
             unacknowledged: true,
             set_aside: true,
-            ..Selection::default()
+            ..BatchSelection::default()
         };
         let outcome = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
-        let change = Change { selection, action, is_dry_run: self.dry_run };
+        let change = SpoolChange { selection, action, is_dry_run: self.dry_run };
 
-        run(&self.spool, &change, &outcome)?;
+        run_change(&self.spool, &change, &outcome)?;
         Ok(ensure_none_evicted(&self.spool.dir, Some(&self.from))?)
     }
 }
 
 impl RetryArguments {
-    pub(in crate::cli) fn run(&self) -> Result<(), Failure> {
+    pub(in crate::cli) fn run(&self) -> Result<(), CliError> {
         if self.unacknowledged {
-            let selection = Selection { link: self.link.clone(), ..Selection::default() };
-            let change = Change { selection, action: ChangeAction::Requeue, is_dry_run: self.dry_run };
-            run(&self.spool, &change, "to be queued again")?;
+            let selection = BatchSelection { link: self.link.clone(), ..BatchSelection::default() };
+            let change = SpoolChange { selection, action: ChangeAction::Requeue, is_dry_run: self.dry_run };
+            run_change(&self.spool, &change, "to be queued again")?;
             return Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?);
         }
 
-        let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
-        let change = Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run };
-        run(&self.spool, &change, "to be retried")
+        let selection =
+            BatchSelection { link: self.link.clone(), set_aside: true, ..BatchSelection::default() };
+        let change = SpoolChange { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run };
+        run_change(&self.spool, &change, "to be retried")
     }
 }
 
 impl DiscardArguments {
-    pub(super) fn run(&self) -> Result<(), Failure> {
-        let selection = Selection {
+    pub(super) fn run(&self) -> Result<(), CliError> {
+        let selection = BatchSelection {
             link: self.link.clone(),
             waiting: self.waiting,
             unacknowledged: self.waiting,
             set_aside: !self.waiting,
             accepted_before_ms: self.older_than.map(|age| Clock::system().now() - age),
         };
-        let change = Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run };
-        run(&self.spool, &change, "to be discarded")
+        let change = SpoolChange { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run };
+        run_change(&self.spool, &change, "to be discarded")
     }
 }
 
 /// Fails if `link`, or any link, has unacknowledged metrics that a command could not include because they were evicted.
 pub(super) fn ensure_none_evicted(dir: &Path, link: Option<&str>) -> Result<()> {
     // The batches of a damaged spool may be readable although its counters are not.
-    for report in Inspection::open(dir)?.links().unwrap_or_default() {
+    for report in ReadOnlySpool::open(dir)?.link_reports().unwrap_or_default() {
         if report.evicted_lines > 0 && link.is_none_or(|name| name == report.name) {
             bail!(
                 "{} unacknowledged metrics of link {} are not included, because they were evicted from the full spool. \
                  The broker has the only copy, so keep its queue until the consumers have read it",
-                grouped(report.evicted_lines.unsigned_abs()),
+                format_thousands(report.evicted_lines.unsigned_abs()),
                 report.name
             );
         }
@@ -140,8 +144,8 @@ pub(super) fn ensure_none_evicted(dir: &Path, link: Option<&str>) -> Result<()> 
     Ok(())
 }
 
-pub(super) fn downgrade(dir: &Path) -> Result<()> {
-    if is_owned(dir).unwrap_or(false) {
+pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
+    if is_spool_locked(dir).unwrap_or(false) {
         bail!("the node that owns {} is running: stop it first", dir.display());
     }
     ensure_same_user(dir)?;
@@ -150,20 +154,20 @@ pub(super) fn downgrade(dir: &Path) -> Result<()> {
         writeln!(io::stderr(), "warning: {warning}. They stay listed as unverified")?;
     }
 
-    let config = Inspection::open(dir)?.config()?;
+    let config = ReadOnlySpool::open(dir)?.config()?;
     let now = Clock::system().now();
     let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
     writeln!(
         io::stdout(),
         "the spool has format 4, and {} unacknowledged metrics are queued again; install the older release before you \
          start the node",
-        grouped(requeued_lines)
+        format_thousands(requeued_lines)
     )?;
     Ok(())
 }
 
-fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Failure> {
-    let has_matches = change_any(spool, change, outcome)?;
+fn run_change(spool: &SpoolArguments, change: &SpoolChange, outcome: &str) -> Result<(), CliError> {
+    let has_matches = preview_and_apply(spool, change, outcome)?;
     if !has_matches {
         writeln!(io::stdout(), "there is nothing to change")?;
     }
@@ -171,43 +175,43 @@ fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Fai
 }
 
 /// Prints which batches `change` affects, then runs it unless this is a dry run. Returns false if it affects none.
-pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<bool> {
-    let plan = ask(&spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
+pub(super) fn preview_and_apply(spool: &SpoolArguments, change: &SpoolChange, outcome: &str) -> Result<bool> {
+    let plan = submit_change(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
     let mut out = io::stdout().lock();
     if plan.is_empty() {
         return Ok(false);
     }
 
     for affected in &plan {
-        writeln!(out, "{} {outcome}", describe(affected))?;
+        writeln!(out, "{} {outcome}", describe_batches(affected))?;
     }
     out.flush()?;
     if change.is_dry_run {
         return Ok(true);
     }
 
-    let lines = finish(&spool.dir, change, &mut out)?;
+    let lines = apply_until_complete(&spool.dir, change, &mut out)?;
     let planned_lines: u64 = plan.iter().map(|affected| affected.lines).sum();
     // The other changes select from a backlog, which may drain in the meantime.
     if matches!(change.action, ChangeAction::Replay { .. }) && lines < planned_lines {
         bail!(
             "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
              new metrics; check `packetboat outages`, the link's `hold` and the spool's `max_size`",
-            grouped(lines),
-            grouped(planned_lines)
+            format_thousands(lines),
+            format_thousands(planned_lines)
         );
     }
 
-    writeln!(out, "done: {} metrics", grouped(lines))?;
+    writeln!(out, "done: {} metrics", format_thousands(lines))?;
     Ok(true)
 }
 
 /// Repeats `change` until it is complete. Returns the number of lines affected.
-fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
+fn apply_until_complete(dir: &Path, change: &SpoolChange, out: &mut impl Write) -> Result<u64> {
     let mut lines = 0;
     let mut has_waited = false;
     loop {
-        let links = ask(dir, change)?;
+        let links = submit_change(dir, change)?;
         lines += links.iter().map(|link| link.lines).sum::<u64>();
         if !links.iter().any(|link| link.is_unfinished) {
             return Ok(lines);
@@ -220,32 +224,35 @@ fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
                 "the spool or link is low on space; the rest will move as the shards drain. Press Ctrl-C to leave it in place"
             )?;
         }
-        block_on(async { sleep(ROOM_WAIT).await })?;
+        block_on(async { sleep(FREE_SPACE_RETRY_INTERVAL).await })?;
     }
 }
 
-fn describe(affected: &Touched) -> String {
-    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = affected;
-    let accepted = range(*accepted_first_ms, *accepted_last_ms, "");
-    let lines = grouped(*lines);
-    let batches = grouped(*batches);
+fn describe_batches(affected: &AffectedBatches) -> String {
+    let AffectedBatches { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = affected;
+    let accepted = format_time_range(*accepted_first_ms, *accepted_last_ms, "");
+    let lines = format_thousands(*lines);
+    let batches = format_thousands(*batches);
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
 
-pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
-    match ask_agent(dir, &Request::Change(change.clone()))? {
+pub(super) fn submit_change(dir: &Path, change: &SpoolChange) -> Result<Vec<AffectedBatches>> {
+    match query_agent(dir, &ControlRequest::Change(change.clone()))? {
         Some(affected) => Ok(affected),
-        None => change_stopped(dir, change.clone()),
+        None => apply_offline(dir, change.clone()),
     }
 }
 
 /// Returns the agent's response, or `None` if it is not running.
-pub(in crate::cli) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<Option<T>> {
-    answer_of(dir, control::ask(dir, request))
+pub(in crate::cli) fn query_agent<T: DeserializeOwned>(
+    dir: &Path,
+    request: &ControlRequest,
+) -> Result<Option<T>> {
+    unpack_response(dir, control::send_request(dir, request))
 }
 
 /// Converts the result of a control request to the agent of `dir`, adding a readable message on failure.
-pub(in crate::cli) fn answer_of<T>(dir: &Path, result: control::Asked<T>) -> Result<Option<T>> {
+pub(in crate::cli) fn unpack_response<T>(dir: &Path, result: control::ControlResult<T>) -> Result<Option<T>> {
     match result {
         Ok(response) => response.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -274,17 +281,17 @@ fn ensure_same_user(dir: &Path) -> Result<()> {
 }
 
 /// Opens the spool of a stopped agent and applies the change as the agent would.
-fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
+fn apply_offline(dir: &Path, change: SpoolChange) -> Result<Vec<AffectedBatches>> {
     ensure_same_user(dir)?;
     if change.is_dry_run {
         // Open read-only, because opening the spool as its owner would migrate the schema.
-        return Ok(Inspection::open(dir)?.dry_run(change)?);
+        return Ok(ReadOnlySpool::open(dir)?.dry_run(change)?);
     }
 
-    let config = Inspection::open(dir)?.config()?;
+    let config = ReadOnlySpool::open(dir)?.config()?;
     let clock = Clock::system();
     let spool = match Spool::open(config, clock.now()) {
-        Err(OpenError::Owned { pid, .. }) => {
+        Err(SpoolOpenError::InUse { pid, .. }) => {
             bail!(
                 "process {pid} has locked the spool {} but is not responding yet: run the command again",
                 dir.display()
@@ -293,10 +300,10 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
         result => result?,
     };
 
-    let (spool, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new()?), clock.clone());
+    let (spool, worker) = SpoolHandle::new(spool, Arc::new(NodeMetrics::new()?), clock.clone());
     let worker_exit = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let result = spool.change(change, clock.now()).await;
+        let result = spool.apply_change(change, clock.now()).await;
         drop(spool);
         worker_exit.await??;
         Ok(result?)

@@ -4,30 +4,30 @@ use std::io::{self, Write as _};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use forwarder::humanize::grouped;
-use forwarder::{Clock, Period, Wall};
-use spool::{Change, ChangeAction, Inspection, ReplayHorizon, Selection};
-use topology::model::Pattern;
+use forwarder::humanize::format_thousands;
+use forwarder::{Clock, TimeRange, WallTime};
+use spool::{BatchSelection, ChangeAction, ReadOnlySpool, ReplayHorizon, SpoolChange};
+use topology::model::NamePattern;
 
-use crate::cli::Failure;
-use crate::cli::replay_range::{ReplayRange, warn_if_old};
+use crate::cli::CliError;
+use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
 use crate::cli::spool::SpoolArguments;
-use crate::cli::spool::change::{ask, change_any};
-use crate::status::losses::{minute, range};
+use crate::cli::spool::change::{preview_and_apply, submit_change};
+use crate::status::losses::{format_date_time, format_time_range};
 
-const TURN_ON: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
-const REMOVED: &str =
+const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
+const REMOVED_LINK_REMEDY: &str =
     " (no longer in the topology: add a link with that name and `hold`, reload, then replay)";
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct ReplayArguments {
+pub(in crate::cli) struct SpoolReplayArguments {
     #[command(flatten)]
     spool: SpoolArguments,
     #[command(flatten)]
-    range: ReplayRange,
+    range: ReplayRangeArguments,
     /// Replay only metrics whose names match this pattern, such as 'web.**'
-    #[arg(long = "match", value_name = "PATTERN", value_parser = Pattern::parse)]
-    pattern: Option<Pattern>,
+    #[arg(long = "match", value_name = "PATTERN", value_parser = NamePattern::parse)]
+    pattern: Option<NamePattern>,
     /// Replay only on this link
     #[arg(long)]
     link: Option<String>,
@@ -39,14 +39,14 @@ pub(in crate::cli) struct ReplayArguments {
     dry_run: bool,
 }
 
-impl ReplayArguments {
-    pub(super) fn run(&self) -> Result<(), Failure> {
+impl SpoolReplayArguments {
+    pub(super) fn run(&self) -> Result<(), CliError> {
         let now = Clock::system().now();
-        let Period { first: from, last: to } = self.range.checked(now)?;
+        let TimeRange { first: from, last: to } = self.range.to_period(now)?;
         warn_if_old(from, now, self.dry_run)?;
 
-        let replay_change = |only_once, is_dry_run| Change {
-            selection: Selection { link: self.link.clone(), ..Selection::default() },
+        let replay_change = |only_once, is_dry_run| SpoolChange {
+            selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
             action: ChangeAction::Replay {
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
@@ -55,7 +55,7 @@ impl ReplayArguments {
             },
             is_dry_run,
         };
-        let horizons = Inspection::open(&self.spool.dir)?.replay_horizons()?;
+        let horizons = ReadOnlySpool::open(&self.spool.dir)?.replay_horizons()?;
 
         let mut skipped_lines = 0;
         if !self.again {
@@ -65,25 +65,25 @@ impl ReplayArguments {
         }
 
         let has_matches =
-            change_any(&self.spool, &replay_change(!self.again, self.dry_run), "to be replayed")?;
+            preview_and_apply(&self.spool, &replay_change(!self.again, self.dry_run), "to be replayed")?;
         if skipped_lines > 0 {
             let reason = "they were already replayed; use --again to include them";
-            writeln!(io::stdout(), "skipped {} metrics because {reason}", grouped(skipped_lines))?;
+            writeln!(io::stdout(), "skipped {} metrics because {reason}", format_thousands(skipped_lines))?;
         } else if !has_matches {
-            self.explain_nothing()?;
+            self.explain_empty_replay()?;
         }
 
-        Ok(self.ensure_covered(horizons, from)?)
+        Ok(self.ensure_range_covered(horizons, from)?)
     }
 
     /// Returns the number of lines that `dry_run` selects.
-    fn count_lines(&self, dry_run: &Change) -> Result<u64> {
-        let links = ask(&self.spool.dir, dry_run)?;
+    fn count_lines(&self, dry_run: &SpoolChange) -> Result<u64> {
+        let links = submit_change(&self.spool.dir, dry_run)?;
         Ok(links.iter().map(|link| link.lines).sum())
     }
 
     /// Fails if a link had already deleted deliveries from after `--from`.
-    fn ensure_covered(&self, horizons: Vec<ReplayHorizon>, from: Wall) -> Result<()> {
+    fn ensure_range_covered(&self, horizons: Vec<ReplayHorizon>, from: WallTime) -> Result<()> {
         let mut shortfalls = Vec::new();
         for ReplayHorizon { link, keeps_batches, purged_until } in horizons {
             let Some(purged_until) = purged_until.filter(|time| *time >= from) else { continue };
@@ -92,7 +92,7 @@ impl ReplayArguments {
                 None if !keeps_batches => writeln!(io::stdout(), "skipped link {link}, which has no `hold`")?,
                 _ => shortfalls.push(format!(
                     "link {link} no longer has all metrics that it delivered until {} UTC",
-                    minute(purged_until)
+                    format_date_time(purged_until)
                 )),
             }
         }
@@ -107,10 +107,10 @@ impl ReplayArguments {
     }
 
     /// Returns an error that explains why there is nothing to replay.
-    fn explain_nothing(&self) -> Result<()> {
-        let spool = Inspection::open(&self.spool.dir)?;
+    fn explain_empty_replay(&self) -> Result<()> {
+        let spool = ReadOnlySpool::open(&self.spool.dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
-        let mut held_ranges = spool.held()?;
+        let mut held_ranges = spool.held_time_ranges()?;
         held_ranges.retain(|held| is_selected(&held.link));
 
         if held_ranges.is_empty() {
@@ -118,21 +118,21 @@ impl ReplayArguments {
                 Some(link) => format!("link {link} does not"),
                 None => "the links do not".to_owned(),
             };
-            let links = spool.links()?.into_iter().filter(|link| is_selected(&link.name));
+            let links = spool.link_reports()?.into_iter().filter(|link| is_selected(&link.name));
             match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
-                0 => bail!("{link} hold confirmed metrics: {TURN_ON}"),
+                0 => bail!("{link} hold confirmed metrics: {ENABLE_HOLD_REMEDY}"),
                 lines => bail!(
                     "{link} currently hold confirmed metrics; {} metrics are still queued, including any from an \
-                     earlier replay. If the link has no `hold`, {TURN_ON}",
-                    grouped(lines)
+                     earlier replay. If the link has no `hold`, {ENABLE_HOLD_REMEDY}",
+                    format_thousands(lines)
                 ),
             }
         }
 
         let mut descriptions = Vec::new();
         for held in &held_ranges {
-            let period = range(held.confirmed.first, held.confirmed.last, "");
-            let remedy = if held.is_declared { "" } else { REMOVED };
+            let period = format_time_range(held.confirmed_at.first, held.confirmed_at.last, "");
+            let remedy = if held.is_declared { "" } else { REMOVED_LINK_REMEDY };
             descriptions.push(format!("link {} holds metrics confirmed {period} UTC{remedy}", held.link));
         }
         bail!("nothing to replay in that time range; {}", descriptions.join(", "));

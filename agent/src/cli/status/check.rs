@@ -4,15 +4,15 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use crate::cli::one_line::OneLine;
+use crate::cli::escape::EscapedLine;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity};
-use crate::survey::overview::{Overview, named};
+use crate::survey::overview::{MeshOverview, format_name_list};
 
 /// The Nagios plugin states and their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
-pub(in crate::cli) enum State {
+pub(in crate::cli) enum NagiosState {
     Ok = 0,
     Warning = 1,
     Critical = 2,
@@ -22,29 +22,33 @@ pub(in crate::cli) enum State {
 
 /// The output of a plugin.
 #[derive(Debug)]
-pub(in crate::cli) struct Verdict {
-    state: State,
+pub(in crate::cli) struct NagiosResult {
+    state: NagiosState,
     text: String,
 }
 
-impl Verdict {
+impl NagiosResult {
     /// Creates a result without performance data.
-    pub(in crate::cli) fn new(state: State, text: impl Display) -> Self {
-        Self { state, text: format!("PACKETBOAT {state} - {}\n", plain(text)) }
+    pub(in crate::cli) fn new(state: NagiosState, text: impl Display) -> Self {
+        Self { state, text: format!("PACKETBOAT {state} - {}\n", escape_plugin_output(text)) }
     }
 
     /// Creates the result for `target` from its `problems`, which must be sorted most severe first. The problems and
     /// their remedies are listed below the summary line.
-    pub(super) fn of<'a>(
+    pub(super) fn from_problems<'a>(
         target: &str,
         problems: impl Iterator<Item = &'a Problem>,
         backlog: Option<i64>,
     ) -> Self {
         let urgent_problems: Vec<_> = problems.filter(|problem| problem.severity != Severity::Info).collect();
         let (state, summary) = match urgent_problems.first() {
-            None => (State::Ok, "no problems".to_owned()),
+            None => (NagiosState::Ok, "no problems".to_owned()),
             Some(Problem { severity, subject, text, .. }) => {
-                let state = if *severity == Severity::Critical { State::Critical } else { State::Warning };
+                let state = if *severity == Severity::Critical {
+                    NagiosState::Critical
+                } else {
+                    NagiosState::Warning
+                };
                 (state, format!("{subject}: {text}"))
             }
         };
@@ -55,39 +59,39 @@ impl Verdict {
 
         let mut text = format!(
             "PACKETBOAT {state} - {} | {performance_data}\n",
-            plain(format_args!("{target}: {summary}"))
+            escape_plugin_output(format_args!("{target}: {summary}"))
         );
         for Problem { subject, text: description, remedy, .. } in urgent_problems {
-            text += &plain(format_args!("{subject}: {description}; remedy: {remedy}"));
+            text += &escape_plugin_output(format_args!("{subject}: {description}; remedy: {remedy}"));
             text.push('\n');
         }
         Self { state, text }
     }
 
     /// Creates the result for a whole mesh. It is OK only if the state of every agent is known.
-    pub(super) fn of_mesh(Overview { mesh, problems, nodes, .. }: &Overview) -> Self {
-        if problems.is_empty() && nodes.iter().all(|node| !node.answers) {
-            return Self::new(State::Unknown, "no node is reachable from this host");
+    pub(super) fn from_overview(MeshOverview { mesh, problems, nodes, .. }: &MeshOverview) -> Self {
+        if problems.is_empty() && nodes.iter().all(|node| !node.has_responded) {
+            return Self::new(NagiosState::Unknown, "no node is reachable from this host");
         }
 
         let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
         let unseen_agents: Vec<_> =
-            agents.clone().filter(|agent| agent.is_unseen()).map(|agent| &agent.name).collect();
+            agents.clone().filter(|agent| agent.is_unobserved()).map(|agent| &agent.name).collect();
         if problems.is_empty() && !unseen_agents.is_empty() {
             return Self::new(
-                State::Unknown,
+                NagiosState::Unknown,
                 format_args!(
                     "mesh {mesh}: there is no status, health report or watermark for {}",
-                    named(&unseen_agents)
+                    format_name_list(&unseen_agents)
                 ),
             );
         }
 
         // The total is unknown if the backlog of any agent is unknown.
         let backlog = agents
-            .map(|agent| agent.figures.waiting_metrics)
+            .map(|agent| agent.stats.waiting_metrics)
             .try_fold(0_i64, |sum, lines| Some(sum.saturating_add(lines?)));
-        Self::of(&format!("mesh {mesh}"), problems.iter().map(|entry| &entry.problem), backlog)
+        Self::from_problems(&format!("mesh {mesh}"), problems.iter().map(|entry| &entry.problem), backlog)
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
@@ -98,30 +102,33 @@ impl Verdict {
 }
 
 /// Escapes text for plugin output. Nagios treats anything after a `|` as performance data.
-fn plain(text: impl Display) -> String {
-    OneLine(text).to_string().replace('|', "¦")
+fn escape_plugin_output(text: impl Display) -> String {
+    EscapedLine(text).to_string().replace('|', "¦")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn verdict(severities: &[Severity]) -> Verdict {
+    fn result_for_severities(severities: &[Severity]) -> NagiosResult {
         let problem =
             |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned());
         let problems: Vec<_> = severities.iter().map(problem).collect();
-        Verdict::of("agent edge", problems.iter(), Some(7))
+        NagiosResult::from_problems("agent edge", problems.iter(), Some(7))
     }
 
     #[test]
     fn the_worst_problem_decides() {
         assert_eq!(
-            verdict(&[Severity::Info]).text,
+            result_for_severities(&[Severity::Info]).text,
             "PACKETBOAT OK - agent edge: no problems | problems=0;;;0 waiting=7;;;0\n"
         );
-        assert_eq!(verdict(&[Severity::Critical, Severity::Warning]).state, State::Critical);
         assert_eq!(
-            verdict(&[Severity::Warning, Severity::Info]).text,
+            result_for_severities(&[Severity::Critical, Severity::Warning]).state,
+            NagiosState::Critical
+        );
+        assert_eq!(
+            result_for_severities(&[Severity::Warning, Severity::Info]).text,
             "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b; remedy: fix\\nit\n"
         );
     }

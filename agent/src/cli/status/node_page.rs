@@ -4,21 +4,21 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, grouped, size};
-use forwarder::{LinkState, Rounded, Wall};
+use forwarder::humanize::{ShellWord, format_size, format_thousands};
+use forwarder::{LinkState, RoundedDuration, WallTime};
 use spool::LinkReport;
 
-use super::problems::problem_list;
-use super::screen::{Cell, Screen, Tone};
-use crate::cli::one_line::OneLine;
-use crate::delivery::watermark::LATE_AFTER;
-use crate::ingest::cardinality::TallyShown;
-use crate::ingest::rules::RULES_SHOWN;
-use crate::peers::NeighbourShown;
-use crate::status::losses::minute;
-use crate::status::{LinkShown, NodeKind, Status};
+use super::problems::format_problem_list;
+use super::screen::{OutputScreen, TableCell, TextTone};
+use crate::cli::escape::EscapedLine;
+use crate::delivery::watermark::LATE_THRESHOLD;
+use crate::ingest::cardinality::SeriesTallyView;
+use crate::ingest::rules::MAX_RULES_SHOWN;
+use crate::peers::PeerView;
+use crate::status::losses::format_date_time;
+use crate::status::{LinkView, NodeKind, NodeStatus};
 
-const LINK_HEAD: [&str; 11] = [
+const LINK_HEADINGS: [&str; 11] = [
     "LINK",
     "STATE",
     "WAITING",
@@ -33,56 +33,69 @@ const LINK_HEAD: [&str; 11] = [
 ];
 
 /// Spool capacity above this many seconds is shown as "more than" this value.
-const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
+const MAX_DISPLAYED_CAPACITY_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Number of clients, and of prefixes, in the cardinality table.
-const TALLIES_SHOWN: usize = 3;
+const MAX_CARDINALITY_ROWS: usize = 3;
 
 /// Number of origins in the watermark table, oldest watermark first.
-const ORIGINS_SHOWN: usize = 10;
+const MAX_WATERMARK_ROWS: usize = 10;
 
 /// The column headings and rows of a table.
-struct Table {
+struct StatusTable {
     headings: &'static [&'static str],
-    rows: Vec<Vec<Cell>>,
+    rows: Vec<Vec<TableCell>>,
 }
 
 /// Formats the full status of a node. The problems, links and spool come first, and are shortened to fit `max_rows`.
-pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, max_rows: Option<usize>) -> String {
-    let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
+pub(in crate::cli) fn render_node_status(
+    status: &NodeStatus,
+    screen: &OutputScreen,
+    max_rows: Option<usize>,
+) -> String {
+    let NodeStatus { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
-    let title =
-        format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
-    let title = screen.title(&OneLine(title).to_string());
-    let links = screen.separator() + &links(status, screen, max_rows.is_some());
-    let spool = screen.separator() + &spool(status, screen);
+    let title = format!(
+        "{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC",
+        format_date_time(*now)
+    );
+    let title = screen.format_title(&EscapedLine(title).to_string());
+    let links = screen.separator() + &render_links(status, screen, max_rows.is_some());
+    let spool = screen.separator() + &render_spool_usage(status, screen);
 
-    let free_rows =
-        max_rows.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&spool));
+    let free_rows = max_rows
+        .unwrap_or(usize::MAX)
+        .saturating_sub(screen.text_height(&title) + screen.text_height(&spool));
     let format_summary = |rows| {
         if status.problems.is_empty() {
-            return screen.paragraph(Tone::Good, "OK", "no problems");
+            return screen.format_paragraph(TextTone::Good, "OK", "no problems");
         }
         let problems: Vec<_> = status.problems.iter().collect();
-        problem_list(&problems, *now, screen, rows)
+        format_problem_list(&problems, *now, screen, rows)
     };
 
     let mut page = title;
-    page += &screen.stack(format_summary, &links, free_rows);
+    page += &screen.fit_section_and_table(format_summary, &links, free_rows);
     page += &spool;
-    page += &ingest(status, screen);
+    page += &render_ingest_summary(status, screen);
 
-    let tables = [complete(status), neighbours(status), producers(status), series(status), rules(status)];
-    for Table { headings, rows } in tables {
+    let tables = [
+        watermark_table(status),
+        peer_table(status),
+        producer_table(status),
+        cardinality_table(status),
+        rule_table(status),
+    ];
+    for StatusTable { headings, rows } in tables {
         if !rows.is_empty() {
             page += &screen.separator();
-            page += &screen.table(headings, &rows);
+            page += &screen.format_table(headings, &rows);
         }
     }
     page
 }
 
-fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
+fn render_links(status: &NodeStatus, screen: &OutputScreen, is_worst_first: bool) -> String {
     let mut links: Vec<_> = status.links.iter().collect();
     if is_worst_first {
         // Links that are up sort last.
@@ -92,7 +105,7 @@ fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
     let mut rows = Vec::new();
     for link in links {
         let report = status.spool.links.iter().find(|report| report.name == link.name);
-        rows.push(dialled_link(link, report, status.now_ms));
+        rows.push(outbound_link_row(link, report, status.now_ms));
     }
 
     for report in &status.spool.links {
@@ -101,205 +114,216 @@ fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
             continue;
         }
         if report.is_configured || report.orphaned_lines() + report.unacknowledged_lines() > 0 {
-            rows.push(other_backlog(report, status));
+            rows.push(served_or_removed_backlog_row(report, status));
         }
     }
 
-    screen.table(&LINK_HEAD, &rows)
+    screen.format_table(&LINK_HEADINGS, &rows)
 }
 
-fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec<Cell> {
+fn outbound_link_row(link: &LinkView, report: Option<&LinkReport>, now: WallTime) -> Vec<TableCell> {
     let tone = match link.state {
-        LinkState::Up => Tone::Good,
-        LinkState::Paused => Tone::Doubtful,
-        _ => Tone::Bad,
+        LinkState::Up => TextTone::Good,
+        LinkState::Paused => TextTone::Warning,
+        _ => TextTone::Bad,
     };
-    let state = Cell::text(format!("{} {}", link.state, age(now, link.since_ms))).tone(tone);
-    let rate = Cell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
+    let state = TableCell::text(format!("{} {}", link.state, age(now, link.since_ms))).with_tone(tone);
+    let rate = TableCell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
 
     if let Some(report) = report {
-        return backlog(report, state, link.drain_seconds, rate, now);
+        return backlog_row(report, state, link.drain_seconds, rate, now);
     }
 
     // This link has no local backlog. Any queued metrics are at the remote end.
-    let name = Cell::text(&link.name);
-    let delivered = number(link.confirmed_lines);
-    let in_flight = number(link.in_flight_batches as u64);
-    let empty = Cell::default;
+    let name = TableCell::text(&link.name);
+    let delivered = number_cell(link.confirmed_lines);
+    let in_flight = number_cell(link.in_flight_batches as u64);
+    let empty = TableCell::default;
     vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
 }
 
 /// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
-fn other_backlog(report: &LinkReport, status: &Status) -> Vec<Cell> {
-    let state =
-        if report.is_configured { Cell::text("served") } else { Cell::text("removed").tone(Tone::Bad) };
+fn served_or_removed_backlog_row(report: &LinkReport, status: &NodeStatus) -> Vec<TableCell> {
+    let state = if report.is_configured {
+        TableCell::text("served")
+    } else {
+        TableCell::text("removed").with_tone(TextTone::Bad)
+    };
     let drain_seconds = status.forecast.drain_seconds.get(&report.name).copied();
-    backlog(report, state, drain_seconds, Cell::default(), status.now_ms)
+    backlog_row(report, state, drain_seconds, TableCell::default(), status.now_ms)
 }
 
-fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: Cell, now: Wall) -> Vec<Cell> {
-    let nonzero_cell = |lines: i64| if lines > 0 { number(count(lines)) } else { Cell::default() };
+fn backlog_row(
+    report: &LinkReport,
+    state: TableCell,
+    drain_seconds: Option<u64>,
+    rate: TableCell,
+    now: WallTime,
+) -> Vec<TableCell> {
+    let nonzero_cell =
+        |lines: i64| if lines > 0 { number_cell(non_negative(lines)) } else { TableCell::default() };
     let oldest = report.oldest_ms.map(|oldest| age(now, oldest).to_string());
     let drain_time = match drain_seconds {
-        Some(seconds) if oldest.is_some() => seconds_shown(seconds.max(1)),
+        Some(seconds) if oldest.is_some() => format_seconds(seconds.max(1)),
         _ => String::new(),
     };
 
     vec![
-        Cell::text(&report.name),
+        TableCell::text(&report.name),
         state,
-        number(count(report.backlog.lines)),
-        Cell::number(oldest.unwrap_or_default()),
-        Cell::number(drain_time),
+        number_cell(non_negative(report.backlog.lines)),
+        TableCell::number(oldest.unwrap_or_default()),
+        TableCell::number(drain_time),
         rate,
-        number(count(report.delivered.lines)),
+        number_cell(non_negative(report.delivered.lines)),
         nonzero_cell(report.unacknowledged_lines()),
-        nonzero_cell(report.aside.lines),
+        nonzero_cell(report.set_aside.lines),
         nonzero_cell(report.held.lines),
     ]
 }
 
 /// The watermarks of this node's databases.
-fn complete(status: &Status) -> Table {
-    let mut watermarks: Vec<_> = status.complete.iter().collect();
+fn watermark_table(status: &NodeStatus) -> StatusTable {
+    let mut watermarks: Vec<_> = status.watermarks.iter().collect();
     // Unknown watermarks sort first, followed by the oldest.
     watermarks.sort_by_key(|watermark| watermark.until_ms);
 
     let mut rows = Vec::new();
-    for watermark in watermarks.into_iter().take(ORIGINS_SHOWN) {
+    for watermark in watermarks.into_iter().take(MAX_WATERMARK_ROWS) {
         rows.push(vec![
-            Cell::text(&watermark.origin),
-            Cell::text(&watermark.database),
-            complete_until(watermark.until_ms, status.now_ms),
-            Cell::text(watermark.waits_for.as_deref().unwrap_or_default()),
+            TableCell::text(&watermark.origin),
+            TableCell::text(&watermark.database),
+            watermark_age_cell(watermark.until_ms, status.now_ms),
+            TableCell::text(watermark.waits_for.as_deref().unwrap_or_default()),
         ]);
     }
-    Table { headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"], rows }
+    StatusTable { headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"], rows }
 }
 
 /// Formats the age of a watermark.
-pub(super) fn complete_until(until: Option<Wall>, now: Wall) -> Cell {
+pub(super) fn watermark_age_cell(until: Option<WallTime>, now: WallTime) -> TableCell {
     match until {
-        None => Cell::number("unknown").tone(Tone::Faint),
+        None => TableCell::number("unknown").with_tone(TextTone::Faint),
         Some(until) => {
-            let tone = if now.since(until) >= LATE_AFTER { Tone::Doubtful } else { Tone::Plain };
-            Cell::number(format!("{} ago", age(now, until))).tone(tone)
+            let tone = if now.since(until) >= LATE_THRESHOLD { TextTone::Warning } else { TextTone::Plain };
+            TableCell::number(format!("{} ago", age(now, until))).with_tone(tone)
         }
     }
 }
 
 /// The nodes that send metrics to this one.
-fn neighbours(status: &Status) -> Table {
-    Table {
+fn peer_table(status: &NodeStatus) -> StatusTable {
+    StatusTable {
         headings: &["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST", "WORST PROBLEM"],
-        rows: status.neighbours.iter().map(|peer| peer_row(peer, status)).collect(),
+        rows: status.peers.iter().map(|peer| peer_row(peer, status)).collect(),
     }
 }
 
-fn peer_row(peer: &NeighbourShown, status: &Status) -> Vec<Cell> {
+fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
     let is_silent = peer.silent_since_ms.is_some();
     let last_seen = if peer.backlog_metrics.is_some() || is_silent {
         format!("{} ago", age(status.now_ms, peer.last_seen_ms))
     } else {
         "not yet".to_owned()
     };
-    let tone = if is_silent { Tone::Bad } else { Tone::Plain };
+    let tone = if is_silent { TextTone::Bad } else { TextTone::Plain };
     let oldest = peer.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
 
-    let health = status.neighbours_health.iter().find(|health| health.name == peer.name);
+    let health = status.peer_health.iter().find(|health| health.name == peer.name);
     let worst_problem = match health.and_then(|health| health.problems.first()) {
         Some(entry) => format!("{}: {}", entry.problem.subject, entry.problem.text),
         None => String::new(),
     };
 
     vec![
-        Cell::text(&peer.name),
-        Cell::text(last_seen).tone(tone),
-        peer.backlog_metrics.map_or_else(Cell::default, |lines| number(count(lines))),
-        Cell::number(oldest.unwrap_or_default()),
-        Cell::text(worst_problem).tone(Tone::Doubtful),
+        TableCell::text(&peer.name),
+        TableCell::text(last_seen).with_tone(tone),
+        peer.backlog_metrics.map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
+        TableCell::number(oldest.unwrap_or_default()),
+        TableCell::text(worst_problem).with_tone(TextTone::Warning),
     ]
 }
 
 /// The top producers over the last few minutes.
-fn producers(status: &Status) -> Table {
+fn producer_table(status: &NodeStatus) -> StatusTable {
     let mut rows = Vec::new();
     for producer in &status.producers {
         let decimals = if producer.metrics_per_second < 10.0 { 1 } else { 0 };
         rows.push(vec![
-            Cell::text(&producer.client),
-            Cell::text(&producer.input),
-            Cell::number(format!("{:.decimals$}", producer.metrics_per_second)),
-            Cell::number(format!("{:.0}%", producer.share * 100.0)),
-            Cell::text(&producer.example),
+            TableCell::text(&producer.client),
+            TableCell::text(&producer.input),
+            TableCell::number(format!("{:.decimals$}", producer.metrics_per_second)),
+            TableCell::number(format!("{:.0}%", producer.share * 100.0)),
+            TableCell::text(&producer.example),
         ]);
     }
-    Table { headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], rows }
+    StatusTable { headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], rows }
 }
 
 /// The clients and prefixes with the highest or fastest-growing cardinality.
-fn series(status: &Status) -> Table {
+fn cardinality_table(status: &NodeStatus) -> StatusTable {
     let mut rows = Vec::new();
-    for client in status.series.clients.iter().take(TALLIES_SHOWN) {
+    for client in status.series.clients.iter().take(MAX_CARDINALITY_ROWS) {
         rows.push(cardinality_row("client", client));
     }
-    for prefix in status.series.prefixes.iter().take(TALLIES_SHOWN) {
+    for prefix in status.series.prefixes.iter().take(MAX_CARDINALITY_ROWS) {
         rows.push(cardinality_row("prefix", prefix));
     }
-    Table { headings: &["SERIES OF", "COUNT", "NEW", "MOST UNDER"], rows }
+    StatusTable { headings: &["SERIES OF", "COUNT", "NEW", "MOST UNDER"], rows }
 }
 
-fn cardinality_row(kind: &str, counts: &TallyShown) -> Vec<Cell> {
-    let new_series = if counts.new_series > 0 { number(counts.new_series.into()) } else { Cell::default() };
+fn cardinality_row(kind: &str, counts: &SeriesTallyView) -> Vec<TableCell> {
+    let new_series =
+        if counts.new_series > 0 { number_cell(counts.new_series.into()) } else { TableCell::default() };
     vec![
-        Cell::text(format!("{kind} {}", counts.name)),
-        number(counts.series.into()),
+        TableCell::text(format!("{kind} {}", counts.name)),
+        number_cell(counts.series.into()),
         new_series,
-        Cell::text(counts.growing.as_deref().unwrap_or_default()),
+        TableCell::text(counts.growing.as_deref().unwrap_or_default()),
     ]
 }
 
 /// The rules that matched the most metrics.
-fn rules(status: &Status) -> Table {
+fn rule_table(status: &NodeStatus) -> StatusTable {
     let mut rules: Vec<_> = status.rules.iter().collect();
     rules.sort_by_key(|rule| Reverse(rule.metrics));
 
     let rows: Vec<_> = rules
         .iter()
-        .take(RULES_SHOWN)
-        .map(|rule| vec![number(rule.metrics), Cell::text(&rule.rule)])
+        .take(MAX_RULES_SHOWN)
+        .map(|rule| vec![number_cell(rule.metrics), TableCell::text(&rule.rule)])
         .collect();
-    Table { headings: &["METRICS", "RULE"], rows }
+    StatusTable { headings: &["METRICS", "RULE"], rows }
 }
 
 /// The usage and forecast of the spool.
-fn spool(status: &Status, screen: &Screen) -> String {
-    let Status { spool, forecast, .. } = status;
-    let mut text = format!("{} of {} used", size(spool.used_bytes), size(spool.limit_bytes));
+fn render_spool_usage(status: &NodeStatus, screen: &OutputScreen) -> String {
+    let NodeStatus { spool, forecast, .. } = status;
+    let mut text = format!("{} of {} used", format_size(spool.used_bytes), format_size(spool.limit_bytes));
 
     // Writing to a String cannot fail.
     if let Some(seconds) = forecast.full_seconds {
-        _ = write!(text, ", full in {}", seconds_shown(seconds));
+        _ = write!(text, ", full in {}", format_seconds(seconds));
     }
-    if let Some(seconds) = forecast.holds_seconds
+    if let Some(seconds) = forecast.capacity_seconds
         && status.kind != NodeKind::Consumer
     {
-        let qualifier = if seconds > HOLDS_SHOWN_MAX { "more than " } else { "" };
-        let capacity = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
+        let qualifier = if seconds > MAX_DISPLAYED_CAPACITY_SECONDS { "more than " } else { "" };
+        let capacity = format_seconds(seconds.min(MAX_DISPLAYED_CAPACITY_SECONDS));
         _ = write!(text, "; capacity is {qualifier}{capacity} at the last day's rate");
     }
 
-    screen.paragraph(Tone::Faint, "spool", &text)
+    screen.format_paragraph(TextTone::Faint, "spool", &text)
 }
 
 /// The dead letters, and the activity of each input.
-fn ingest(status: &Status, screen: &Screen) -> String {
+fn render_ingest_summary(status: &NodeStatus, screen: &OutputScreen) -> String {
     let mut page = String::new();
-    if status.spool.rejects > 0 {
-        let letter_count = grouped(count(status.spool.rejects));
-        let dir = ShellWord::path(&status.spool_dir);
+    if status.spool.dead_letters > 0 {
+        let letter_count = format_thousands(non_negative(status.spool.dead_letters));
+        let dir = ShellWord::from_path(&status.spool_dir);
         let text = format!("{letter_count} dead letters: `packetboat spool dead-letters --dir {dir}`");
-        page += &screen.paragraph(Tone::Plain, "", &OneLine(text).to_string());
+        page += &screen.format_paragraph(TextTone::Plain, "", &EscapedLine(text).to_string());
     }
 
     let inputs: Vec<String> = status
@@ -308,71 +332,72 @@ fn ingest(status: &Status, screen: &Screen) -> String {
         .map(|input| format!("{} {} ago", input.name, age(status.now_ms, input.last_ms)))
         .collect();
     if !inputs.is_empty() {
-        page += &screen.paragraph(Tone::Faint, "inputs", &OneLine(inputs.join(", ")).to_string());
+        page +=
+            &screen.format_paragraph(TextTone::Faint, "inputs", &EscapedLine(inputs.join(", ")).to_string());
     }
     page
 }
 
-fn number(number: u64) -> Cell {
-    Cell::number(grouped(number))
+fn number_cell(number: u64) -> TableCell {
+    TableCell::number(format_thousands(number))
 }
 
-fn count(lines: i64) -> u64 {
+fn non_negative(lines: i64) -> u64 {
     lines.max(0).unsigned_abs()
 }
 
-pub(super) fn age(now: Wall, since: Wall) -> Rounded {
-    Rounded(now.since(since))
+pub(super) fn age(now: WallTime, since: WallTime) -> RoundedDuration {
+    RoundedDuration(now.since(since))
 }
 
-pub(super) fn seconds_shown(seconds: u64) -> String {
-    Rounded(Duration::from_secs(seconds)).to_string()
+pub(super) fn format_seconds(seconds: u64) -> String {
+    RoundedDuration(Duration::from_secs(seconds)).to_string()
 }
 
 #[cfg(test)]
 mod tests {
-    use spool::{Amount, Report};
+    use spool::{BatchTotals, SpoolReport};
 
     use super::*;
-    use crate::clients::producers::ProducerShown;
-    use crate::status::ForecastShown;
-    use crate::status::inputs::InputShown;
-    use crate::status::problems::{Problem, Severity, Tense};
+    use crate::clients::producers::ProducerView;
+    use crate::status::ForecastView;
+    use crate::status::inputs::InputView;
+    use crate::status::problems::{ImpactPhase, Problem, Severity};
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
 
-    fn amount(lines: i64) -> Amount {
-        Amount { lines, ..Amount::default() }
+    fn amount(lines: i64) -> BatchTotals {
+        BatchTotals { lines, ..BatchTotals::default() }
     }
 
-    fn status(kind: &str) -> Status {
-        Status {
+    fn empty_status(kind: &str) -> NodeStatus {
+        NodeStatus {
             mesh: "acme".to_owned(),
             name: "us-east".to_owned(),
             kind: serde_json::from_value(kind.into()).unwrap(),
             version: "0.1.0".to_owned(),
-            now_ms: Wall(NOW_MS),
-            ..Status::default()
+            now_ms: WallTime(NOW_MS),
+            ..NodeStatus::default()
         }
     }
 
-    fn link(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkShown {
-        LinkShown {
+    fn link_view(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkView {
+        LinkView {
             name: name.to_owned(),
             state: serde_json::from_value(state.into()).unwrap(),
-            since_ms: Wall(NOW_MS - 2 * HOUR_MS),
+            since_ms: WallTime(NOW_MS - 2 * HOUR_MS),
             drain_seconds,
-            ..LinkShown::default()
+            ..LinkView::default()
         }
     }
 
-    fn report(name: &str, backlog: i64, held: i64) -> LinkReport {
+    fn link_report(name: &str, backlog: i64, held: i64) -> LinkReport {
         LinkReport {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
-            oldest_ms: if backlog > 0 { Some(Wall(NOW_MS - 2 * HOUR_MS)) } else { None },
+            oldest_ms: if backlog > 0 { Some(WallTime(NOW_MS - 2 * HOUR_MS)) } else { None },
             delivered: amount(9_000_000),
             held: amount(held),
             ..LinkReport::default()
@@ -385,51 +410,59 @@ mod tests {
             severity: Severity::Critical,
             subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
-            since_ms: Some(Wall(NOW_MS - 2 * HOUR_MS)),
+            since_ms: Some(WallTime(NOW_MS - 2 * HOUR_MS)),
             remedy: "try `nc -vz mq 61613`".to_owned(),
-            tense: Tense::Present,
+            phase: ImpactPhase::Present,
             is_tls_failure: false,
         };
-        let spool = Report {
+        let spool = SpoolReport {
             used_bytes: 2 << 30,
             limit_bytes: 4 << 30,
-            rejects: 3,
-            links: vec![report("eu", 3_100_000, 0), report("archive", 0, 12), report("old", 0, 0)],
-            ..Report::default()
+            dead_letters: 3,
+            links: vec![
+                link_report("eu", 3_100_000, 0),
+                link_report("archive", 0, 12),
+                link_report("old", 0, 0),
+            ],
+            ..SpoolReport::default()
         };
-        let dmz = NeighbourShown {
+        let dmz = PeerView {
             is_indirect: false,
             name: "dmz".to_owned(),
-            last_seen_ms: Wall(NOW_MS - 5000),
+            last_seen_ms: WallTime(NOW_MS - 5000),
             silent_since_ms: None,
             backlog_metrics: Some(0),
             backlog_oldest_ms: None,
         };
         let full_seconds = Some(5 * 3600);
         let holds_seconds = Some(13 * 3600);
-        let status = Status {
+        let status = NodeStatus {
             problems: vec![problem],
-            links: vec![link("eu", "down", Some(62)), link("archive", "up", Some(0))],
-            neighbours: vec![dmz],
-            producers: vec![ProducerShown {
+            links: vec![link_view("eu", "down", Some(62)), link_view("archive", "up", Some(0))],
+            peers: vec![dmz],
+            producers: vec![ProducerView {
                 client: "10.0.0.7".to_owned(),
                 input: "stomp".to_owned(),
                 metrics_per_second: 1234.5,
                 share: 0.42,
                 example: "web.load".to_owned(),
             }],
-            inputs: vec![InputShown {
+            inputs: vec![InputView {
                 name: "stomp".to_owned(),
-                last_ms: Wall(NOW_MS - 1000),
+                last_ms: WallTime(NOW_MS - 1000),
                 is_quiet: false,
             }],
             spool_dir: "/spool".into(),
-            forecast: ForecastShown { full_seconds, holds_seconds, ..ForecastShown::default() },
+            forecast: ForecastView {
+                full_seconds,
+                capacity_seconds: holds_seconds,
+                ..ForecastView::default()
+            },
             spool,
-            ..status("agent")
+            ..empty_status("agent")
         };
 
-        insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
+        insta::assert_snapshot!(render_node_status(&status, &OutputScreen::default(), None), @r"
         agent us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         CRITICAL  link eu: down for 2h; 3,100,000 metrics wait (since 05:02)
@@ -454,21 +487,21 @@ mod tests {
 
     #[test]
     fn problems_links_and_spool_stay_visible_on_a_small_terminal() {
-        let screen = Screen { size: Some((80, 24)), is_coloured: true };
+        let screen = OutputScreen { size: Some((80, 24)), is_coloured: true };
         let remedy = format!("run `packetboat spool retry --dir /{}`", "x".repeat(90));
         let problem = Problem::new(Severity::Warning, "link eu".into(), "down for 2h".to_owned(), remedy);
         for (problems, links, is_clipped) in
             [(1, 1, false), (8, 4, false), (40, 1, true), (1, 64, true), (40, 64, true)]
         {
-            let status = Status {
+            let status = NodeStatus {
                 problems: vec![problem.clone(); problems],
                 links: (1..=links)
-                    .map(|position| link("eu", if position == links { "down" } else { "up" }, None))
+                    .map(|position| link_view("eu", if position == links { "down" } else { "up" }, None))
                     .collect(),
-                ..status("agent")
+                ..empty_status("agent")
             };
 
-            let output = screen.replace(&node_page(&status, &screen, screen.usable_rows()));
+            let output = screen.format_redraw(&render_node_status(&status, &screen, screen.usable_rows()));
             for part in ["down for 2h", "down 2h", "MiB used"] {
                 assert!(output.contains(part), "{output}");
             }
@@ -478,15 +511,15 @@ mod tests {
 
     #[test]
     fn a_healthy_consumer_shows_its_statistics() {
-        let link = LinkShown {
+        let link = LinkView {
             confirmed_lines: 1234,
             confirmed_per_second: 61.7,
             in_flight_batches: 3,
-            ..link("eu", "up", None)
+            ..link_view("eu", "up", None)
         };
-        let status = Status { links: vec![link], ..status("consumer") };
+        let status = NodeStatus { links: vec![link], ..empty_status("consumer") };
 
-        insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
+        insta::assert_snapshot!(render_node_status(&status, &OutputScreen::default(), None), @r"
         consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
         OK        no problems

@@ -6,12 +6,12 @@ use std::io::{self, IsTerminal};
 use clap::builder::styling::{AnsiColor, Style};
 use rustix::termios::tcgetwinsize;
 
-use crate::cli::one_line::OneLine;
+use crate::cli::escape::EscapedLine;
 
 /// The (columns, rows) of a terminal that does not report its size.
 pub(in crate::cli) const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// Width of a paragraph label.
-const INDENT: usize = 10;
+const LABEL_WIDTH: usize = 10;
 /// Paragraphs are never wrapped to a narrower width.
 const MIN_PARAGRAPH_WIDTH: usize = 20;
 /// A truncated table keeps its separator, its headings and its first row.
@@ -21,7 +21,7 @@ const ELLIPSIS: &str = "...";
 
 /// The capabilities of the output device.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::cli) struct Screen {
+pub(in crate::cli) struct OutputScreen {
     /// The terminal size as (columns, rows), or `None` if the output is not a terminal.
     pub(in crate::cli) size: Option<(usize, usize)>,
     pub(in crate::cli) is_coloured: bool,
@@ -29,11 +29,11 @@ pub(in crate::cli) struct Screen {
 
 /// A text style.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::cli) enum Tone {
+pub(in crate::cli) enum TextTone {
     #[default]
     Plain,
     Bad,
-    Doubtful,
+    Warning,
     Good,
     Faint,
     Strong,
@@ -41,9 +41,9 @@ pub(in crate::cli) enum Tone {
 
 /// A cell of a table.
 #[derive(Debug, Clone, Default)]
-pub(in crate::cli) struct Cell {
+pub(in crate::cli) struct TableCell {
     text: String,
-    tone: Tone,
+    tone: TextTone,
     is_number: bool,
 }
 
@@ -53,9 +53,9 @@ struct VisibleColumn {
     width: usize,
 }
 
-impl Screen {
+impl OutputScreen {
     /// Detects the capabilities of standard output.
-    pub(in crate::cli) fn of_stdout() -> Self {
+    pub(in crate::cli) fn from_stdout() -> Self {
         let stdout = io::stdout();
         if !stdout.is_terminal() {
             return Self::default();
@@ -76,27 +76,27 @@ impl Screen {
         self.size.map_or(usize::MAX, |(columns, _)| columns)
     }
 
-    pub(in crate::cli) fn paint(&self, tone: Tone, text: &str) -> String {
+    pub(in crate::cli) fn paint(&self, tone: TextTone, text: &str) -> String {
         if !self.is_coloured || text.is_empty() {
             return text.to_owned();
         }
 
         let style = match tone {
-            Tone::Plain => return text.to_owned(),
-            Tone::Bad => AnsiColor::Red.on_default().bold(),
-            Tone::Doubtful => AnsiColor::Yellow.on_default().bold(),
-            Tone::Good => AnsiColor::Green.on_default(),
-            Tone::Faint => Style::new().dimmed(),
-            Tone::Strong => Style::new().bold(),
+            TextTone::Plain => return text.to_owned(),
+            TextTone::Bad => AnsiColor::Red.on_default().bold(),
+            TextTone::Warning => AnsiColor::Yellow.on_default().bold(),
+            TextTone::Good => AnsiColor::Green.on_default(),
+            TextTone::Faint => Style::new().dimmed(),
+            TextTone::Strong => Style::new().bold(),
         };
         format!("{style}{text}{style:#}")
     }
 
     /// Formats a title followed by a separator.
-    pub(in crate::cli) fn title(&self, text: &str) -> String {
+    pub(in crate::cli) fn format_title(&self, text: &str) -> String {
         let mut title = String::new();
-        for line in wrapped(text, self.width()) {
-            title += &self.paint(Tone::Strong, &line);
+        for line in wrap_text(text, self.width()) {
+            title += &self.paint(TextTone::Strong, &line);
             title.push('\n');
         }
         title + &self.separator()
@@ -105,29 +105,29 @@ impl Screen {
     /// Returns the line that separates two sections.
     pub(in crate::cli) fn separator(&self) -> String {
         match self.size {
-            Some((columns, _)) => self.paint(Tone::Faint, &"\u{2500}".repeat(columns)) + "\n",
+            Some((columns, _)) => self.paint(TextTone::Faint, &"\u{2500}".repeat(columns)) + "\n",
             None => "\n".to_owned(),
         }
     }
 
     /// Formats a labelled paragraph with a hanging indent. A command in backticks is never wrapped, so it can be
     /// copied.
-    pub(in crate::cli) fn paragraph(&self, tone: Tone, label: &str, text: &str) -> String {
-        let max_width = self.width().saturating_sub(INDENT).max(MIN_PARAGRAPH_WIDTH);
+    pub(in crate::cli) fn format_paragraph(&self, tone: TextTone, label: &str, text: &str) -> String {
+        let max_width = self.width().saturating_sub(LABEL_WIDTH).max(MIN_PARAGRAPH_WIDTH);
 
-        let mut page = self.paint(tone, &format!("{label:<INDENT$}"));
-        for (number, line) in wrapped(text, max_width).iter().enumerate() {
+        let mut page = self.paint(tone, &format!("{label:<LABEL_WIDTH$}"));
+        for (number, line) in wrap_text(text, max_width).iter().enumerate() {
             if number > 0 {
-                page += &" ".repeat(INDENT);
+                page += &" ".repeat(LABEL_WIDTH);
             }
-            page += &self.with_commands(line);
+            page += &self.highlight_commands(line);
             page.push('\n');
         }
         page
     }
 
     /// Highlights commands in backticks. The backticks are kept only if colours are disabled.
-    fn with_commands(&self, line: &str) -> String {
+    fn highlight_commands(&self, line: &str) -> String {
         if !self.is_coloured {
             return line.to_owned();
         }
@@ -135,7 +135,7 @@ impl Screen {
         let mut output = String::new();
         let mut is_command = false;
         for part in line.split('`') {
-            let tone = if is_command { Tone::Strong } else { Tone::Plain };
+            let tone = if is_command { TextTone::Strong } else { TextTone::Plain };
             output += &self.paint(tone, part);
             is_command = !is_command;
         }
@@ -143,13 +143,13 @@ impl Screen {
     }
 
     /// Formats a table, omitting empty columns. On a terminal, the last column is truncated to fit.
-    pub(in crate::cli) fn table(&self, headings: &[&str], rows: &[Vec<Cell>]) -> String {
+    pub(in crate::cli) fn format_table(&self, headings: &[&str], rows: &[Vec<TableCell>]) -> String {
         let mut heading_row = Vec::new();
         let mut columns = Vec::new();
         for (index, &text) in headings.iter().enumerate() {
-            let cells: Vec<&Cell> = rows.iter().filter_map(|row| row.get(index)).collect();
+            let cells: Vec<&TableCell> = rows.iter().filter_map(|row| row.get(index)).collect();
             let is_number = cells.iter().any(|cell| cell.is_number);
-            let heading = Cell { text: text.to_owned(), tone: Tone::Faint, is_number };
+            let heading = TableCell { text: text.to_owned(), tone: TextTone::Faint, is_number };
 
             let content_width = cells.iter().map(|cell| cell.width()).max().unwrap_or(0);
             if content_width > 0 {
@@ -160,15 +160,15 @@ impl Screen {
 
         let mut table = String::new();
         for row in std::iter::once(&heading_row).chain(rows) {
-            table += self.row(row, &columns).trim_end();
+            table += self.format_row(row, &columns).trim_end();
             table.push('\n');
         }
         table
     }
 
     /// Formats one row, with numbers aligned to the right.
-    fn row(&self, row: &[Cell], columns: &[VisibleColumn]) -> String {
-        let empty_cell = Cell::default();
+    fn format_row(&self, row: &[TableCell], columns: &[VisibleColumn]) -> String {
+        let empty_cell = TableCell::default();
         let mut line = String::new();
         let mut used_width = 0;
 
@@ -177,7 +177,7 @@ impl Screen {
             let is_last = position + 1 == columns.len();
             if is_last && !cell.is_number {
                 let free_width = self.width().saturating_sub(used_width);
-                return line + &self.paint(cell.tone, &cut(&cell.text, free_width));
+                return line + &self.paint(cell.tone, &truncate_with_ellipsis(&cell.text, free_width));
             }
 
             let padding = " ".repeat(column.width - cell.width());
@@ -196,23 +196,23 @@ impl Screen {
     }
 
     /// The number of rows that `text` occupies, including lines that the terminal wraps.
-    pub(in crate::cli) fn height(&self, text: &str) -> usize {
+    pub(in crate::cli) fn text_height(&self, text: &str) -> usize {
         text.lines().map(|line| visible_width(line).div_ceil(self.width()).max(1)).sum()
     }
 
     /// Puts a section above a `table`, within `max_rows` rows. `format_section` is called with the available height,
     /// which is at least half of the rows. The table is truncated to the remaining rows.
-    pub(in crate::cli) fn stack(
+    pub(in crate::cli) fn fit_section_and_table(
         &self,
         format_section: impl FnOnce(usize) -> String,
         table: &str,
         max_rows: usize,
     ) -> String {
-        let table_height = self.height(table);
+        let table_height = self.text_height(table);
         let reserved_rows = table_height.min(max_rows / 2);
         let section = format_section(max_rows - reserved_rows);
 
-        let free_rows = max_rows.saturating_sub(self.height(&section));
+        let free_rows = max_rows.saturating_sub(self.text_height(&section));
         if table_height <= free_rows {
             return section + table;
         }
@@ -220,15 +220,15 @@ impl Screen {
         // Leave one row for the count of omitted lines.
         let lines = self.first_lines(table, free_rows.saturating_sub(1).max(MIN_TABLE_HEIGHT));
         let omitted_lines = table.lines().count() - lines.len();
-        section + &lines.join("\n") + "\n" + &self.omitted(omitted_lines)
+        section + &lines.join("\n") + "\n" + &self.format_omitted_count(omitted_lines)
     }
 
     /// Returns a line that counts the entries that did not fit, if there are any.
-    pub(in crate::cli) fn omitted(&self, count: usize) -> String {
+    pub(in crate::cli) fn format_omitted_count(&self, count: usize) -> String {
         if count == 0 {
             String::new()
         } else {
-            self.paint(Tone::Faint, &format!("... and {count} more")) + "\n"
+            self.paint(TextTone::Faint, &format!("... and {count} more")) + "\n"
         }
     }
 
@@ -237,7 +237,7 @@ impl Screen {
         let mut rows = 0;
         let mut lines = Vec::new();
         for line in text.lines() {
-            rows += self.height(line).max(1);
+            rows += self.text_height(line).max(1);
             if rows > max_rows {
                 break;
             }
@@ -247,7 +247,7 @@ impl Screen {
     }
 
     /// Returns output that redraws the terminal with as much of `page` as fits. Without a terminal, it appends `page`.
-    pub(in crate::cli) fn replace(&self, page: &str) -> String {
+    pub(in crate::cli) fn format_redraw(&self, page: &str) -> String {
         let Some(rows) = self.usable_rows() else { return format!("{page}\n") };
         let lines = self.first_lines(page, rows);
         // Erase each line before writing it. Erasing after a full-width line would delete its last character.
@@ -255,17 +255,17 @@ impl Screen {
     }
 }
 
-impl Cell {
+impl TableCell {
     /// Creates a text cell. The text may be untrusted, so it is escaped.
     pub(in crate::cli) fn text(text: impl Display) -> Self {
-        Self { text: OneLine(text).to_string(), ..Self::default() }
+        Self { text: EscapedLine(text).to_string(), ..Self::default() }
     }
 
     pub(in crate::cli) fn number(text: impl Into<String>) -> Self {
         Self { text: text.into(), is_number: true, ..Self::default() }
     }
 
-    pub(in crate::cli) fn tone(self, tone: Tone) -> Self {
+    pub(in crate::cli) fn with_tone(self, tone: TextTone) -> Self {
         Self { tone, ..self }
     }
 
@@ -286,7 +286,7 @@ fn visible_width(line: &str) -> usize {
     width
 }
 
-fn cut(text: &str, max_width: usize) -> String {
+fn truncate_with_ellipsis(text: &str, max_width: usize) -> String {
     if text.chars().count() <= max_width {
         return text.to_owned();
     }
@@ -296,7 +296,7 @@ fn cut(text: &str, max_width: usize) -> String {
 }
 
 /// Wraps `text` at `max_width` characters, but never inside backticks.
-fn wrapped(text: &str, max_width: usize) -> Vec<String> {
+fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in split_words(text) {
         match lines.last_mut() {
@@ -333,39 +333,44 @@ fn split_words(text: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    const TERMINAL: Screen = Screen { size: Some((30, 4)), is_coloured: false };
+    const TERMINAL: OutputScreen = OutputScreen { size: Some((30, 4)), is_coloured: false };
 
     #[test]
     fn a_command_stays_on_one_line() {
         let text = "does it run? On eu: `systemctl status packetboat@eu`, then look again";
         assert_eq!(
-            TERMINAL.paragraph(Tone::Bad, "CRITICAL", text),
+            TERMINAL.format_paragraph(TextTone::Bad, "CRITICAL", text),
             "CRITICAL  does it run? On eu:\n          `systemctl status packetboat@eu`,\n          then look again\n"
         );
-        let plain = Screen::default().paragraph(Tone::Bad, "CRITICAL", text);
+        let plain = OutputScreen::default().format_paragraph(TextTone::Bad, "CRITICAL", text);
         assert_eq!(plain, format!("CRITICAL  {text}\n"));
     }
 
     #[test]
     fn a_table_leaves_out_empty_columns_and_fits_the_terminal() {
         let row = |name: &str, lines: &str, details: &str| {
-            vec![Cell::text(name), Cell::default(), Cell::number(lines), Cell::text(details)]
+            vec![
+                TableCell::text(name),
+                TableCell::default(),
+                TableCell::number(lines),
+                TableCell::text(details),
+            ]
         };
         let rows = [row("eu", "3,100,000", "down for a long time"), row("archive", "0", "")];
         assert_eq!(
-            TERMINAL.table(&["LINK", "HELD", "WAITING", "WHAT"], &rows),
+            TERMINAL.format_table(&["LINK", "HELD", "WAITING", "WHAT"], &rows),
             "LINK       WAITING  WHAT\neu       3,100,000  down fo...\narchive          0\n"
         );
     }
 
     #[test]
     fn colours_replace_backticks_on_a_terminal() {
-        let screen = Screen { is_coloured: true, ..Screen::default() };
-        assert_eq!(screen.with_commands("run `df -h` now"), "run \x1b[1mdf -h\x1b[0m now");
+        let screen = OutputScreen { is_coloured: true, ..OutputScreen::default() };
+        assert_eq!(screen.highlight_commands("run `df -h` now"), "run \x1b[1mdf -h\x1b[0m now");
     }
 
     #[test]
     fn a_watched_page_fits_the_terminal() {
-        assert_eq!(TERMINAL.replace("a\nb\nc\nd\n"), "\x1b[H\x1b[Ka\n\x1b[Kb\n\x1b[Kc\n\x1b[J");
+        assert_eq!(TERMINAL.format_redraw("a\nb\nc\nd\n"), "\x1b[H\x1b[Ka\n\x1b[Kb\n\x1b[Kc\n\x1b[J");
     }
 }

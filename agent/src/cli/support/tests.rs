@@ -2,21 +2,22 @@
 
 use std::fmt::Display;
 
-use forwarder::http::{GetError, StatusCode};
-use forwarder::sink::prometheus::WriteError;
+use forwarder::http::{HttpGetError, StatusCode};
+use forwarder::sink::prometheus::RemoteWriteError;
 use serde_json::json;
 
 use super::*;
-use crate::cli::one_line;
-use crate::inputs::poll::munin::conversation::AskError;
-use crate::inputs::poll::prometheus::samples::PageFault;
+use crate::cli::escape;
+use crate::inputs::poll::munin::connection::MuninQueryError;
+use crate::inputs::poll::prometheus::parser::ScrapeParseError;
 
 const SECRET: &str = "hunter2";
 
 /// Logs `error` as a message, as an unquoted field and as a quoted field.
 fn format_log_lines(error: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = one_line::log().with_writer(file.reopen().unwrap()).with_ansi(false).finish();
+    let subscriber =
+        escape::subscriber_builder().with_writer(file.reopen().unwrap()).with_ansi(false).finish();
 
     tracing::subscriber::with_default(subscriber, || {
         tracing::warn!("{error}");
@@ -31,13 +32,13 @@ fn assert_redacted(error: impl Display) {
     let redactor = Redactor::default();
     let error = error.to_string();
 
-    let status = redactor.status(json!({ "last_error": error, "reason": error, "remedy": error }));
+    let status = redactor.redact_status(json!({ "last_error": error, "reason": error, "remedy": error }));
     assert!(!status.to_string().contains(SECRET), "{status}");
 
     let log = format_log_lines(&error);
     assert_eq!(log.lines().filter(|line| line.contains(SECRET)).count(), 3, "{log}");
     for line in log.lines() {
-        let redacted_line = redactor.log_line(line);
+        let redacted_line = redactor.redact_log_line(line);
         assert!(!redacted_line.contains(SECRET), "{redacted_line}");
     }
 }
@@ -45,13 +46,13 @@ fn assert_redacted(error: impl Display) {
 #[test]
 fn metric_lines_and_server_responses_are_redacted() {
     for text in [SECRET.to_owned(), format!("{SECRET}\" name=\"{SECRET}\\\" {SECRET}")] {
-        assert_redacted(PageFault::NoSample(1, text.clone()));
-        assert_redacted(PageFault::NotUtf8(1, text.clone()));
-        assert_redacted(PageFault::SameName(1, text.clone()));
-        assert_redacted(AskError::NotMunin(text.clone()));
-        assert_redacted(GetError::Moved(text.clone()));
-        assert_redacted(GetError::Status(StatusCode::BAD_REQUEST, text.clone()));
-        assert_redacted(WriteError::DamagedLog(text));
+        assert_redacted(ScrapeParseError::InvalidSample(1, text.clone()));
+        assert_redacted(ScrapeParseError::NotUtf8(1, text.clone()));
+        assert_redacted(ScrapeParseError::DuplicateName(1, text.clone()));
+        assert_redacted(MuninQueryError::NotMunin(text.clone()));
+        assert_redacted(HttpGetError::Redirected(text.clone()));
+        assert_redacted(HttpGetError::Status(StatusCode::BAD_REQUEST, text.clone()));
+        assert_redacted(RemoteWriteError::CorruptWal(text));
     }
 }
 

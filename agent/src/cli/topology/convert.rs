@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{self, Path, PathBuf};
 
-use ::convert::{Choices, Converted, Host, convert};
-use ::topology::first::parse_name;
-use ::topology::{FILE_SIZE_BYTES_MAX, Mesh, Topology};
+use ::convert::{ConversionOptions, RelayConversion, RelayHost, convert_relay_config};
+use ::topology::starter::parse_name;
+use ::topology::{MAX_FILE_SIZE_BYTES, Mesh, Topology};
 use anyhow::{Context, Error, Result, ensure};
 use clap::Args;
 
@@ -18,10 +18,10 @@ pub(in crate::cli) struct ConvertArguments {
     /// The configuration file of carbon-c-relay, carbon-relay-ng or carbon-relay (carbon.conf or relay-rules.conf)
     file: PathBuf,
     /// The agent name
-    #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::AGENT)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::DEFAULT_AGENT_NAME)]
     agent: String,
     /// The mesh name
-    #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::MESH)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::DEFAULT_MESH_NAME)]
     mesh: String,
     /// The output file, or `-` for standard output
     #[arg(short, long, value_name = "FILE", default_value = "-")]
@@ -42,33 +42,33 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     let ConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
     let output = if output == Path::new("-") { None } else { Some(path::absolute(output)?) };
 
-    let choices = Choices { mesh, agent, spool_dir: &init::spool_dir(output.as_deref(), agent) };
-    let conversion = convert(file, &ThisHost, choices).map_err(Error::msg)?;
+    let choices = ConversionOptions { mesh, agent, spool_dir: &init::spool_dir(output.as_deref(), agent) };
+    let conversion = convert_relay_config(file, &LocalHostEnvironment, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
         writeln!(io::stderr(), "{note}")?;
     }
 
-    let relay = conversion.relay;
-    let text = conversion.text.as_deref().with_context(|| {
+    let relay = conversion.relay_name;
+    let text = conversion.topology_yaml.as_deref().with_context(|| {
         format!("nothing was written because none of the {relay} routes could be translated")
     })?;
     if let Some(output) = output {
         let old_contents =
-            init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
-        init::save(&output, text, old_contents.as_deref())?;
+            init::ensure_replaceable(&output, *force, None::<&mut init::InitPrompter<io::Empty, io::Sink>>)?;
+        init::save_with_backup(&output, text, old_contents.as_deref())?;
     } else if verify.is_none() {
         io::stdout().write_all(text.as_bytes())?;
     }
 
     match (verify, against) {
         (Some(names_file), Some(edited_file)) => {
-            return compare(&conversion, &Topology::load(edited_file)?, names_file);
+            return verify_routing(&conversion, &Topology::load(edited_file)?, names_file);
         }
-        (Some(names_file), None) => compare(&conversion, &Topology::parse(text)?, names_file)?,
+        (Some(names_file), None) => verify_routing(&conversion, &Topology::parse(text)?, names_file)?,
         (None, _) => {}
     }
 
-    let untranslated_count = conversion.notes.iter().filter(|note| note.is_missing).count();
+    let untranslated_count = conversion.notes.iter().filter(|note| note.is_untranslated).count();
     ensure!(
         untranslated_count == 0,
         "the topology is valid but differs from the {relay} configuration; fix the items marked `not translated` ({untranslated_count})"
@@ -76,7 +76,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     Ok(())
 }
 
-fn compare(conversion: &Converted, mesh: &Mesh, names_file: &Path) -> Result<()> {
+fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) -> Result<()> {
     let mut bytes = Vec::new();
     let result = if names_file == Path::new("-") {
         io::stdin().read_to_end(&mut bytes)
@@ -99,25 +99,25 @@ fn compare(conversion: &Converted, mesh: &Mesh, names_file: &Path) -> Result<()>
     }
 }
 
-struct ThisHost;
+struct LocalHostEnvironment;
 
-impl Host for ThisHost {
+impl RelayHost for LocalHostEnvironment {
     /// Decodes lossily, because only comments are likely to contain invalid UTF-8.
-    fn read(&self, file: &Path) -> io::Result<String> {
+    fn read_file(&self, file: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();
-        File::open(file)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
-            return Err(io::Error::other(format!("it is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20)));
+        File::open(file)?.take(MAX_FILE_SIZE_BYTES + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > MAX_FILE_SIZE_BYTES {
+            return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_SIZE_BYTES >> 20)));
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn list(&self, folder: &Path) -> Vec<String> {
+    fn list_directory(&self, folder: &Path) -> Vec<String> {
         let Ok(entries) = fs::read_dir(Path::new(".").join(folder)) else { return Vec::new() };
         entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
-    fn addresses(&self, name: &str) -> Vec<IpAddr> {
+    fn resolve_host(&self, name: &str) -> Vec<IpAddr> {
         let Ok(addresses) = (name, 0).to_socket_addrs() else { return Vec::new() };
         let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
         ips.dedup();

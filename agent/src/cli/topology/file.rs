@@ -6,10 +6,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 /// World-readable, because these files contain no secrets and are read by programs running as other users.
-const MODE: u32 = 0o644;
+const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// Replaces the contents of `file` with `text`. Preserves the owner and mode of an existing file, and follows symlinks.
-pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace_atomically(file: &Path, text: &str) -> io::Result<()> {
     let old_metadata = fs::metadata(file).ok();
     if old_metadata.as_ref().is_some_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
@@ -20,7 +20,8 @@ pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
     let temp_path = file.with_file_name(format!(".packetboat-{}.tmp", std::process::id()));
     let temp_file = File::create_new(&temp_path)?;
 
-    let result = fill(temp_file, text, old_metadata.as_ref()).and_then(|()| fs::rename(&temp_path, &file));
+    let result =
+        write_temp_file(temp_file, text, old_metadata.as_ref()).and_then(|()| fs::rename(&temp_path, &file));
     if result.is_err() {
         // The first error is the one to report.
         drop(fs::remove_file(&temp_path));
@@ -28,7 +29,7 @@ pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
     result
 }
 
-fn fill(mut temp_file: File, text: &str, old_metadata: Option<&Metadata>) -> io::Result<()> {
+fn write_temp_file(mut temp_file: File, text: &str, old_metadata: Option<&Metadata>) -> io::Result<()> {
     if let Some(metadata) = old_metadata {
         // Only root can change the owner. Other users can preserve the group if they belong to it.
         let result = fchown(&temp_file, Some(metadata.uid()), Some(metadata.gid()));
@@ -37,7 +38,9 @@ fn fill(mut temp_file: File, text: &str, old_metadata: Option<&Metadata>) -> io:
         }
     }
 
-    temp_file.set_permissions(fs::Permissions::from_mode(old_metadata.map_or(MODE, Metadata::mode)))?;
+    temp_file.set_permissions(fs::Permissions::from_mode(
+        old_metadata.map_or(DEFAULT_FILE_MODE, Metadata::mode),
+    ))?;
     temp_file.write_all(text.as_bytes())?;
     spool::fsync(&temp_file)
 }

@@ -4,43 +4,43 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use std::net::{IpAddr, ToSocketAddrs};
 
-use ::topology::flows::Flow;
+use ::topology::flows::NetworkFlow;
 use clap::{Args, ValueEnum};
 
-use crate::cli::topology::TopologyFile;
-use crate::cli::{Failure, load};
+use crate::cli::topology::TopologyFileArguments;
+use crate::cli::{CliError, load_topology};
 
 /// Maximum comment length in nftables.
-const COMMENT_BYTES_MAX: usize = 127;
+const MAX_COMMENT_BYTES: usize = 127;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct FlowsArguments {
     /// The output format; `nftables` resolves all host names to IP addresses
     #[arg(long, value_enum, default_value = "table")]
-    format: Format,
+    format: FlowOutputFormat,
     #[command(flatten)]
-    topology: TopologyFile,
+    topology: TopologyFileArguments,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
+enum FlowOutputFormat {
     Table,
     Csv,
     Nftables,
 }
 
-pub(super) fn run(arguments: &FlowsArguments) -> Result<(), Failure> {
-    let mesh = load(arguments.topology.path())?;
-    let flows = mesh.flows();
+pub(super) fn run(arguments: &FlowsArguments) -> Result<(), CliError> {
+    let mesh = load_topology(arguments.topology.path())?;
+    let flows = mesh.network_flows();
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     match arguments.format {
-        Format::Table => table(&mut out, &flows)?,
-        Format::Csv => csv(&mut out, &flows)?,
-        Format::Nftables => {
+        FlowOutputFormat::Table => write_table(&mut out, &flows)?,
+        FlowOutputFormat::Csv => write_csv(&mut out, &flows)?,
+        FlowOutputFormat::Nftables => {
             let mut dns_cache = HashMap::new();
-            nftables(&mut out, &mesh.name, &flows, |host| {
-                dns_cache.entry(host.to_owned()).or_insert_with(|| addresses(host)).clone()
+            write_nftables(&mut out, &mesh.name, &flows, |host| {
+                dns_cache.entry(host.to_owned()).or_insert_with(|| resolve_host(host)).clone()
             })?;
         }
     }
@@ -49,17 +49,17 @@ pub(super) fn run(arguments: &FlowsArguments) -> Result<(), Failure> {
 }
 
 /// Formats the two ends of a connection. A source that is not a node is shown as "clients".
-fn parties(flow: &Flow<'_>) -> String {
+fn format_flow_ends(flow: &NetworkFlow<'_>) -> String {
     format!("{} -> {}", flow.from.unwrap_or("clients"), flow.to)
 }
 
-fn table(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
+fn write_table(out: &mut impl Write, flows: &[NetworkFlow<'_>]) -> io::Result<()> {
     let mut rows = vec![["FROM", "TO", "PORT", "FOR"].map(str::to_owned)];
     for flow in flows {
         let from = flow.from_host.or(flow.from).unwrap_or("clients").to_owned();
         let to = flow.to_host.as_deref().unwrap_or(flow.to).to_owned();
         let port = format!("{}/{}", flow.port, flow.protocol);
-        let purpose = format!("{} ({})", parties(flow), flow.purpose);
+        let purpose = format!("{} ({})", format_flow_ends(flow), flow.purpose);
         rows.push([from, to, port, purpose]);
     }
 
@@ -75,7 +75,7 @@ fn table(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
 }
 
 /// Writes CSV without quoting, because the topology allows no commas or quotes in names and hosts.
-fn csv(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
+fn write_csv(out: &mut impl Write, flows: &[NetworkFlow<'_>]) -> io::Result<()> {
     writeln!(out, "from,from_host,to,to_host,port,protocol,purpose")?;
     for flow in flows {
         let from = flow.from.unwrap_or("clients");
@@ -90,10 +90,10 @@ fn csv(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
 
 /// Writes a chain that the firewall's own chains can jump to. A connection whose addresses are not known becomes a
 /// comment.
-fn nftables(
+fn write_nftables(
     out: &mut impl Write,
     mesh: &str,
-    flows: &[Flow<'_>],
+    flows: &[NetworkFlow<'_>],
     mut resolve: impl FnMut(&str) -> Vec<IpAddr>,
 ) -> io::Result<()> {
     writeln!(
@@ -113,7 +113,7 @@ table inet filter {{
     for flow in flows {
         let from = flow.from_host.map(&mut resolve);
         let to = flow.to_host.as_deref().map(&mut resolve).unwrap_or_default();
-        for rule in rules(flow, from.as_deref(), &to) {
+        for rule in nftables_rules(flow, from.as_deref(), &to) {
             writeln!(out, "\t\t{rule}")?;
         }
     }
@@ -122,9 +122,9 @@ table inet filter {{
 }
 
 /// Returns one rule per IP version. `from` is `None` if the topology does not specify the source host.
-fn rules(flow: &Flow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String> {
-    let mut comment = parties(flow);
-    comment.truncate(COMMENT_BYTES_MAX);
+fn nftables_rules(flow: &NetworkFlow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String> {
+    let mut comment = format_flow_ends(flow);
+    comment.truncate(MAX_COMMENT_BYTES);
     let suffix = format!("{} dport {} accept comment \"{comment}\"", flow.protocol, flow.port);
 
     let mut rules = Vec::new();
@@ -166,7 +166,7 @@ fn format_address_set(addresses: &[IpAddr], is_ipv4: bool) -> Option<String> {
 
 /// Resolves a host name, returning an empty list on failure. Skips loopback addresses, because Debian maps the local
 /// host name to one.
-fn addresses(host: &str) -> Vec<IpAddr> {
+fn resolve_host(host: &str) -> Vec<IpAddr> {
     let Ok(addresses) = (host, 0).to_socket_addrs() else { return Vec::new() };
 
     let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
@@ -201,7 +201,7 @@ agents:
         };
 
         let mut output = Vec::new();
-        nftables(&mut output, "m", &mesh.flows(), addresses).unwrap();
+        write_nftables(&mut output, "m", &mesh.network_flows(), addresses).unwrap();
         let output = String::from_utf8(output).unwrap();
 
         let rules: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("\t\t")).collect();

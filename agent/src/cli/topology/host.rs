@@ -9,17 +9,17 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ::topology::flows::{Dial, Server};
+use ::topology::flows::{OutboundConnection, RemoteServer};
 use ::topology::model::{
-    Database, Endpoint, Entry, Mesh, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream,
-    TlsServer, Upstream, reply_queue,
+    DEFAULT_SPOOL_BYTES, Database, Endpoint, Mesh, NodeDefinition, NodeRef, PasscodeHash, PollTarget,
+    StompUpstream, TlsServerSettings, Upstream, reply_queue_name,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
-use forwarder::dial::{CONNECT_TIMEOUT, dial_endpoint};
+use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp};
 use forwarder::sink::prometheus;
-use forwarder::stomp::{self, StompEnd, StompSettings};
-use forwarder::tls::{Authorities, Identity};
+use forwarder::stomp::{self, StompClientSettings, StompSessionError};
+use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
@@ -27,27 +27,27 @@ use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::reach::block_on;
-use crate::cli::{Failure, STATE_ROOT_DIR};
+use crate::cli::escape::EscapedLine;
+use crate::cli::query::block_on;
+use crate::cli::{CliError, STATE_ROOT_DIR};
 use crate::clients::bind;
-use crate::delivery::acks::Direction;
-use crate::delivery::acks::reply::{self, Reply};
-use crate::inputs::graphite::{UnixSocketError, is_left_over};
-use crate::inputs::poll::munin::Conversation;
+use crate::delivery::acks::ReplyDirection;
+use crate::delivery::acks::reply::{self, AckReply};
+use crate::inputs::graphite::{UnixSocketError, is_stale_socket};
+use crate::inputs::poll::munin::MuninConnection;
 use crate::inputs::poll::prometheus as exporters;
-use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
-use crate::node::admin::covers;
+use crate::links::consume::MAX_DEAD_LETTER_SPOOL_BYTES;
+use crate::node::admin::is_same_or_parent_link;
 use crate::users::check_hash_file;
 
 /// systemd creates this runtime directory.
-const RUNTIME: &str = "/run/packetboat";
+const RUNTIME_DIR: &str = "/run/packetboat";
 /// Maximum number of concurrent checks. Each uses a file descriptor, and an agent may poll thousands of targets.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CHECKS: usize = 32;
 /// How long a broker may take to confirm the use of a reply queue.
 const REPLY_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Graphite protocol does not identify the server implementation.
-const GRAPHITE_REMARK: &str = "; durability depends on the receiver and its settings, see \
+const GRAPHITE_DURABILITY_NOTE: &str = "; durability depends on the receiver and its settings, see \
      \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
 /// The columns of `/proc/net/tcp`.
 const LOCAL_ADDRESS_COLUMN: usize = 1;
@@ -55,12 +55,12 @@ const INODE_COLUMN: usize = 9;
 const MIB: u64 = 1 << 20;
 
 /// Runs the checks and prints the results. Failures come last, where they are most visible.
-pub(super) fn check(mesh: &Mesh, node: Node<'_>) -> Result<(), Failure> {
-    let mut all_checks = checks(node);
-    all_checks.extend(reply_queues(mesh, node));
+pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeRef<'_>) -> Result<(), CliError> {
+    let mut all_checks = build_host_checks(node);
+    all_checks.extend(build_reply_queue_checks(mesh, node));
 
-    let semaphore = Semaphore::new(AT_ONCE);
-    let tasks = all_checks.into_iter().map(async |Check { kind, subject, found: result }| {
+    let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
+    let tasks = all_checks.into_iter().map(async |PreflightCheck { kind, subject, result }| {
         let _permit = semaphore.acquire().await;
         (kind, subject, result.await)
     });
@@ -70,10 +70,10 @@ pub(super) fn check(mesh: &Mesh, node: Node<'_>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     for (kind, subject, result) in &results {
         let (label, text) = match result {
-            Ok(text) => ("ok", OneLine(text).to_string()),
-            Err(error) => ("FAULT", OneLine(format_args!("{error:#}")).to_string()),
+            Ok(text) => ("ok", EscapedLine(text).to_string()),
+            Err(error) => ("FAULT", EscapedLine(format_args!("{error:#}")).to_string()),
         };
-        writeln!(out, "{label:5}  {kind:11}  {}: {text}", OneLine(subject))?;
+        writeln!(out, "{label:5}  {kind:11}  {}: {text}", EscapedLine(subject))?;
     }
 
     if geteuid().is_root() {
@@ -91,99 +91,109 @@ pub(super) fn check(mesh: &Mesh, node: Node<'_>) -> Result<(), Failure> {
 }
 
 /// One check.
-struct Check<'m> {
+struct PreflightCheck<'m> {
     /// The type of resource being checked.
     kind: &'static str,
     /// The resource, such as a path or an address.
     subject: String,
     /// A success message, or the error and its remedy.
-    found: LocalBoxFuture<'m, Result<String>>,
+    result: LocalBoxFuture<'m, Result<String>>,
 }
 
-impl<'m> Check<'m> {
+impl<'m> PreflightCheck<'m> {
     fn new(
         kind: &'static str,
         subject: impl ToString,
         result: impl Future<Output = Result<String>> + 'm,
     ) -> Self {
-        Self { kind, subject: subject.to_string(), found: Box::pin(result) }
+        Self { kind, subject: subject.to_string(), result: Box::pin(result) }
     }
 }
 
 /// Returns a check for each host-dependent setting of `node`.
-fn checks(node: Node<'_>) -> Vec<Check<'_>> {
-    let (dir, max_size_bytes, users) = match node.entry {
-        Entry::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
-        Entry::Consumer(_) => {
+fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
+    let (dir, max_size_bytes, users) = match node.definition {
+        NodeDefinition::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
+        NodeDefinition::Consumer(_) => {
             let dir = match std::env::var_os("STATE_DIRECTORY") {
                 Some(dir) => PathBuf::from(dir),
                 None => Path::new(STATE_ROOT_DIR).join(node.name),
             };
-            (dir, Some(DEAD_LETTERS_BYTES_MAX), &[][..])
+            (dir, Some(MAX_DEAD_LETTER_SPOOL_BYTES), &[][..])
         }
     };
 
     // The PID of the node's current or most recent process.
     let pid = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
-    let mut checks = vec![Check::new("spool", dir.display(), ready(spool(&dir, max_size_bytes)))];
+    let mut checks =
+        vec![PreflightCheck::new("spool", dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
 
     for &(key, address) in &node.listen.ports {
-        let result = listen(address, node.listen.has_udp(key), &pid);
-        checks.push(Check::new("listener", format!("{key} {address}"), ready(result)));
+        let result = check_port(address, node.listen.has_udp(key), &pid);
+        checks.push(PreflightCheck::new("listener", format!("{key} {address}"), ready(result)));
     }
     if let Some(path) = &node.listen.unix {
-        checks.push(Check::new("listener", format!("unix {}", path.display()), listen_unix(path, pid)));
+        checks.push(PreflightCheck::new(
+            "listener",
+            format!("unix {}", path.display()),
+            check_unix_socket(path, pid),
+        ));
     }
 
     if let Some(tls) = node.tls {
-        checks.push(Check::new("certificate", tls.identity.cert.display(), certificate(tls)));
+        checks.push(PreflightCheck::new("certificate", tls.identity.cert.display(), check_certificate(tls)));
     }
 
     for user in users {
         let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
-        checks.push(Check::new("user", path.display(), async move {
+        checks.push(PreflightCheck::new("user", path.display(), async move {
             check_hash_file(path).await?;
             Ok(format!("contains the passcode hash for `{}`", user.login))
         }));
     }
 
-    for Dial { server, purpose, .. } in node.dials() {
+    for OutboundConnection { server, purpose, .. } in node.outbound_connections() {
         let via_proxy = server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
         for endpoint in server.endpoints() {
-            let result = upstream(server, endpoint.clone(), node.name);
-            checks.push(Check::new("upstream", format!("{endpoint}{via_proxy} ({purpose})"), result));
+            let result = check_upstream(server, endpoint.clone(), node.name);
+            checks.push(PreflightCheck::new(
+                "upstream",
+                format!("{endpoint}{via_proxy} ({purpose})"),
+                result,
+            ));
         }
     }
     checks
 }
 
 /// Returns a check for each reply queue that `node` uses for end-to-end acknowledgements.
-fn reply_queues<'m>(mesh: &Mesh, node: Node<'m>) -> Vec<Check<'m>> {
-    let view = mesh.view(node.name);
-    let (links, sources) = match node.entry {
-        Entry::Agent(agent) => {
+fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<PreflightCheck<'m>> {
+    let view = mesh.view_for_node(node.name);
+    let (links, sources) = match node.definition {
+        NodeDefinition::Agent(agent) => {
             let sources = agent.collect.iter().map(|source| (&source.from, &source.upstream)).collect();
             (&*agent.forward, sources)
         }
-        Entry::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
+        NodeDefinition::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
     };
 
     // The node receives acknowledgements on its own reply queue.
     let mut queues = BTreeMap::new();
     for link in links {
-        let is_acknowledged = view.acknowledged.keys().any(|backlog| covers(&link.name, backlog));
+        let is_acknowledged =
+            view.end_to_end_backlogs.keys().any(|backlog| is_same_or_parent_link(&link.name, backlog));
         if is_acknowledged && let Upstream::Stomp(upstream) = &link.upstream {
-            let queue = reply_queue(&mesh.name, node.name);
-            queues.entry((link.to.concat(), queue, Direction::Receive)).or_insert(upstream);
+            let queue = reply_queue_name(&mesh.name, node.name);
+            queues.entry((link.to.concat(), queue, ReplyDirection::Receive)).or_insert(upstream);
         }
     }
 
     // It sends acknowledgements to the reply queue of each sender.
     for (broker, upstream) in sources {
         for feed in &view.feeds {
-            if feed.is_acknowledged && feed.broker.as_ref() == Some(broker) {
-                let queue = reply_queue(&mesh.name, &feed.sender);
-                queues.insert((broker.clone(), queue, Direction::Send), upstream);
+            if feed.has_end_to_end_acks && feed.broker.as_ref() == Some(broker) {
+                let queue = reply_queue_name(&mesh.name, &feed.sender);
+                queues.insert((broker.clone(), queue, ReplyDirection::Send), upstream);
             }
         }
     }
@@ -191,35 +201,41 @@ fn reply_queues<'m>(mesh: &Mesh, node: Node<'m>) -> Vec<Check<'m>> {
     let mut checks = Vec::new();
     for ((broker, queue, direction), upstream) in queues {
         let subject = format!("{queue} on {broker}");
-        let result = use_reply_queue(upstream, queue, direction, node.name);
-        checks.push(Check::new("reply queue", subject, result));
+        let result = check_reply_queue(upstream, queue, direction, node.name);
+        checks.push(PreflightCheck::new("reply queue", subject, result));
     }
     checks
 }
 
 /// Subscribes to a reply queue without consuming from it, or sends it an empty reply.
-async fn use_reply_queue(
+async fn check_reply_queue(
     upstream: &StompUpstream,
     queue: String,
-    direction: Direction,
+    direction: ReplyDirection,
     node: &str,
 ) -> Result<String> {
-    let mut connection = stomp::connect(upstream, Some(node), &StompSettings::default()).await?;
+    let mut connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
     match direction {
-        Direction::Receive => reply::subscribe(&mut connection, &queue, &upstream.send_headers),
-        Direction::Send => Reply::default().send(&mut connection, &queue, true, Clock::system().now()),
+        ReplyDirection::Receive => {
+            reply::subscribe_to_replies(&mut connection, &queue, &upstream.send_headers)
+        }
+        ReplyDirection::Send => {
+            AckReply::default().send(&mut connection, &queue, true, Clock::system().now())
+        }
     }
 
-    let is_rabbitmq = connection.connected().is_rabbitmq();
-    match timeout(REPLY_RECEIPT_TIMEOUT, connection.next()).await {
-        Ok(Err(StompEnd::Error(error))) => bail!("{error}. {}", reply::remedy(&error)),
+    let is_rabbitmq = connection.connected_frame().is_rabbitmq();
+    match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
+        Ok(Err(StompSessionError::ErrorFrame(error))) => {
+            bail!("{error}. {}", reply::remedy_for_rejection(&error))
+        }
         Ok(response) => response?,
         // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.
-        Err(_) if is_rabbitmq && direction == Direction::Send => {
+        Err(_) if is_rabbitmq && direction == ReplyDirection::Send => {
             return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
                 .to_owned());
         }
-        Err(_) => bail!(StompEnd::Silent(REPLY_RECEIPT_TIMEOUT)),
+        Err(_) => bail!(StompSessionError::Timeout(REPLY_RECEIPT_TIMEOUT)),
     };
 
     connection.close(CONNECT_TIMEOUT).await.ok();
@@ -227,7 +243,7 @@ async fn use_reply_queue(
 }
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.
-fn spool(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
+fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
     let existing_dir = dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     ensure!(
         existing_dir.is_dir(),
@@ -248,7 +264,7 @@ fn spool(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
     let free_bytes = disk_free_bytes(existing_dir)
         .with_context(|| format!("cannot determine free space in {}", existing_dir.display()))?;
     let available_bytes = free_bytes + used_bytes(dir);
-    let limit = max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(available_bytes / 2));
+    let limit = max_size_bytes.unwrap_or_else(|| DEFAULT_SPOOL_BYTES.min(available_bytes / 2));
 
     let limit_mib = limit / MIB;
     let available_mib = available_bytes / MIB;
@@ -266,15 +282,15 @@ fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free or in use by this node.
-fn listen(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
+fn check_port(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
     match try_bind(address, has_udp) {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let is_own = listens(pid, address.port());
+            let is_own = is_listening(pid, address.port());
             ensure!(is_own, "another program is using this port; stop it or choose another port");
             Ok(format!("is in use by this node, process {pid}"))
         }
-        Err(error) => bail!("cannot listen on this address: {}", bind::explain(&error, address)),
+        Err(error) => bail!("cannot listen on this address: {}", bind::explain_bind_error(&error, address)),
     }
 }
 
@@ -288,8 +304,8 @@ fn try_bind(address: SocketAddr, has_udp: bool) -> io::Result<()> {
 }
 
 /// Checks that a Unix socket can be created or is in use by this node.
-async fn listen_unix(path: &Path, pid: String) -> Result<String> {
-    match is_left_over(path).await {
+async fn check_unix_socket(path: &Path, pid: String) -> Result<String> {
+    match is_stale_socket(path).await {
         Ok(_) => {}
         Err(UnixSocketError::InUse { process: Some(id), .. }) if id.to_string() == pid => {
             return Ok(format!("is in use by this node, process {pid}"));
@@ -298,16 +314,16 @@ async fn listen_unix(path: &Path, pid: String) -> Result<String> {
     }
 
     let dir = path.parent().unwrap_or(path);
-    if dir != Path::new(RUNTIME) {
+    if dir != Path::new(RUNTIME_DIR) {
         access(dir, Access::WRITE_OK).with_context(|| {
-            format!("this user cannot write to {}; choose a path in {RUNTIME}", dir.display())
+            format!("this user cannot write to {}; choose a path in {RUNTIME_DIR}", dir.display())
         })?;
     }
     Ok("is free".to_owned())
 }
 
 /// Whether a process listens on a port. Matches the inodes of its file descriptors against the TCP tables in `/proc`.
-fn listens(pid: &str, port: u16) -> bool {
+fn is_listening(pid: &str, port: u16) -> bool {
     let inodes = read_socket_inodes(pid);
     let port_suffix = format!(":{port:04X}");
 
@@ -344,56 +360,56 @@ fn read_socket_inodes(pid: &str) -> HashSet<String> {
 }
 
 /// Checks the listener certificate, its key, and the client CAs.
-async fn certificate(tls: &TlsServer) -> Result<String> {
-    let identity = Identity::read(&tls.identity).await?;
+async fn check_certificate(tls: &TlsServerSettings) -> Result<String> {
+    let identity = CertificateWithKey::load(&tls.identity).await?;
     if let Some(client_ca) = &tls.client_ca {
-        Authorities::read(client_ca).await?;
+        TrustStore::from_file(client_ca).await?;
     }
 
-    if let Some(error) = identity.certificate().time_fault(Clock::system().now_seconds()) {
+    if let Some(error) = identity.certificate().validity_period_error(Clock::system().now_seconds()) {
         bail!("{error}; replace it");
     }
-    Ok(format!("is valid for {}", identity.certificate().hosts()))
+    Ok(format!("is valid for {}", identity.certificate().format_hosts()))
 }
 
 /// Connects to one endpoint of `server` in the same way as `node` would.
-async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<String> {
+async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str) -> Result<String> {
     Ok(match server {
         // Logging in also checks the passcode file and the TLS files.
-        Server::Stomp(upstream) => {
+        RemoteServer::Stomp(upstream) => {
             let single_upstream = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
-            stomp::connect(&single_upstream, Some(node), &StompSettings::default()).await?;
+            stomp::connect(&single_upstream, Some(node), &StompClientSettings::default()).await?;
             let certificate = if single_upstream.tls.is_some() { "certificate is valid, " } else { "" };
             format!("{certificate}login succeeded")
         }
         // Graphite cannot be tested any further without sending a metric.
-        Server::Database(Database::Graphite(_)) => {
-            dial_endpoint(&endpoint, CONNECT_TIMEOUT).await?;
-            format!("accepts connections{GRAPHITE_REMARK}")
+        RemoteServer::Database(Database::Graphite(_)) => {
+            connect_tcp(&endpoint, CONNECT_TIMEOUT).await?;
+            format!("accepts connections{GRAPHITE_DURABILITY_NOTE}")
         }
-        Server::Database(Database::Prometheus(upstream)) => {
-            accepts_remote_write(prometheus::try_out(upstream).await?)
+        RemoteServer::Database(Database::Prometheus(upstream)) => {
+            describe_backfill_window(prometheus::check_database(upstream).await?)
         }
-        Server::Polled(PollTarget::Munin { .. }) => {
-            format!("is the munin-node for {}", Conversation::open(&endpoint).await?.host)
+        RemoteServer::PollTarget(PollTarget::Munin { .. }) => {
+            format!("is the munin-node for {}", MuninConnection::open(&endpoint).await?.host)
         }
-        Server::Polled(PollTarget::Prometheus(exporter)) => {
-            exporters::try_out(exporter).await.with_context(|| exporter.url.path.clone())?
+        RemoteServer::PollTarget(PollTarget::Prometheus(exporter)) => {
+            exporters::run_trial_scrape(exporter).await.with_context(|| exporter.url.path.clone())?
         }
     })
 }
 
 /// Describes the longest outage that Prometheus can backfill with this `out_of_order_time_window`. Without that
 /// setting, it accepts samples up to one hour older than its newest sample.
-fn accepts_remote_write(window: Option<Duration>) -> String {
-    const WITHOUT_WINDOW: Duration = Duration::from_secs(3600);
+fn describe_backfill_window(window: Option<Duration>) -> String {
+    const MIN_BACKFILL_WINDOW: Duration = Duration::from_secs(3600);
     let Some(window) = window else { return "accepts remote write".to_owned() };
 
     let setting =
-        if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::Rounded(window)) };
+        if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::RoundedDuration(window)) };
     format!(
         "accepts remote write; with {setting} `out_of_order_time_window` it can backfill an outage of {}, and older \
          samples are set aside",
-        forwarder::Rounded(window.max(WITHOUT_WINDOW))
+        forwarder::RoundedDuration(window.max(MIN_BACKFILL_WINDOW))
     )
 }

@@ -1,30 +1,30 @@
 //! `packetboat topology init`: creates a starter topology and prints the next steps.
 
 mod next_steps;
-mod questions;
+mod prompter;
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::path::{self, Path, PathBuf};
 
-use ::topology::first::{First, Here, NextHop, Scheme, parse_name};
-use ::topology::plan::{Effect, plan};
+use ::topology::plan::{ChangeEffect, plan_changes};
+use ::topology::starter::{LocalHostInfo, NextHop, NextHopProtocol, StarterTopology, parse_name};
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use rustix::process::geteuid;
 
-use self::next_steps::NextSteps;
-pub(super) use self::questions::Questions;
+use self::next_steps::InitNextSteps;
+pub(super) use self::prompter::InitPrompter;
 use super::file;
-use crate::cli::{STATE_ROOT_DIR, TOPOLOGY};
+use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 
 /// The example topology installed by the package. It is safe to overwrite if unmodified.
-const SHIPPED: &str = include_str!("../../../../deploy/topology.yaml");
-pub(super) const MESH: &str = "metrics";
+const EXAMPLE_TOPOLOGY: &str = include_str!("../../../../deploy/topology.yaml");
+pub(super) const DEFAULT_MESH_NAME: &str = "metrics";
 /// The package enables the unit of this agent.
-pub(super) const AGENT: &str = "edge";
+pub(super) const DEFAULT_AGENT_NAME: &str = "edge";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct InitArguments {
@@ -48,7 +48,7 @@ pub(in crate::cli) struct InitArguments {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     mesh: Option<String>,
     /// The output file, or `-` for standard output
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     output: PathBuf,
     /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]
@@ -58,55 +58,63 @@ pub(in crate::cli) struct InitArguments {
 pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let stdin = io::stdin();
     let is_interactive = arguments.to.is_none() && stdin.is_terminal();
-    let mut prompter = if is_interactive { Some(Questions::new(stdin.lock(), io::stderr())) } else { None };
+    let mut prompter =
+        if is_interactive { Some(InitPrompter::new(stdin.lock(), io::stderr())) } else { None };
 
     let is_stdout = arguments.output == Path::new("-");
-    let old_contents =
-        if is_stdout { None } else { replaceable(&arguments.output, arguments.force, prompter.as_mut())? };
+    let old_contents = if is_stdout {
+        None
+    } else {
+        ensure_replaceable(&arguments.output, arguments.force, prompter.as_mut())?
+    };
 
     let settings = match &mut prompter {
-        Some(prompter) => prompter.first(arguments)?,
-        None => from_flags(arguments)?,
+        Some(prompter) => prompter.prompt_for_settings(arguments)?,
+        None => settings_from_flags(arguments)?,
     };
 
     if is_stdout {
-        let (text, _) = write(&settings, None)?;
+        let (text, _) = generate_topology(&settings, None)?;
         io::stdout().write_all(text.as_bytes())?;
         return Ok(());
     }
 
     let output = path::absolute(&arguments.output)?;
-    let (text, mesh) = write(&settings, Some(&output))?;
+    let (text, mesh) = generate_topology(&settings, Some(&output))?;
     let mut out = io::stdout().lock();
     let old_contents = old_contents.filter(|contents| contents != text.as_bytes());
-    save(&output, &text, old_contents.as_deref())?;
+    save_with_backup(&output, &text, old_contents.as_deref())?;
 
     let old_mesh =
         old_contents.and_then(|contents| Topology::parse(&String::from_utf8_lossy(&contents)).ok());
     if let Some(old_mesh) = &old_mesh {
-        for change in plan(old_mesh, &mesh) {
-            if change.effect == Effect::Orphan && old_mesh.agent(&change.node).is_ok() {
-                writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.text)?;
+        for change in plan_changes(old_mesh, &mesh) {
+            if change.effect == ChangeEffect::Orphan && old_mesh.agent(&change.node).is_ok() {
+                writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.description)?;
             }
         }
     }
 
-    let has_units = output == Path::new(TOPOLOGY) && has_units();
-    write!(out, "{}", NextSteps { mesh: &mesh, old: old_mesh.as_ref(), file: &output, has_units })?;
+    let has_units = output == Path::new(DEFAULT_TOPOLOGY_FILE) && has_systemd_units();
+    write!(
+        out,
+        "{}",
+        InitNextSteps { mesh: &mesh, old_mesh: old_mesh.as_ref(), file: &output, uses_systemd: has_units }
+    )?;
     Ok(())
 }
 
 /// Writes `text` to `file`, and backs up `old_contents` if they differ.
-pub(super) fn save(file: &Path, text: &str, old_contents: Option<&[u8]>) -> Result<()> {
+pub(super) fn save_with_backup(file: &Path, text: &str, old_contents: Option<&[u8]>) -> Result<()> {
     let mut backup_note = String::new();
     if let Some(old_contents) = old_contents
         && old_contents != text.as_bytes()
     {
-        let backup = keep_copy(file, old_contents).with_context(|| cannot_write(file))?;
+        let backup = create_backup(file, old_contents).with_context(|| format_write_error(file))?;
         backup_note = format!(" The previous file was saved as {}.", backup.display());
     }
 
-    file::replace(file, text).with_context(|| cannot_write(file))?;
+    file::replace_atomically(file, text).with_context(|| format_write_error(file))?;
     writeln!(io::stdout(), "Wrote {}.{backup_note}", file.display())?;
     Ok(())
 }
@@ -115,7 +123,7 @@ pub(super) fn save(file: &Path, text: &str, old_contents: Option<&[u8]>) -> Resu
 /// create directories under `/var/lib`.
 pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
     if let Some(output) = output
-        && output != Path::new(TOPOLOGY)
+        && output != Path::new(DEFAULT_TOPOLOGY_FILE)
         && !geteuid().is_root()
     {
         return output.with_file_name("spool").join(agent);
@@ -123,20 +131,20 @@ pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
     Path::new(STATE_ROOT_DIR).join(agent)
 }
 
-fn cannot_write(file: &Path) -> String {
+fn format_write_error(file: &Path) -> String {
     let sudo_hint = if geteuid().is_root() { "" } else { "use sudo, or " };
     format!("cannot write {} ({sudo_hint}choose another file with -o)", file.display())
 }
 
 /// Checks that `file` may be written, so that the command fails before the main prompts. Returns its current contents.
-pub(super) fn replaceable(
+pub(super) fn ensure_replaceable(
     file: &Path,
     force: bool,
-    prompter: Option<&mut Questions<impl io::BufRead, impl Write>>,
+    prompter: Option<&mut InitPrompter<impl io::BufRead, impl Write>>,
 ) -> Result<Option<Vec<u8>>> {
     let dir = path::absolute(file)?.with_file_name("");
-    fs::create_dir_all(&dir).with_context(|| cannot_write(file))?;
-    rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).with_context(|| cannot_write(file))?;
+    fs::create_dir_all(&dir).with_context(|| format_write_error(file))?;
+    rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).with_context(|| format_write_error(file))?;
 
     let name = file.display();
     let old_contents = match fs::metadata(file) {
@@ -150,10 +158,10 @@ pub(super) fn replaceable(
         return Ok(None);
     }
 
-    let may_overwrite = if force || old_contents == SHIPPED.as_bytes() {
+    let may_overwrite = if force || old_contents == EXAMPLE_TOPOLOGY.as_bytes() {
         true
     } else if let Some(prompter) = prompter {
-        prompter.yes_or_no(&format!("{name} already exists. Overwrite it and keep a backup?"))?
+        prompter.confirm(&format!("{name} already exists. Overwrite it and keep a backup?"))?
     } else {
         false
     };
@@ -164,43 +172,47 @@ pub(super) fn replaceable(
     Ok(Some(old_contents))
 }
 
-fn from_flags(arguments: &InitArguments) -> Result<First> {
+fn settings_from_flags(arguments: &InitArguments) -> Result<StarterTopology> {
     let no_destination =
         "no destination given; pass one, such as --to graphite://HOST:2003, or run this in a terminal";
-    Ok(First {
-        mesh: arguments.mesh.clone().unwrap_or_else(|| MESH.to_owned()),
-        agent: arguments.agent.clone().unwrap_or_else(|| AGENT.to_owned()),
-        to: arguments.to.clone().context(no_destination)?,
+    Ok(StarterTopology {
+        mesh: arguments.mesh.clone().unwrap_or_else(|| DEFAULT_MESH_NAME.to_owned()),
+        agent: arguments.agent.clone().unwrap_or_else(|| DEFAULT_AGENT_NAME.to_owned()),
+        next_hop: arguments.to.clone().context(no_destination)?,
         login: arguments.login.clone(),
-        consumer: arguments.consumer.clone(),
+        consumer_database: arguments.consumer.clone(),
         open: arguments.open,
     })
 }
 
 /// Generates the topology for the file `output`, and validates it as a node would.
-fn write(settings: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
-    let protocol = settings.to.protocol;
+fn generate_topology(settings: &StarterTopology, output: Option<&Path>) -> Result<(String, Mesh)> {
+    let protocol = settings.next_hop.protocol;
     ensure!(
-        settings.login.is_none() || protocol != Scheme::Graphite,
+        settings.login.is_none() || protocol != NextHopProtocol::Graphite,
         "Graphite does not support authentication; remove --login"
     );
     let no_broker = "a consumer requires a broker; remove --consumer, or use --to stomp://HOST:PORT";
-    ensure!(settings.consumer.is_none() || protocol == Scheme::Stomp, no_broker);
+    ensure!(settings.consumer_database.is_none() || protocol == NextHopProtocol::Stomp, no_broker);
 
-    let output = output.unwrap_or(Path::new(TOPOLOGY));
+    let output = output.unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
     let spool_dir = spool_dir(Some(output), &settings.agent);
-    let passcode_file = output.with_file_name(format!("{}.passcode", settings.to.name()));
-    let text = settings.text(Here { spool_dir: &spool_dir, passcode_file: &passcode_file, is_own: &is_own });
+    let passcode_file = output.with_file_name(format!("{}.passcode", settings.next_hop.name()));
+    let text = settings.render(LocalHostInfo {
+        spool_dir: &spool_dir,
+        passcode_file: &passcode_file,
+        is_own_hostname: &is_local_host,
+    });
 
     let mesh = Topology::parse(&text).map_err(|errors| {
-        let errors: Vec<String> = errors.faults().iter().map(ToString::to_string).collect();
+        let errors: Vec<String> = errors.errors().iter().map(ToString::to_string).collect();
         anyhow!("nothing was written: {}", errors.join(". "))
     })?;
     Ok((text, mesh))
 }
 
 /// Whether `host` is the name or an address of this machine. Does no DNS lookup.
-fn is_own(host: &str) -> bool {
+fn is_local_host(host: &str) -> bool {
     let name = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
     let host = host.to_ascii_lowercase();
     match host.parse::<IpAddr>() {
@@ -210,8 +222,8 @@ fn is_own(host: &str) -> bool {
 }
 
 /// Backs up `file`, which contains `old_contents`, in the same directory without overwriting a different backup.
-fn keep_copy(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
-    let extension = if old_contents == SHIPPED.as_bytes() { "example" } else { "old" };
+fn create_backup(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
+    let extension = if old_contents == EXAMPLE_TOPOLOGY.as_bytes() { "example" } else { "old" };
     let mut backup = PathBuf::from(format!("{}.{extension}", file.display()));
     for number in 2.. {
         let is_unused = backup.symlink_metadata().is_err();
@@ -226,7 +238,7 @@ fn keep_copy(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
 }
 
 /// Whether systemd is running and the package's units are installed.
-fn has_units() -> bool {
+fn has_systemd_units() -> bool {
     let has_unit = |dir| Path::new(dir).join("systemd/system/packetboat@.service").exists();
     Path::new("/run/systemd/system").exists() && ["/etc", "/lib", "/usr/lib"].into_iter().any(has_unit)
 }

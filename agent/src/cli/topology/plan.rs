@@ -5,12 +5,12 @@ mod spools;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use ::topology::plan::{Change, plan};
+use ::topology::plan::{PlannedChange, plan_changes};
 use clap::Args;
 use forwarder::Clock;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::{Failure, load};
+use crate::cli::escape::EscapedLine;
+use crate::cli::{CliError, load_topology};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct PlanArguments {
@@ -20,10 +20,10 @@ pub(in crate::cli) struct PlanArguments {
     new: PathBuf,
 }
 
-pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
-    let old_mesh = load(&arguments.old)?;
+pub(super) fn run(arguments: &PlanArguments) -> Result<(), CliError> {
+    let old_mesh = load_topology(&arguments.old)?;
     let now_ms = Clock::system().now_ms();
-    let changes = plan(&old_mesh, &load(&arguments.new)?);
+    let changes = plan_changes(&old_mesh, &load_topology(&arguments.new)?);
 
     let mut out = io::stdout().lock();
     if changes.is_empty() {
@@ -31,13 +31,13 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
     }
 
     let width = changes.iter().map(|change| change.node.len()).max().unwrap_or(0);
-    for Change { effect, node, text, limit } in changes {
+    for PlannedChange { effect, node, description: text, limit } in changes {
         let mut impact = String::new();
         if let Some(limit) = limit {
-            impact = match spools::count(&old_mesh, effect, &limit, now_ms) {
+            impact = match spools::describe_limit_impact(&old_mesh, effect, &limit, now_ms) {
                 Ok(Some(counts)) => format!(": {counts}"),
                 Ok(None) => "; run this on the node's host to see metric counts".to_owned(),
-                Err(error) => format!("; cannot count metrics: {}", OneLine(format_args!("{error:#}"))),
+                Err(error) => format!("; cannot count metrics: {}", EscapedLine(format_args!("{error:#}"))),
             };
         }
         writeln!(out, "{effect:7}  {node:width$}  {text}{impact}")?;

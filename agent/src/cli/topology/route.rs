@@ -3,16 +3,18 @@
 use std::io::{self, BufRead, Write};
 
 use ::topology::model::Mesh;
-use ::topology::route::{Hop, Hops, Outcome, Route, Ruled, Stop, Way};
-use ::topology::text::without_mark;
+use ::topology::route::{
+    HopKind, MetricRoute, NodeRuleEffect, RouteHop, RouteOutcome, RouteStop, RouteTracer,
+};
+use ::topology::text::strip_byte_order_marks;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
-use line::Checked;
+use line::ValidatedLines;
 
-use crate::cli::one_line::OneLine;
-use crate::cli::topology::TopologyFile;
-use crate::cli::{Failure, load};
+use crate::cli::escape::EscapedLine;
+use crate::cli::topology::TopologyFileArguments;
+use crate::cli::{CliError, load_topology};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {
@@ -27,34 +29,36 @@ pub(in crate::cli) struct RouteArguments {
     #[arg(long)]
     queue: Option<String>,
     #[command(flatten)]
-    topology: TopologyFile,
+    topology: TopologyFileArguments,
 }
 
-pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
-    let mesh = load(arguments.topology.path())?;
+pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
+    let mesh = load_topology(arguments.topology.path())?;
     let agents = match &arguments.from {
         Some(name) => {
-            let agent =
-                mesh.agent(name).map_err(|error| Failure::wrong_node(arguments.topology.path(), &error))?;
+            let agent = mesh
+                .agent(name)
+                .map_err(|error| CliError::no_such_node(arguments.topology.path(), &error))?;
             vec![agent]
         }
         None => mesh.agents.iter().collect(),
     };
-    let queue = queue(&mesh, arguments.queue.as_deref())?;
+    let queue = resolve_queue(&mesh, arguments.queue.as_deref())?;
 
-    let hops = Hops::of(&mesh);
-    let trace =
-        |name: &str| hops.route(agents.iter().map(|agent| Stop::Queue { node: &agent.name, queue }), name);
+    let hops = RouteTracer::new(&mesh);
+    let trace = |name: &str| {
+        hops.trace(agents.iter().map(|agent| RouteStop::Queue { node: &agent.name, queue }), name)
+    };
 
     let mut out = io::stdout().lock();
     if arguments.name == "-" {
         for line in io::stdin().lock().split(b'\n') {
             let line = line.context("cannot read standard input")?;
-            let line = without_mark(&line).trim_ascii();
+            let line = strip_byte_order_marks(&line).trim_ascii();
             match accepted_name(line) {
-                Some(name) => writeln!(out, "{}", fields(&name, Some(&trace(&name))))?,
+                Some(name) => writeln!(out, "{}", format_route_as_tsv(&name, Some(&trace(&name))))?,
                 None if line.is_empty() => {}
-                None => writeln!(out, "{}", fields(&String::from_utf8_lossy(line), None))?,
+                None => writeln!(out, "{}", format_route_as_tsv(&String::from_utf8_lossy(line), None))?,
             }
         }
         return Ok(());
@@ -62,17 +66,17 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
 
     let name = &*arguments.name;
     if accepted_name(name.as_bytes()).as_deref() != Some(name) {
-        let name = OneLine(name);
+        let name = EscapedLine(name);
         return Err(anyhow!(
             "`{name}` is not a valid metric name; use a name without whitespace or control characters"
         )
         .into());
     }
-    show(&mut out, name, queue, &trace(name))?;
+    write_route(&mut out, name, queue, &trace(name))?;
     Ok(())
 }
 
-fn queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m str> {
+fn resolve_queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m str> {
     let Some(name) = name else { return Ok(&mesh.queue) };
     let known_queues: Vec<&str> = mesh.queues.iter().map(|queue| &*queue.name).collect();
     let queue = known_queues.iter().find(|queue| **queue == name);
@@ -85,28 +89,28 @@ fn queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m str> {
 fn accepted_name(line: &[u8]) -> Option<String> {
     // A bare name needs a value and a timestamp to pass validation.
     let suffix: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
-    let mut validated = Checked::default();
-    line::check(&[line, suffix].concat(), Clock::system().now_seconds(), &mut validated);
+    let mut validated = ValidatedLines::default();
+    line::validate_lines(&[line, suffix].concat(), Clock::system().now_seconds(), &mut validated);
     validated.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
 }
 
 /// Formats the machine-readable result. `route` is `None` for an invalid line, which every agent rejects.
-fn fields(name: &str, route: Option<&Route<'_>>) -> String {
-    let outcome = match route.map_or(Outcome::Refused, Route::outcome) {
-        Outcome::Arrives => "arrives",
-        Outcome::Dropped => "dropped",
-        Outcome::Waits => "waits",
-        Outcome::Refused => "refused",
+fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>) -> String {
+    let outcome = match route.map_or(RouteOutcome::Rejected, MetricRoute::outcome) {
+        RouteOutcome::Delivered => "arrives",
+        RouteOutcome::Dropped => "dropped",
+        RouteOutcome::Queued => "waits",
+        RouteOutcome::Rejected => "refused",
     };
 
     let mut ends = Vec::new();
     let mut links = Vec::new();
     let mut new_names = Vec::new();
     if let Some(route) = route {
-        ends.extend(route.ends.iter().map(ToString::to_string));
-        new_names.extend(route.ruled.iter().filter_map(|effect| effect.name.as_deref()));
+        ends.extend(route.destinations.iter().map(ToString::to_string));
+        new_names.extend(route.rule_effects.iter().filter_map(|effect| effect.new_name.as_deref()));
         for hop in &route.hops {
-            if let Way::Link(link) = hop.way {
+            if let HopKind::Link(link) = hop.kind {
                 links.push(format!("{}/{}", hop.from, link.name));
             }
             if let Some(new_name) = hop.new_name.as_deref() {
@@ -117,7 +121,7 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
     new_names.retain(|new_name| *new_name != name);
     new_names.dedup();
 
-    let mut line = format!("{}\t{outcome}\t{}\t{}", OneLine(name), ends.join(","), links.join(","));
+    let mut line = format!("{}\t{outcome}\t{}\t{}", EscapedLine(name), ends.join(","), links.join(","));
     if !new_names.is_empty() {
         line += &format!("\t{}", new_names.join(","));
     }
@@ -125,17 +129,17 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
 }
 
 /// Writes one line for each hop, and one for each place where the metric is stuck.
-fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io::Result<()> {
+fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRoute<'_>) -> io::Result<()> {
     let outcome = match route.outcome() {
-        Outcome::Arrives => "reaches the database",
-        Outcome::Dropped => "does not reach every destination: a rule drops it",
-        Outcome::Waits => "does not reach every destination: it stays in a queue",
-        Outcome::Refused => "does not reach every destination: a node rejects it",
+        RouteOutcome::Delivered => "reaches the database",
+        RouteOutcome::Dropped => "does not reach every destination: a rule drops it",
+        RouteOutcome::Queued => "does not reach every destination: it stays in a queue",
+        RouteOutcome::Rejected => "does not reach every destination: a node rejects it",
     };
     writeln!(out, "{name} {outcome}")?;
     write_hops(out, queue, &route.hops)?;
 
-    for Ruled { node, rules, name } in &route.ruled {
+    for NodeRuleEffect { node, rules, new_name: name } in &route.rule_effects {
         let rules = rules.iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(", then ");
         match name {
             Some(name) => writeln!(out, "RULE     on {node}: {rules} passes it on as {name}")?,
@@ -143,47 +147,47 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
         }
     }
 
-    for end in &route.ends {
+    for end in &route.destinations {
         match end {
-            Stop::Queue { node, queue } => writeln!(
+            RouteStop::Queue { node, queue } => writeln!(
                 out,
                 "WAITS    in {queue} of {node}: no link forwards it, and no node in this topology consumes it"
             )?,
-            Stop::DeadLetters { node, user } => writeln!(
+            RouteStop::DeadLetters { node, user } => writeln!(
                 out,
                 "REFUSED  by {node}: user `{user}` is not allowed to send this name; add a matching prefix to the \
                  user's `prefixes`"
             )?,
-            Stop::Subscribers(node) => writeln!(
+            RouteStop::Subscribers(node) => writeln!(
                 out,
                 "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
-            Stop::Dropped(node) => {
+            RouteStop::Dropped(node) => {
                 let is_explained =
-                    route.ruled.iter().any(|effect| effect.node == *node && effect.name.is_none());
+                    route.rule_effects.iter().any(|effect| effect.node == *node && effect.new_name.is_none());
                 if !is_explained {
                     writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
                 }
             }
-            Stop::Database(..) | Stop::Consumer(_) => {}
+            RouteStop::Database(..) | RouteStop::Consumer(_) => {}
         }
     }
     Ok(())
 }
 
 /// Writes the hops in aligned columns. A queue is named only if it differs from `initial_queue`.
-fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[Hop<'_>]) -> io::Result<()> {
-    let format_stop = |stop: &Stop<'_>| match stop {
-        Stop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
+fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[RouteHop<'_>]) -> io::Result<()> {
+    let format_stop = |stop: &RouteStop<'_>| match stop {
+        RouteStop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
         _ => stop.to_string(),
     };
 
     let mut rows = Vec::new();
     for hop in hops {
-        let action = match hop.way {
-            Way::Link(link) => format!("over link {} to", link.name),
-            Way::Fetch => "is drained by".to_owned(),
-            Way::Write => "writes to".to_owned(),
+        let action = match hop.kind {
+            HopKind::Link(link) => format!("over link {} to", link.name),
+            HopKind::Fetch => "is drained by".to_owned(),
+            HopKind::Write => "writes to".to_owned(),
         };
         let mut to = hop.to.iter().map(format_stop).collect::<Vec<_>>().join(" or ");
         if let Some(name) = &hop.new_name {
@@ -205,7 +209,7 @@ mod tests {
     use ::topology::Topology;
 
     use super::*;
-    use crate::links::backlogs::{Backlogs, DrainedBy};
+    use crate::links::backlogs::{AgentBacklogs, BacklogDrainer};
 
     #[test]
     fn a_whole_metric_is_judged_as_a_whole() {
@@ -222,8 +226,10 @@ mod tests {
     fn a_ring_hashes_the_name_that_graphite_stores() {
         let mesh = Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [x, y, z] } } } }")
             .unwrap();
-        let hops = Hops::of(&mesh);
-        let ends = |name: String| hops.route([Stop::Queue { node: "a", queue: &mesh.queue }], &name).ends;
+        let hops = RouteTracer::new(&mesh);
+        let ends = |name: String| {
+            hops.trace([RouteStop::Queue { node: "a", queue: &mesh.queue }], &name).destinations
+        };
 
         for number in 0..20 {
             let labelled = format!("free{number};disk=|disk=my%20disk;disk=my_disk");
@@ -248,23 +254,23 @@ agents:
       - { to: eu, name: all, match: '**', queue: /queue/b }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
         let agent = &mesh.agents[0];
-        let hops = Hops::of(&mesh);
-        let backlogs = Backlogs::of(&mesh.view("a"), agent);
+        let hops = RouteTracer::new(&mesh);
+        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node("a"), agent);
 
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {
                 let line = format!("{name} 1 1\n");
-                let chunk = &backlogs.router.pieces(number, line.as_bytes())[0];
+                let chunk = &backlogs.router.route_canonical_lines(number, line.as_bytes())[0];
                 let links = &backlogs.router.link_sets()[chunk.link_set].links;
                 let router_links = links.iter().filter_map(|&link| match &backlogs.all[link].drained_by {
-                    DrainedBy::Link { link, .. } => Some(&agent.forward[*link].name),
-                    DrainedBy::Subscribers => None,
+                    BacklogDrainer::Link { link, .. } => Some(&agent.forward[*link].name),
+                    BacklogDrainer::Subscribers => None,
                 });
 
-                let next_hops = hops.next(&Stop::Queue { node: "a", queue: &queue.name }, name);
-                let traced_links = next_hops.iter().filter_map(|hop| match hop.way {
-                    Way::Link(link) => Some(&link.name),
-                    Way::Fetch | Way::Write => None,
+                let next_hops = hops.next_hops(&RouteStop::Queue { node: "a", queue: &queue.name }, name);
+                let traced_links = next_hops.iter().filter_map(|hop| match hop.kind {
+                    HopKind::Link(link) => Some(&link.name),
+                    HopKind::Fetch | HopKind::Write => None,
                 });
                 assert_eq!(
                     traced_links.collect::<Vec<_>>(),

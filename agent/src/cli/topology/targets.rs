@@ -5,19 +5,19 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use ::topology::Mesh;
-use ::topology::model::{HttpUrl, Paths};
-use ::topology::targets::{Scraper, Target, Unreachable, parse_url};
+use ::topology::model::{HttpUrl, LinkGraph};
+use ::topology::targets::{PrometheusScraper, ScrapeTarget, UnreachableReason, parse_node_url};
 use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
 
-use crate::cli::topology::{TopologyFile, file};
-use crate::cli::{Failure, load, reach};
+use crate::cli::topology::{TopologyFileArguments, file};
+use crate::cli::{CliError, load_topology, query};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TargetsArguments {
     #[command(flatten)]
-    topology: TopologyFile,
+    topology: TopologyFileArguments,
     /// Write the targets to this file atomically, instead of to standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -38,40 +38,42 @@ pub(in crate::cli) struct TargetsArguments {
 
 /// A Prometheus target group.
 #[derive(Debug, Serialize)]
-struct Group<'m> {
+struct ScrapeTargetGroup<'m> {
     targets: [String; 1],
     labels: BTreeMap<&'static str, &'m str>,
 }
 
 fn parse_address(text: &str) -> Result<(String, HttpUrl), String> {
-    let (node, url) = reach::parse_url(text)?;
-    Ok((node, parse_url(&url)?))
+    let (node, url) = query::parse_url_override(text)?;
+    Ok((node, parse_node_url(&url)?))
 }
 
-pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
-    let mesh = load(arguments.topology.path())?;
+pub(super) fn run(arguments: &TargetsArguments) -> Result<(), CliError> {
+    let mesh = load_topology(arguments.topology.path())?;
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
         arguments.topology.require_node(&mesh, name)?;
     }
 
-    let text = serde_json::to_string_pretty(&groups(&mesh, arguments)?)? + "\n";
+    let text = serde_json::to_string_pretty(&build_target_groups(&mesh, arguments)?)? + "\n";
     match &arguments.output {
-        Some(output) => {
-            file::replace(output, &text).with_context(|| format!("cannot write {}", output.display()))?
-        }
+        Some(output) => file::replace_atomically(output, &text)
+            .with_context(|| format!("cannot write {}", output.display()))?,
         None => io::stdout().write_all(text.as_bytes())?,
     }
     Ok(())
 }
 
 /// Builds the target list, and reports skipped nodes on standard error.
-fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Vec<Group<'m>>> {
-    let scraper = Scraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
-    let reporting_peers = watchers(mesh);
+fn build_target_groups<'m>(
+    mesh: &'m Mesh,
+    arguments: &TargetsArguments,
+) -> anyhow::Result<Vec<ScrapeTargetGroup<'m>>> {
+    let scraper = PrometheusScraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
+    let reporting_peers = reporting_peers_by_agent(mesh);
     let mut groups = Vec::new();
     let mut owners = BTreeMap::new();
 
-    for target in &mesh.targets(scraper) {
+    for target in &mesh.scrape_targets(scraper) {
         if arguments.except.iter().any(|name| name == target.name) {
             continue;
         }
@@ -83,7 +85,7 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
                 Ok(url) => urls.push(url),
                 Err(reason) => {
                     let reporting_peer = reporting_peers.get(target.name).copied();
-                    writeln!(io::stderr(), "{}", left_out(target.name, *reason, reporting_peer))?;
+                    writeln!(io::stderr(), "{}", format_skipped_node(target.name, *reason, reporting_peer))?;
                 }
             }
         }
@@ -95,7 +97,7 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
                 let address = &url.endpoint;
                 bail!("`{other}` and `{name}` have the same address, {address}; give each its own --url");
             }
-            groups.push(group(mesh, target, url));
+            groups.push(build_target_group(mesh, target, url));
         }
     }
 
@@ -103,23 +105,23 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
     Ok(groups)
 }
 
-fn group<'m>(mesh: &'m Mesh, target: &Target<'m>, url: &HttpUrl) -> Group<'m> {
+fn build_target_group<'m>(mesh: &'m Mesh, target: &ScrapeTarget<'m>, url: &HttpUrl) -> ScrapeTargetGroup<'m> {
     // A `node` label would collide with the `node` label of the peer metrics.
     let mut labels = BTreeMap::from([("mesh", &*mesh.name), ("packetboat_node", target.name)]);
     if let Some(region) = target.region {
         labels.insert("region", region);
     }
     labels.insert("__scheme__", if url.is_tls { "https" } else { "http" });
-    Group { targets: [url.endpoint.to_string()], labels }
+    ScrapeTargetGroup { targets: [url.endpoint.to_string()], labels }
 }
 
 /// Maps each agent to a peer that reports its backlog and detects when it goes silent.
-fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
-    let paths = Paths::of(mesh);
+fn reporting_peers_by_agent(mesh: &Mesh) -> BTreeMap<String, &str> {
+    let paths = LinkGraph::from_mesh(mesh);
     let mut reporting_peers = BTreeMap::new();
     for agent in &mesh.agents {
-        for sender in paths.neighbours(&agent.name) {
-            if sender.reports {
+        for sender in paths.sending_peers(&agent.name) {
+            if sender.sends_self_metrics {
                 reporting_peers.insert(sender.name, &*agent.name);
             }
         }
@@ -127,13 +129,13 @@ fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
     reporting_peers
 }
 
-fn left_out(name: &str, reason: Unreachable, reporting_peer: Option<&str>) -> String {
+fn format_skipped_node(name: &str, reason: UnreachableReason, reporting_peer: Option<&str>) -> String {
     let explanation = match reason {
-        Unreachable::NoListener => "it has no `listen.http` or `listen.https`; add one",
-        Unreachable::Loopback => {
+        UnreachableReason::NoListener => "it has no `listen.http` or `listen.https`; add one",
+        UnreachableReason::Loopback => {
             "it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its host"
         }
-        Unreachable::NoHost => "it has no `host`; add one, or use --url",
+        UnreachableReason::NoHost => "it has no `host`; add one, or use --url",
     };
 
     let mut message = format!("skipped `{name}`: {explanation}");

@@ -3,28 +3,28 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use forwarder::stomp::{Connection, Incoming, StompEnd};
+use forwarder::stomp::{IncomingFrame, StompClientConnection, StompSessionError};
 use forwarder::{Clock, Connect};
 use spool::SpoolHandle;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::reply::{self, Reply};
-use super::session::{CLOSE_TIMEOUT, Sessions};
-use super::{Acks, Direction};
-use crate::delivery::replay::Replays;
+use super::reply::{self, AckReply};
+use super::session::{CLOSE_TIMEOUT, ReplySessionConnector};
+use super::{AckTracker, ReplyDirection};
+use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
 /// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
-const RENEW_AFTER: Duration = Duration::from_secs(70);
+const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Passes the replies from one broker to the spool and the links.
-pub(crate) struct Receiver {
-    pub(crate) acks: Acks,
+pub(crate) struct AckReceiver {
+    pub(crate) acks: AckTracker,
     pub(crate) spool: SpoolHandle,
     pub(crate) watermark_tracker: WatermarkTracker,
-    pub(crate) replays: Replays,
+    pub(crate) replays: ReplayManager,
     pub(crate) clock: Clock,
     pub(crate) broker: String,
     pub(crate) queue: String,
@@ -32,51 +32,52 @@ pub(crate) struct Receiver {
     pub(crate) send_headers: Vec<(String, String)>,
 }
 
-impl Receiver {
+impl AckReceiver {
     /// Reads replies until `stop`.
     pub(crate) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connect: impl Connect<Session = Connection<S>>,
+        connect: impl Connect<Session = StompClientConnection<S>>,
         stop: CancellationToken,
     ) {
-        let mut sessions = Sessions::new(connect, &self.acks, &self.broker, Direction::Receive);
-        while let Some(mut connection) = stop.run_until_cancelled(sessions.open()).await {
-            match stop.run_until_cancelled(self.read(&mut connection, &mut sessions)).await {
+        let mut sessions =
+            ReplySessionConnector::new(connect, &self.acks, &self.broker, ReplyDirection::Receive);
+        while let Some(mut connection) = stop.run_until_cancelled(sessions.open_session()).await {
+            match stop.run_until_cancelled(self.read_replies(&mut connection, &mut sessions)).await {
                 Some(Ok(())) | None => drop(connection.close(CLOSE_TIMEOUT).await),
-                Some(Err(error)) => sessions.failed(error),
+                Some(Err(error)) => sessions.on_session_failed(error),
             }
         }
     }
 
     /// Reads replies until the subscription should be renewed.
-    async fn read<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn read_replies<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
-        sessions: &mut Sessions<'_, impl Connect>,
-    ) -> Result<(), StompEnd> {
-        reply::subscribe(connection, &self.queue, &self.send_headers);
-        let mut incoming = reply::response(connection).await?;
-        sessions.accepted();
+        connection: &mut StompClientConnection<S>,
+        sessions: &mut ReplySessionConnector<'_, impl Connect>,
+    ) -> Result<(), StompSessionError> {
+        reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
+        let mut incoming = reply::wait_for_response(connection).await?;
+        sessions.on_accepted();
 
-        let mut failback = pin!(sessions.better());
+        let mut failback = pin!(sessions.wait_for_preferred_endpoint());
         loop {
-            if let Incoming::Message(message) = incoming {
+            if let IncomingFrame::Message(message) = incoming {
                 connection.ack(&message.ack);
-                if let Some(reply) = Reply::read(&message.body) {
-                    self.apply(&reply);
+                if let Some(reply) = AckReply::decode(&message.body) {
+                    self.apply_reply(&reply);
                 }
             }
 
             incoming = tokio::select! {
                 biased;
                 () = &mut failback => return Ok(()),
-                incoming = connection.next() => incoming?,
-                () = sleep(RENEW_AFTER) => return Ok(()),
+                incoming = connection.next_frame() => incoming?,
+                () = sleep(RESUBSCRIBE_TIMEOUT) => return Ok(()),
             };
         }
     }
 
-    fn apply(&self, reply: &Reply) {
+    fn apply_reply(&self, reply: &AckReply) {
         // Other users of the broker may be able to publish here, but only the readers know the runs.
         if !reply.runs().any(|run| self.spool.is_own_run(run)) {
             tracing::debug!(broker = self.broker, "ignoring a reply that names no run of this agent");
@@ -86,7 +87,7 @@ impl Receiver {
 
         self.watermark_tracker.record_reader_spool(&reply.reader, reply.spool, self.clock.now());
         self.spool.acknowledge(&reply.messages);
-        self.acks.received(reply);
+        self.acks.on_reply(reply);
         for request in &reply.replays {
             self.replays.on_request(request, self.clock.now());
         }

@@ -9,86 +9,86 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::stomp::{Connection, StompEnd};
-use forwarder::wire::{Envelope, SEND_SEQ_MAX, SendSeq};
+use forwarder::stomp::{StompClientConnection, StompSessionError};
+use forwarder::wire::{MAX_SEND_SEQ, MessageEnvelope, SendSeq};
 use forwarder::{Clock, Connect, Epoch};
 use parking_lot::Mutex;
-use spool::{Acknowledgement, NumberSet, ReadConsistency, Spool, SpoolHandle};
+use spool::{Acknowledgement, ReadConsistency, SeqRangeSet, Spool, SpoolHandle};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
-use topology::model::reply_queue;
+use topology::model::reply_queue_name;
 
-use super::reply::{self, Reply};
-use super::session::{CLOSE_TIMEOUT, Sessions};
-use super::{Acks, Direction};
-use crate::delivery::replay::Replays;
+use super::reply::{self, AckReply};
+use super::session::{CLOSE_TIMEOUT, ReplySessionConnector};
+use super::{AckTracker, ReplyDirection};
+use crate::delivery::replay::ReplayManager;
 use crate::delivery::watermark::WatermarkTracker;
 
 /// The interval between replies while an agent's backlog is waiting for them.
-const PROMPT: Duration = Duration::from_millis(250);
+const URGENT_REPLY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval while there is anything else to report.
-const LAZY: Duration = Duration::from_secs(2);
+const REPLY_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between empty replies, which show that this reader can acknowledge.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval between repetitions.
-const REPEAT: Duration = Duration::from_secs(4);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// Replies request a receipt once the last receipt is this old.
 const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
 /// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
 /// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
-const ACTIVE_FOR: Duration = Duration::from_secs(3600);
+const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A reader requests more watermarks after this long without one.
-const WATERMARK_OVERDUE: Duration = Duration::from_secs(25);
+const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A hung disk must not stop the replies.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of repeated ranges per run, and of new acknowledgements per reply.
-const RANGES_MAX: usize = 4096;
+const MAX_ACK_RANGES: usize = 4096;
 /// Maximum number of runs per reply.
-const RUNS_MAX: usize = 64;
+const MAX_RUNS_PER_REPLY: usize = 64;
 /// Maximum number of runs that an otherwise empty reply echoes.
-const ECHOED_RUNS_MAX: usize = 4;
+const MAX_ECHOED_RUNS: usize = 4;
 
 /// Collects and sends the replies for one subscription. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Replier {
+pub(crate) struct AckReplier {
     broker: String,
     watermark_tracker: WatermarkTracker,
-    replays: Replays,
+    replays: ReplayManager,
     /// By agent name.
-    senders: Arc<Mutex<BTreeMap<String, Sender>>>,
+    senders: Arc<Mutex<BTreeMap<String, AgentReplyState>>>,
     /// Notified when a reply becomes due earlier than planned.
-    hurry: Arc<Notify>,
+    schedule_changed: Arc<Notify>,
 }
 
 /// The content and schedule of the next reply to one agent.
-struct Sender {
+struct AgentReplyState {
     /// The messages to acknowledge.
-    done: Vec<SendSeq>,
+    processed_seqs: Vec<SendSeq>,
     /// Per lane, the latest arrival of each run.
-    arrived: [BTreeMap<Epoch, u64>; 2],
+    latest_arrivals: [BTreeMap<Epoch, u64>; 2],
     /// For each run, the number from which to repeat.
-    wanted: BTreeMap<Epoch, u64>,
+    repeat_from: BTreeMap<Epoch, u64>,
     /// The runs whose messages arrived last, newest first.
     recent_runs: Vec<Epoch>,
     /// The latest message whose request was urgent.
-    urgent: Option<SendSeq>,
+    latest_urgent_seq: Option<SendSeq>,
 
-    requested_at: Instant,
-    watermark_at: Instant,
-    replied_at: Instant,
-    reply_at: Instant,
-    repeat_at: Instant,
+    last_request_at: Instant,
+    last_watermark_at: Instant,
+    last_reply_at: Instant,
+    next_reply_at: Instant,
+    next_repeat_at: Instant,
 }
 
 /// A reply that still lacks the information from the spool.
 struct ReplyDraft {
-    reply: Reply,
+    reply: AckReply,
     /// The numbers from which it must repeat the acknowledgements.
-    repeat_from: NumberSet,
+    repeat_from: SeqRangeSet,
 }
 
 /// Which agents get a reply.
@@ -99,51 +99,52 @@ enum ReplyRecipients {
     Due,
 }
 
-impl Sender {
+impl AgentReplyState {
     fn new(now: Instant) -> Self {
         Self {
-            done: Vec::new(),
-            arrived: Default::default(),
-            wanted: BTreeMap::new(),
+            processed_seqs: Vec::new(),
+            latest_arrivals: Default::default(),
+            repeat_from: BTreeMap::new(),
             recent_runs: Vec::new(),
-            urgent: None,
-            requested_at: now,
-            watermark_at: now,
-            replied_at: now,
-            reply_at: now,
-            repeat_at: now,
+            latest_urgent_seq: None,
+            last_request_at: now,
+            last_watermark_at: now,
+            last_reply_at: now,
+            next_reply_at: now,
+            next_repeat_at: now,
         }
     }
 
     /// Sends the next reply at most `interval` after the last.
-    fn reply_within(&mut self, interval: Duration, schedule_changed: &Notify) {
-        let deadline = self.replied_at + interval;
-        if deadline < self.reply_at {
-            self.reply_at = deadline;
+    fn schedule_reply_within(&mut self, interval: Duration, schedule_changed: &Notify) {
+        let deadline = self.last_reply_at + interval;
+        if deadline < self.next_reply_at {
+            self.next_reply_at = deadline;
             schedule_changed.notify_one();
         }
     }
 
     /// Builds the next reply, and schedules the one after it.
-    fn take_reply(&mut self, reader: &str, in_progress: NumberSet, now: Instant) -> ReplyDraft {
-        let mut repeat_from = NumberSet::default();
-        if now >= self.repeat_at && !self.wanted.is_empty() {
-            repeat_from = take_send_seqs(&mut self.wanted);
-            self.repeat_at = now + REPEAT;
+    fn take_reply(&mut self, reader: &str, in_progress: SeqRangeSet, now: Instant) -> ReplyDraft {
+        let mut repeat_from = SeqRangeSet::default();
+        if now >= self.next_repeat_at && !self.repeat_from.is_empty() {
+            repeat_from = take_send_seqs(&mut self.repeat_from);
+            self.next_repeat_at = now + REPEAT_INTERVAL;
         }
 
-        let is_idle = in_progress.is_empty() && self.wanted.is_empty();
-        let interval = if is_idle { KEEPALIVE } else { LAZY };
-        self.replied_at = now;
-        self.reply_at = now + interval;
+        let is_idle = in_progress.is_empty() && self.repeat_from.is_empty();
+        let interval = if is_idle { KEEPALIVE_INTERVAL } else { REPLY_INTERVAL };
+        self.last_reply_at = now;
+        self.next_reply_at = now + interval;
 
         let messages = Acknowledgement {
-            done: std::mem::take(&mut self.done).into_iter().collect(),
+            done: std::mem::take(&mut self.processed_seqs).into_iter().collect(),
             pending: in_progress,
-            arrived: self.arrived.each_mut().map(take_send_seqs),
+            arrived: self.latest_arrivals.each_mut().map(take_send_seqs),
         };
-        let wants_watermark = now >= self.watermark_at + WATERMARK_OVERDUE;
-        let mut reply = Reply { reader: reader.to_owned(), wants_watermark, messages, ..Reply::default() };
+        let wants_watermark = now >= self.last_watermark_at + WATERMARK_TIMEOUT;
+        let mut reply =
+            AckReply { reader: reader.to_owned(), wants_watermark, messages, ..AckReply::default() };
 
         // The agent ignores a reply that names none of its runs.
         if !reply.has_runs() {
@@ -153,13 +154,13 @@ impl Sender {
     }
 }
 
-impl Replier {
+impl AckReplier {
     /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
-    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: Replays) -> Self {
+    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: ReplayManager) -> Self {
         let mut senders = BTreeMap::new();
         for feed in &watermark_tracker.plan().feeds {
-            if feed.is_acknowledged && feed.broker.as_deref() == Some(broker) {
-                senders.insert(feed.sender.clone(), Sender::new(Instant::now()));
+            if feed.has_end_to_end_acks && feed.broker.as_deref() == Some(broker) {
+                senders.insert(feed.sender.clone(), AgentReplyState::new(Instant::now()));
             }
         }
 
@@ -168,16 +169,16 @@ impl Replier {
             watermark_tracker,
             replays,
             senders: Arc::new(Mutex::new(senders)),
-            hurry: Arc::default(),
+            schedule_changed: Arc::default(),
         }
     }
 
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
-    pub(crate) fn arrived(&self, envelope: Envelope<'_>) {
+    pub(crate) fn on_message_received(&self, envelope: MessageEnvelope<'_>) {
         let mut senders = self.senders.lock();
         let now = Instant::now();
 
-        let Some(request) = envelope.request else {
+        let Some(request) = envelope.ack_request else {
             // The agent does not want replies, or no longer does.
             senders.remove(envelope.sender);
             return;
@@ -187,54 +188,55 @@ impl Replier {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 // The first reply is due at once.
-                self.hurry.notify_one();
-                entry.insert(Sender::new(now))
+                self.schedule_changed.notify_one();
+                entry.insert(AgentReplyState::new(now))
             }
         };
-        state.requested_at = now;
+        state.last_request_at = now;
 
         let send_seq = envelope.send_seq;
         state.recent_runs.retain(|&run| run != send_seq.run);
         state.recent_runs.insert(0, send_seq.run);
-        state.recent_runs.truncate(ECHOED_RUNS_MAX);
+        state.recent_runs.truncate(MAX_ECHOED_RUNS);
 
         if envelope.is_heartbeat {
-            state.watermark_at = now;
+            state.last_watermark_at = now;
         }
         if request.is_urgent {
-            state.urgent = Some(send_seq);
+            state.latest_urgent_seq = Some(send_seq);
         }
 
-        raise(&mut state.arrived[envelope.lane as usize], send_seq);
-        for oldest_unacked in request.oldest {
-            raise(&mut state.wanted, oldest_unacked);
+        record_highest_seq(&mut state.latest_arrivals[envelope.lane as usize], send_seq);
+        for oldest_unacked in request.oldest_unacked {
+            record_highest_seq(&mut state.repeat_from, oldest_unacked);
         }
-        state.reply_within(LAZY, &self.hurry);
+        state.schedule_reply_within(REPLY_INTERVAL, &self.schedule_changed);
     }
 
     /// Records that a message from `sender` is in the database or in this node's spool.
-    pub(crate) fn done(&self, sender: &str, send_seq: SendSeq) {
+    pub(crate) fn on_message_processed(&self, sender: &str, send_seq: SendSeq) {
         let mut senders = self.senders.lock();
         let Some(state) = senders.get_mut(sender) else { return };
 
         // Beyond the limit, a later reply repeats the acknowledgement from the spool's records.
-        if state.done.len() < RANGES_MAX {
-            state.done.push(send_seq);
+        if state.processed_seqs.len() < MAX_ACK_RANGES {
+            state.processed_seqs.push(send_seq);
         }
 
         // An urgent request also covers the earlier messages of its run.
-        let is_urgent =
-            state.urgent.is_some_and(|urgent_seq| urgent_seq.run == send_seq.run && urgent_seq >= send_seq);
-        let interval = if is_urgent { PROMPT } else { LAZY };
-        state.reply_within(interval, &self.hurry);
+        let is_urgent = state
+            .latest_urgent_seq
+            .is_some_and(|urgent_seq| urgent_seq.run == send_seq.run && urgent_seq >= send_seq);
+        let interval = if is_urgent { URGENT_REPLY_INTERVAL } else { REPLY_INTERVAL };
+        state.schedule_reply_within(interval, &self.schedule_changed);
     }
 
     /// Sends replies while `subscription` runs, and the last ones once it has finished.
-    pub(crate) async fn run_beside<S: AsyncRead + AsyncWrite + Unpin>(
+    pub(crate) async fn run_with_subscription<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         subscription: impl Future<Output = ()>,
-        connect: impl Connect<Session = Connection<S>>,
-        acks: &Acks,
+        connect: impl Connect<Session = StompClientConnection<S>>,
+        acks: &AckTracker,
         spool: &SpoolHandle,
         clock: &Clock,
     ) {
@@ -248,11 +250,12 @@ impl Replier {
         };
 
         let replies = async {
-            let mut sessions = Sessions::new(connect, acks, &self.broker, Direction::Send);
-            while let Some(connection) = stop.run_until_cancelled(self.open_when_needed(&mut sessions)).await
+            let mut sessions = ReplySessionConnector::new(connect, acks, &self.broker, ReplyDirection::Send);
+            while let Some(connection) =
+                stop.run_until_cancelled(self.connect_when_needed(&mut sessions)).await
             {
-                if let Err(error) = self.reply(connection, &mut sessions, spool, clock, &stop).await {
-                    sessions.failed(error);
+                if let Err(error) = self.run_session(connection, &mut sessions, spool, clock, &stop).await {
+                    sessions.on_session_failed(error);
                 }
             }
         };
@@ -265,52 +268,57 @@ impl Replier {
     }
 
     /// Opens a session once an agent wants replies.
-    async fn open_when_needed<C: Connect>(&self, sessions: &mut Sessions<'_, C>) -> C::Session {
-        while self.next_reply_at().is_none() {
+    async fn connect_when_needed<C: Connect>(
+        &self,
+        sessions: &mut ReplySessionConnector<'_, C>,
+    ) -> C::Session {
+        while self.refresh_schedule().is_none() {
             // An earlier rejection no longer matters.
-            sessions.accepted();
-            self.hurry.notified().await;
+            sessions.on_accepted();
+            self.schedule_changed.notified().await;
         }
-        sessions.open().await
+        sessions.open_session().await
     }
 
     /// Forgets the agents that are gone, and returns when the next reply is due. `None` if no agent wants replies.
-    fn next_reply_at(&self) -> Option<Instant> {
+    fn refresh_schedule(&self) -> Option<Instant> {
         let mut senders = self.senders.lock();
-        let latest_request = senders.values().map(|sender| sender.requested_at).max()?;
-        senders.retain(|_, sender| latest_request < sender.requested_at + ACTIVE_FOR);
-        senders.values().map(|sender| sender.reply_at).min()
+        let latest_request = senders.values().map(|sender| sender.last_request_at).max()?;
+        senders.retain(|_, sender| latest_request < sender.last_request_at + INACTIVE_AGENT_TIMEOUT);
+        senders.values().map(|sender| sender.next_reply_at).min()
     }
 
     /// Sends replies over one session until `stop`, a failback, or until no agent wants any.
-    async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn run_session<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        mut connection: Connection<S>,
-        sessions: &mut Sessions<'_, impl Connect>,
+        mut connection: StompClientConnection<S>,
+        sessions: &mut ReplySessionConnector<'_, impl Connect>,
         spool: &SpoolHandle,
         clock: &Clock,
         stop: &CancellationToken,
-    ) -> Result<(), StompEnd> {
-        if let Some(result) = stop.run_until_cancelled(self.greet(&mut connection, spool, clock)).await {
+    ) -> Result<(), StompSessionError> {
+        if let Some(result) =
+            stop.run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock)).await
+        {
             result?;
-            sessions.accepted();
+            sessions.on_accepted();
         }
 
-        let mut failback = pin!(sessions.better());
-        while self.next_reply_at().is_some() {
+        let mut failback = pin!(sessions.wait_for_preferred_endpoint());
+        while self.refresh_schedule().is_some() {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut failback => break,
-                result = self.send_until_receipt(&mut connection, SILENCE_MAX, spool, clock) => result?,
+                result = self.send_until_receipt(&mut connection, RECEIPT_TIMEOUT, spool, clock) => result?,
             }
         }
 
-        let expected_receipts = self.send_all(&mut connection, spool, clock).await;
+        let expected_receipts = self.send_to_all_agents(&mut connection, spool, clock).await;
         let receipt_timeout = CLOSE_TIMEOUT / 2;
         let deadline = Instant::now() + receipt_timeout;
         for _ in 0..expected_receipts {
-            let Ok(receipt) = timeout_at(deadline, connection.next()).await else { break };
+            let Ok(receipt) = timeout_at(deadline, connection.next_frame()).await else { break };
             receipt?;
         }
         connection.close(CLOSE_TIMEOUT).await
@@ -318,13 +326,13 @@ impl Replier {
 
     /// Sends a reply to every agent, and returns once the broker has sent that many receipts. RabbitMQ 4.4 sends none
     /// for a queue that does not exist, so other replies continue in the meantime, and their receipts count too.
-    async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_initial_replies<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut StompClientConnection<S>,
         spool: &SpoolHandle,
         clock: &Clock,
-    ) -> Result<(), StompEnd> {
-        let expected_receipts = self.send_all(connection, spool, clock).await;
+    ) -> Result<(), StompSessionError> {
+        let expected_receipts = self.send_to_all_agents(connection, spool, clock).await;
         for _ in 0..expected_receipts {
             self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock).await?;
         }
@@ -334,13 +342,13 @@ impl Replier {
     /// Sends the replies as they become due, until a receipt arrives or no agent wants any. Fails after `timeout`.
     async fn send_until_receipt<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut StompClientConnection<S>,
         timeout: Duration,
         spool: &SpoolHandle,
         clock: &Clock,
-    ) -> Result<(), StompEnd> {
+    ) -> Result<(), StompSessionError> {
         let started_at = Instant::now();
-        while let Some(reply_at) = self.next_reply_at() {
+        while let Some(reply_at) = self.refresh_schedule() {
             let receipt = tokio::select! {
                 biased;
                 () = sleep_until(reply_at) => {
@@ -348,11 +356,11 @@ impl Replier {
                     for (queue, reply) in self.take_replies(ReplyRecipients::Due, spool, clock).await {
                         reply.send(connection, &queue, wants_receipt, clock.now());
                     }
-                    connection.flushed(0).await?
+                    connection.wait_for_flush_or_frame(0).await?
                 }
-                () = self.hurry.notified() => None,
-                incoming = connection.next() => Some(incoming?),
-                () = sleep_until(started_at + timeout) => return Err(StompEnd::Silent(timeout)),
+                () = self.schedule_changed.notified() => None,
+                incoming = connection.next_frame() => Some(incoming?),
+                () = sleep_until(started_at + timeout) => return Err(StompSessionError::Timeout(timeout)),
             };
 
             if receipt.is_some() {
@@ -363,9 +371,9 @@ impl Replier {
     }
 
     /// Queues a reply to every agent, each with a request for a receipt. Returns their number.
-    async fn send_all<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_to_all_agents<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut StompClientConnection<S>,
         spool: &SpoolHandle,
         clock: &Clock,
     ) -> usize {
@@ -382,15 +390,15 @@ impl Replier {
         recipients: ReplyRecipients,
         spool: &SpoolHandle,
         clock: &Clock,
-    ) -> Vec<(String, Reply)> {
+    ) -> Vec<(String, AckReply)> {
         let plan = self.watermark_tracker.plan();
         let now = Instant::now();
 
         // Draft all replies first, because the lock cannot be held during the spool lookups.
         let mut drafts = Vec::new();
         for (sender, state) in self.senders.lock().iter_mut() {
-            if recipients == ReplyRecipients::All || state.reply_at <= now {
-                let in_progress = self.watermark_tracker.in_progress(sender);
+            if recipients == ReplyRecipients::All || state.next_reply_at <= now {
+                let in_progress = self.watermark_tracker.in_progress_seqs(sender);
                 drafts.push((sender.clone(), state.take_reply(&plan.node, in_progress, now)));
             }
         }
@@ -398,25 +406,26 @@ impl Replier {
         let lookup_deadline = now + LOOKUP_TIMEOUT;
         let mut replies = Vec::new();
         for (sender, ReplyDraft { mut reply, repeat_from }) in drafts {
-            let queue = reply_queue(&plan.mesh, &sender);
-            reply.spool = self.watermark_tracker.own_spool(&sender);
+            let queue = reply_queue_name(&plan.mesh, &sender);
+            reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.replays = self.replays.requests_for(&sender, clock.now());
 
             // No message has arrived since this node started, but its records have the agent's earlier runs.
             if !reply.has_runs() {
                 let sender = sender.clone();
-                let lookup = spool.inspect(move |spool| spool.redeemed_runs(&sender));
+                let lookup = spool.run_on_thread(move |spool| spool.processed_runs(&sender));
                 if let Ok(Ok(runs)) = timeout_at(lookup_deadline, lookup).await {
                     reply.runs = runs.iter().map(Epoch::to_string).collect();
                 }
             }
 
             if !repeat_from.is_empty() {
-                let lookup = spool.read_at(ReadConsistency::Recent, move |spool: &mut Spool| {
-                    spool.redeemed(&sender, &repeat_from, RANGES_MAX)
-                });
+                let lookup = spool
+                    .read_with_consistency(ReadConsistency::Recent, move |spool: &mut Spool| {
+                        spool.processed_send_seqs(&sender, &repeat_from, MAX_ACK_RANGES)
+                    });
                 if let Ok(Ok(processed_seqs)) = timeout_at(lookup_deadline, lookup).await {
-                    repeat(&mut reply.messages, &processed_seqs);
+                    add_repeated_acks(&mut reply.messages, &processed_seqs);
                 }
             }
 
@@ -427,26 +436,26 @@ impl Replier {
 }
 
 /// Raises the number of a run to `send_seq`.
-fn raise(seqs_by_run: &mut BTreeMap<Epoch, u64>, send_seq: SendSeq) {
-    if seqs_by_run.len() < RUNS_MAX {
+fn record_highest_seq(seqs_by_run: &mut BTreeMap<Epoch, u64>, send_seq: SendSeq) {
+    if seqs_by_run.len() < MAX_RUNS_PER_REPLY {
         let highest = seqs_by_run.entry(send_seq.run).or_default();
         *highest = send_seq.number.max(*highest);
     }
 }
 
 /// Empties `seqs_by_run` into a set.
-fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> NumberSet {
+fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
     std::mem::take(seqs_by_run).into_iter().map(|(run, number)| SendSeq { run, number }).collect()
 }
 
 /// Adds the `processed_seqs` from the spool's records to a reply.
-fn repeat(messages: &mut Acknowledgement, processed_seqs: &NumberSet) {
+fn add_repeated_acks(messages: &mut Acknowledgement, processed_seqs: &SeqRangeSet) {
     messages.done = messages.done.union(processed_seqs);
 
     // A list that reaches the limit may be truncated, and the agent must not count the rest as lost.
-    for run in processed_seqs.firsts().filter_map(|(run, _)| Epoch::parse(run)) {
-        if let Some(&(first, _)) = processed_seqs.ranges(run).get(RANGES_MAX - 1) {
-            let remainder = NumberSet::of_epoch(run, vec![(first, SEND_SEQ_MAX)]);
+    for run in processed_seqs.lowest_per_epoch().filter_map(|(run, _)| Epoch::parse(run)) {
+        if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_ACK_RANGES - 1) {
+            let remainder = SeqRangeSet::from_ranges(run, vec![(first, MAX_SEND_SEQ)]);
             messages.pending = messages.pending.union(&remainder);
         }
     }

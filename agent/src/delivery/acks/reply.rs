@@ -3,9 +3,9 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use forwarder::fault::{BrokerFault, Fault as _, FaultKind};
-use forwarder::stomp::{Connection, Incoming, StompEnd};
-use forwarder::{Epoch, Wall};
+use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
+use forwarder::stomp::{IncomingFrame, StompClientConnection, StompSessionError};
+use forwarder::{Epoch, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::Acknowledgement;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,10 +15,10 @@ use crate::delivery::replay::message::ReplayRequest;
 use crate::delivery::watermark::ReaderSpool;
 
 /// Maximum size of a decompressed reply.
-const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const MAX_JSON_BYTES: u64 = 4 * 1024 * 1024;
 const ZSTD_LEVEL: i32 = 1;
 /// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
-const EXPIRES_AFTER: Duration = Duration::from_secs(6 * 3600);
+const REPLY_TTL: Duration = Duration::from_secs(6 * 3600);
 /// The timeout for the broker's response to a SUBSCRIBE or SEND.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a length
@@ -36,7 +36,7 @@ const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
 /// A message from a reader to an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Reply {
+pub(crate) struct AckReply {
     pub(super) reader: String,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
@@ -52,11 +52,11 @@ pub(crate) struct Reply {
     pub(super) messages: Acknowledgement,
 }
 
-impl Reply {
-    pub(super) fn read(body: &[u8]) -> Option<Self> {
+impl AckReply {
+    pub(super) fn decode(body: &[u8]) -> Option<Self> {
         let decoder = zstd::Decoder::with_buffer(body).ok()?;
         let mut json = Vec::new();
-        decoder.take(JSON_BYTES_MAX).read_to_end(&mut json).ok()?;
+        decoder.take(MAX_JSON_BYTES).read_to_end(&mut json).ok()?;
 
         serde_json::from_slice(&json).ok()
     }
@@ -71,19 +71,19 @@ impl Reply {
         self.runs().next().is_some()
     }
 
-    /// Queues the reply for `queue`. With `wants_receipt`, call [`response`] next.
+    /// Queues the reply for `queue`. With `wants_receipt`, call [`wait_for_response`] next.
     pub(crate) fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut StompClientConnection<S>,
         queue: &str,
         wants_receipt: bool,
-        now: Wall,
+        now: WallTime,
     ) {
         let json = serde_json::to_vec(self).unwrap_or_default();
         let Ok(body) = zstd::bulk::compress(&json, ZSTD_LEVEL) else { return };
 
-        let expires_at = (now + EXPIRES_AFTER).0.to_string();
-        let broker = connection.connected();
+        let expires_at = (now + REPLY_TTL).0.to_string();
+        let broker = connection.connected_frame();
         let mut prefix = "";
         let mut headers = Vec::new();
         if broker.is_rabbitmq() {
@@ -103,9 +103,9 @@ impl Reply {
     }
 }
 
-/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`response`] next.
-pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Connection<S>,
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call [`wait_for_response`] next.
+pub(crate) fn subscribe_to_replies<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut StompClientConnection<S>,
     queue: &str,
     send_headers: &[(String, String)],
 ) {
@@ -117,26 +117,26 @@ pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
-pub(crate) async fn response<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Connection<S>,
-) -> Result<Incoming, StompEnd> {
-    match timeout(RESPONSE_TIMEOUT, connection.next()).await {
+pub(crate) async fn wait_for_response<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut StompClientConnection<S>,
+) -> Result<IncomingFrame, StompSessionError> {
+    match timeout(RESPONSE_TIMEOUT, connection.next_frame()).await {
         Ok(result) => result,
-        Err(_timed_out) => Err(StompEnd::Silent(RESPONSE_TIMEOUT)),
+        Err(_timed_out) => Err(StompSessionError::Timeout(RESPONSE_TIMEOUT)),
     }
 }
 
 /// The fix for the `error` with which a broker rejects the use of a reply queue.
-pub(crate) fn remedy(error: &str) -> &'static str {
-    match StompEnd::Error(error.to_owned()).fault().kind {
-        FaultKind::Broker(BrokerFault::AccessRefused) => {
+pub(crate) fn remedy_for_rejection(error: &str) -> &'static str {
+    match StompSessionError::ErrorFrame(error.to_owned()).classify().kind {
+        LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \
              agent's user, and '^amq\\.default$' to the write pattern of the consumers' users"
         }
-        FaultKind::Broker(BrokerFault::OtherArguments) => {
+        LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
             "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
         }
-        FaultKind::Broker(BrokerFault::NoPermission) => {
+        LinkErrorKind::Broker(BrokerErrorKind::NoPermission) => {
             "In broker.xml, copy the 'security-setting' of the metrics queue to the match '/queue/packetboat.acks.#'"
         }
         _ => {

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use forwarder::stomp::StompEnd;
-use forwarder::{Connect, Retry};
+use forwarder::stomp::StompSessionError;
+use forwarder::{Connect, ReconnectBackoff};
 use tokio::time::sleep;
 
-use super::{Acks, Direction};
+use super::{AckTracker, ReplyDirection};
 
 /// How long closing a session may take.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -15,15 +15,15 @@ const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// A reader must be back before the agent's grace period ends.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
 /// The additional delay after a rejection, which the broker logs each time.
-const REFUSED_DELAY: Duration = Duration::from_secs(15);
+const REJECTION_DELAY: Duration = Duration::from_secs(15);
 
 /// The successive sessions with one broker.
-pub(super) struct Sessions<'a, C> {
-    connect: C,
-    acks: &'a Acks,
+pub(super) struct ReplySessionConnector<'a, C> {
+    connector: C,
+    acks: &'a AckTracker,
     broker: &'a str,
-    direction: Direction,
-    retry: Retry,
+    direction: ReplyDirection,
+    backoff: ReconnectBackoff,
     /// The delay before the next connection attempt.
     delay: Duration,
     /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
@@ -32,14 +32,14 @@ pub(super) struct Sessions<'a, C> {
     has_failed: bool,
 }
 
-impl<'a, C: Connect> Sessions<'a, C> {
-    pub(super) fn new(connect: C, acks: &'a Acks, broker: &'a str, direction: Direction) -> Self {
+impl<'a, C: Connect> ReplySessionConnector<'a, C> {
+    pub(super) fn new(connect: C, acks: &'a AckTracker, broker: &'a str, direction: ReplyDirection) -> Self {
         Self {
-            connect,
+            connector: connect,
             acks,
             broker,
             direction,
-            retry: Retry::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY),
+            backoff: ReconnectBackoff::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY),
             delay: Duration::ZERO,
             had_error: false,
             has_failed: false,
@@ -47,64 +47,64 @@ impl<'a, C: Connect> Sessions<'a, C> {
     }
 
     /// Retries until the broker accepts a login. Cancel-safe.
-    pub(super) async fn open(&mut self) -> C::Session {
+    pub(super) async fn open_session(&mut self) -> C::Session {
         loop {
             let delay = std::mem::take(&mut self.delay);
             sleep(delay).await;
 
-            match self.connect.connect().await {
+            match self.connector.connect().await {
                 Ok(session) => return session,
                 Err(error) => {
                     tracing::debug!(broker = self.broker, %error, "cannot connect for acknowledgements")
                 }
             }
 
-            self.delay = self.retry.delay();
+            self.delay = self.backoff.next_delay();
             self.had_error = false;
         }
     }
 
     /// Completes when the link to the same broker fails back or follows a DNS change. The session must then move too.
-    pub(super) async fn better(&mut self) {
-        self.connect.better().await;
+    pub(super) async fn wait_for_preferred_endpoint(&mut self) {
+        self.connector.wait_for_preferred_endpoint().await;
     }
 
     /// Records that nothing prevents the use of the reply queues.
-    pub(super) fn accepted(&mut self) {
+    pub(super) fn on_accepted(&mut self) {
         self.had_error = false;
         self.has_failed = false;
 
-        self.connect.worked();
-        self.retry.confirmed();
-        self.acks.set_refusal(self.broker, self.direction, None);
+        self.connector.on_delivery();
+        self.backoff.on_delivery();
+        self.acks.set_rejection(self.broker, self.direction, None);
     }
 
     /// Records why a session closed. After a timeout or a repeated failure, the next session uses the next endpoint.
-    pub(super) fn failed(&mut self, cause: StompEnd) {
+    pub(super) fn on_session_failed(&mut self, cause: StompSessionError) {
         tracing::debug!(broker = self.broker, end = %cause, "the session for acknowledgements ended");
-        self.delay = self.retry.delay();
+        self.delay = self.backoff.next_delay();
 
-        let has_timed_out = matches!(cause, StompEnd::Silent(_));
+        let has_timed_out = matches!(cause, StompSessionError::Timeout(_));
         if self.has_failed || has_timed_out {
             tracing::debug!(broker = self.broker, "trying the next endpoint for acknowledgements");
-            self.connect.stopped_confirming();
+            self.connector.on_stopped_confirming();
         }
         self.has_failed = true;
 
         // A single ERROR may only mean that the broker is shutting down.
-        if let StompEnd::Error(error) = cause {
+        if let StompSessionError::ErrorFrame(error) = cause {
             if self.had_error {
                 tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
-                self.acks.set_refusal(self.broker, self.direction, Some(error));
-                self.delay += REFUSED_DELAY;
+                self.acks.set_rejection(self.broker, self.direction, Some(error));
+                self.delay += REJECTION_DELAY;
             }
             self.had_error = true;
         }
     }
 }
 
-impl<C> Drop for Sessions<'_, C> {
+impl<C> Drop for ReplySessionConnector<'_, C> {
     fn drop(&mut self) {
-        self.acks.set_refusal(self.broker, self.direction, None);
+        self.acks.set_rejection(self.broker, self.direction, None);
     }
 }

@@ -3,22 +3,22 @@
 use std::fmt;
 use std::time::Duration;
 
-use forwarder::sink::stomp::RequestAcks;
+use forwarder::sink::stomp::AckRequester;
 use forwarder::wire::AckRequest;
-use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceEnd};
+use forwarder::{Batch, Clock, Epoch, Lane, Lease, Receipt, Source, SourceError};
 use spool::{LinkIndex, SpoolHandle};
 use tokio::time::{Instant, timeout};
 
 use super::window::POLL_INTERVAL;
-use super::{Acks, Direction, LinkAcks};
+use super::{AckTracker, LinkAckState, ReplyDirection};
 
 /// A link in strict order has no backlog lane, so its batches count as backlog from this age.
-const BACKLOG_AGE: Duration = Duration::from_secs(10);
+const MIN_BACKLOG_AGE: Duration = Duration::from_secs(10);
 
 /// A backlog that expects acknowledgements.
 #[derive(Clone)]
 pub(crate) struct AckedLink {
-    pub(crate) acks: Acks,
+    pub(crate) acks: AckTracker,
     pub(crate) name: String,
     pub(crate) broker: String,
     pub(crate) spool: SpoolHandle,
@@ -38,35 +38,35 @@ impl AckedLink {
         self.spool.start_run(self.backlog, run);
 
         // Only what is known about the readers carries over from the previous run.
-        self.with(|state| {
+        self.with_state(|state| {
             let readers = std::mem::take(&mut state.readers);
-            *state = LinkAcks { readers, run: Some(run), ..LinkAcks::default() };
+            *state = LinkAckState { readers, run: Some(run), ..LinkAckState::default() };
         });
     }
 
     /// Runs `action` on the link's state under the lock. Returns `None` if a reload has removed the link.
-    fn with<T>(&self, action: impl FnOnce(&mut LinkAcks) -> T) -> Option<T> {
+    fn with_state<T>(&self, action: impl FnOnce(&mut LinkAckState) -> T) -> Option<T> {
         let mut node_state = self.acks.state.lock();
         let link_state = node_state.links.get_mut(&self.name)?;
         Some(action(link_state))
     }
 
     /// Whether the broker does not let this agent read its reply queue.
-    fn is_refused(&self) -> bool {
+    fn is_reply_queue_rejected(&self) -> bool {
         let state = self.acks.state.lock();
         state
-            .refusals
+            .rejections
             .keys()
-            .any(|(broker, direction)| *broker == self.broker && *direction == Direction::Receive)
+            .any(|(broker, direction)| *broker == self.broker && *direction == ReplyDirection::Receive)
     }
 
     /// Waits until `lane` may send more. Cancel-safe.
     async fn wait_for_window(&self, lane: Lane, is_sending_backlog: bool) {
         loop {
             // Subscribe before polling, so that a reply in between is not missed.
-            let next_reply = self.acks.replied.notified();
+            let next_reply = self.acks.reply_received.notified();
 
-            let is_open = self.with(|state| {
+            let is_open = self.with_state(|state| {
                 // Fresh metrics never wait for readers that may be unable to acknowledge.
                 if !is_sending_backlog && !state.window.has_replies() {
                     return true;
@@ -78,7 +78,7 @@ impl AckedLink {
             }
 
             // The window is not enforced while no reply can arrive, or while the spool is overflowing.
-            if self.is_refused() || self.spool.outstanding(self.backlog).is_overflowing {
+            if self.is_reply_queue_rejected() || self.spool.unacked_summary(self.backlog).is_overflowing {
                 return;
             }
 
@@ -87,32 +87,34 @@ impl AckedLink {
     }
 
     fn is_backlog(&self, batch: &Batch) -> bool {
-        batch.lane() == Lane::Backlog || self.clock.now().since(batch.accepted().last) >= BACKLOG_AGE
+        batch.lane() == Lane::Backlog
+            || self.clock.now().since(batch.accepted_period().last) >= MIN_BACKLOG_AGE
     }
 }
 
-impl RequestAcks for AckedLink {
+impl AckRequester for AckedLink {
     /// Requests nothing while the reply queue cannot be read, because it would only fill up.
-    fn request(&self) -> Option<AckRequest> {
-        let is_urgent = self.with(|state| state.window.is_nearly_full())?;
-        if self.is_refused() {
+    fn ack_request(&self) -> Option<AckRequest> {
+        let is_urgent = self.with_state(|state| state.window.is_nearly_full())?;
+        if self.is_reply_queue_rejected() {
             return None;
         }
 
-        Some(AckRequest { is_urgent, oldest: self.spool.outstanding(self.backlog).oldest })
+        Some(AckRequest { is_urgent, oldest_unacked: self.spool.unacked_summary(self.backlog).oldest })
     }
 
-    fn heartbeats(&self, has_new_watermark: bool) -> Vec<Lane> {
-        let has_silent_reader = self.with(|state| state.has_silent_reader()).unwrap_or(true);
+    fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
+        let has_silent_reader = self.with_state(|state| state.has_silent_reader()).unwrap_or(true);
         self.spool.set_silent_reader(self.backlog, has_silent_reader);
 
-        let unacked_lanes = self.spool.outstanding(self.backlog).lanes;
-        self.with(|state| state.heartbeats(has_new_watermark, unacked_lanes)).unwrap_or_default()
+        let unacked_lanes = self.spool.unacked_summary(self.backlog).lanes;
+        self.with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
+            .unwrap_or_default()
     }
 }
 
 /// A source that is paced by the acknowledgements of `link`, if there is one.
-pub(crate) struct AckPaced<'a, S> {
+pub(crate) struct AckPacedSource<'a, S> {
     source: S,
     lane: Lane,
     link: Option<&'a AckedLink>,
@@ -120,30 +122,30 @@ pub(crate) struct AckPaced<'a, S> {
     is_sending_backlog: bool,
 }
 
-impl<'a, S> AckPaced<'a, S> {
+impl<'a, S> AckPacedSource<'a, S> {
     pub(crate) fn new(source: S, lane: Lane, link: Option<&'a AckedLink>) -> Self {
         Self { source, lane, link, is_sending_backlog: false }
     }
 }
 
-impl<S: Source> Source for AckPaced<'_, S> {
-    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+impl<S: Source> Source for AckPacedSource<'_, S> {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
         let Some(link) = self.link else { return self.source.lease().await };
         link.wait_for_window(self.lane, self.is_sending_backlog).await;
 
         let lease = self.source.lease().await?;
         self.is_sending_backlog = self.lane == Lane::Backlog && link.is_backlog(lease.batch());
-        link.with(|state| state.window.on_leased(self.lane, lease.batch().weight()));
+        link.with_state(|state| state.window.on_leased(self.lane, lease.batch().weight()));
         Ok(lease)
     }
 
-    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
         if let Some(link) = self.link
             && let Some(send_seq) = receipt.send_seq
         {
             let priority = lease.batch().lane();
             let bytes = lease.batch().weight();
-            link.with(|state| {
+            link.with_state(|state| {
                 state.window.on_confirmed(self.lane, send_seq.number, priority, bytes, Instant::now())
             });
         }
@@ -151,13 +153,13 @@ impl<S: Source> Source for AckPaced<'_, S> {
         self.source.confirm(lease, receipt).await
     }
 
-    fn next_hop_waits(&mut self, since: Option<Instant>) {
+    fn set_waiting_since(&mut self, since: Option<Instant>) {
         let is_idle = since.is_none();
         if is_idle && let Some(link) = self.link {
-            link.with(|state| state.window.on_idle(self.lane));
+            link.with_state(|state| state.window.on_idle(self.lane));
         }
 
-        self.source.next_hop_waits(since);
+        self.source.set_waiting_since(since);
     }
 
     fn needs_receipts(&self) -> bool {
@@ -168,11 +170,11 @@ impl<S: Source> Source for AckPaced<'_, S> {
         self.source.back_off(lease);
     }
 
-    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
         self.source.set_aside(lease, reason).await
     }
 
-    async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        self.source.put_off(lease, reason).await
+    async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.source.defer_remainder(lease, reason).await
     }
 }

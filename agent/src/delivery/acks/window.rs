@@ -9,30 +9,30 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::Lane;
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::batch::MAX_BATCH_RAW_BYTES;
 use tokio::time::Instant;
 
 /// The target time from the broker's receipt to the acknowledgement. Fresh metrics wait this long behind a backlog.
-const BACKLOG_TARGET: Duration = Duration::from_secs(3);
+const BACKLOG_TARGET_LATENCY: Duration = Duration::from_secs(3);
 /// This target is higher, so that the backlog yields first.
-const FRESH_TARGET: Duration = Duration::from_secs(10);
+const FRESH_TARGET_LATENCY: Duration = Duration::from_secs(10);
 /// On a path with a high base latency, the backlog target allows for this much queueing.
-const QUEUEING_MIN: Duration = Duration::from_secs(1);
+const MIN_QUEUEING_DELAY: Duration = Duration::from_secs(1);
 
-const LIMIT_BYTES_MIN: usize = BATCH_RAW_BYTES_MAX / 2;
-const LIMIT_BYTES_MAX: usize = 64 * 1024 * 1024;
+const MIN_LIMIT_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
+const MAX_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 /// The initial limit for fresh metrics. Most sites never reach it.
-const FRESH_BYTES_INITIAL: usize = 8 * BATCH_RAW_BYTES_MAX;
+const INITIAL_FRESH_LIMIT_BYTES: usize = 8 * MAX_BATCH_RAW_BYTES;
 /// In slow start, the limit grows by this many bytes per acknowledged byte.
 const GROWTH_PER_ACKED_BYTE: usize = 2;
 /// The limit grows to at most this multiple of the bytes that were actually in flight.
 const MAX_IN_FLIGHT_MULTIPLE: usize = 3;
 /// While the window is not enforced, this many messages per lane are enough to close it again.
-const MESSAGES_MAX: usize = 32 * 1024;
+const MAX_MESSAGES_PER_LANE: usize = 32 * 1024;
 
 /// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
-const STALLED_AFTER: Duration = Duration::from_secs(6);
-const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const READER_STALL_TIMEOUT: Duration = Duration::from_secs(6);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 /// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been closed
 /// for this long without a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -46,29 +46,29 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct AckWindow {
     lanes: [LaneWindow; 2],
     /// The latest message or heartbeat that has arrived at a reader, per priority.
-    arrived: [u64; 2],
-    acknowledged_at: Option<Instant>,
+    latest_arrivals: [u64; 2],
+    last_ack_at: Option<Instant>,
     /// The lowest latency of an acknowledgement so far.
     base_latency: Duration,
     has_replies: bool,
     /// How long the link has been blocked since the last reply. Link outages do not count.
     blocked_for: Duration,
     /// When a poll last found the link blocked by the readers.
-    blocked_at: Option<Instant>,
+    last_blocked_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct LaneWindow {
     limit_bytes: usize,
     /// The messages that the broker has confirmed, by send sequence number.
-    messages: BTreeMap<u64, Message>,
+    messages: BTreeMap<u64, AckWindowEntry>,
     confirmed_bytes: usize,
     /// The bytes that are still on their way to the broker.
     unconfirmed_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Message {
+struct AckWindowEntry {
     /// Its priority at the broker. A link in strict order sends both priorities in one lane.
     priority: Lane,
     bytes: usize,
@@ -81,26 +81,26 @@ struct Message {
 #[derive(Debug, Default)]
 pub(super) struct ReaderProgress<'a> {
     /// The acknowledged ranges, in ascending order.
-    pub(super) done: &'a [(u64, u64)],
+    pub(super) acked_ranges: &'a [(u64, u64)],
     /// The latest arrival since the reader's previous reply, per priority.
-    pub(super) arrived: [Option<u64>; 2],
+    pub(super) latest_arrivals: [Option<u64>; 2],
     /// Whether the reader is still working on some messages.
     pub(super) is_busy: bool,
     /// Whether another reader has never replied. It may be unable to, and must still get metrics.
-    pub(super) has_mute_competitor: bool,
+    pub(super) has_competitor_without_replies: bool,
 }
 
 impl Default for AckWindow {
     fn default() -> Self {
         let lane = |limit_bytes| LaneWindow { limit_bytes, ..LaneWindow::default() };
         Self {
-            lanes: [lane(FRESH_BYTES_INITIAL), lane(LIMIT_BYTES_MIN)],
-            arrived: [0; 2],
-            acknowledged_at: None,
-            base_latency: FRESH_TARGET - QUEUEING_MIN,
+            lanes: [lane(INITIAL_FRESH_LIMIT_BYTES), lane(MIN_LIMIT_BYTES)],
+            latest_arrivals: [0; 2],
+            last_ack_at: None,
+            base_latency: FRESH_TARGET_LATENCY - MIN_QUEUEING_DELAY,
             has_replies: false,
             blocked_for: Duration::ZERO,
-            blocked_at: None,
+            last_blocked_at: None,
         }
     }
 }
@@ -112,23 +112,23 @@ impl AckWindow {
 
     /// Whether a delayed acknowledgement could slow the link down.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.bytes() > lane.limit_bytes / 2)
+        self.lanes.iter().any(|lane| lane.unacked_bytes() > lane.limit_bytes / 2)
     }
 
     /// Whether the readers have recently kept the link from sending.
     pub(super) fn is_blocking(&self, now: Instant) -> bool {
-        self.blocked_at.is_some_and(|time| now - time < STALLED_AFTER) && !self.has_timed_out()
+        self.last_blocked_at.is_some_and(|time| now - time < READER_STALL_TIMEOUT) && !self.has_timed_out()
     }
 
     /// Whether `lane` may send another batch.
     pub(super) fn poll_open(&mut self, lane: Lane, now: Instant) -> bool {
         let is_open = if self.is_stalled(now) {
             // The readers' speed after the stall is unknown, so the backlog returns to slow start.
-            self.lanes[Lane::Backlog as usize].limit_bytes = LIMIT_BYTES_MIN;
+            self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
             self.is_probe_due(now)
         } else {
             let window = &self.lanes[lane as usize];
-            window.bytes() < window.limit_bytes
+            window.unacked_bytes() < window.limit_bytes
         };
         if is_open {
             return true;
@@ -137,10 +137,10 @@ impl AckWindow {
         // Time spent waiting for the broker says nothing about the readers.
         let waits_for_broker = self.lanes[lane as usize].unconfirmed_bytes > 0;
         if !waits_for_broker {
-            if let Some(previous_poll) = self.blocked_at {
+            if let Some(previous_poll) = self.last_blocked_at {
                 self.blocked_for += POLL_INTERVAL.min(now - previous_poll);
             }
-            self.blocked_at = Some(now);
+            self.last_blocked_at = Some(now);
         }
 
         // Readers that cannot acknowledge look like stopped readers, so stop pacing eventually.
@@ -158,8 +158,9 @@ impl AckWindow {
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
-        let has_old_message = self.oldest_confirmation().is_some_and(|time| now - time >= STALLED_AFTER);
-        let has_recent_ack = self.acknowledged_at.is_some_and(|time| now - time < STALLED_AFTER);
+        let has_old_message =
+            self.oldest_confirmation().is_some_and(|time| now - time >= READER_STALL_TIMEOUT);
+        let has_recent_ack = self.last_ack_at.is_some_and(|time| now - time < READER_STALL_TIMEOUT);
         has_old_message && !has_recent_ack
     }
 
@@ -174,9 +175,9 @@ impl AckWindow {
 
         // Each probe becomes the newest message, which lengthens the next interval.
         let unacked_span = newest.confirmed_at - oldest_confirmed_at;
-        let interval = (2 * unacked_span).clamp(STALLED_AFTER, PROBE_INTERVAL_MAX);
+        let interval = (2 * unacked_span).clamp(READER_STALL_TIMEOUT, MAX_PROBE_INTERVAL);
 
-        let has_arrived = number <= self.arrived[newest.priority as usize];
+        let has_arrived = number <= self.latest_arrivals[newest.priority as usize];
         let is_sending = self.lanes.iter().any(|lane| lane.unconfirmed_bytes > 0);
         has_arrived && !is_sending && now >= newest.confirmed_at + interval
     }
@@ -203,12 +204,12 @@ impl AckWindow {
         window.unconfirmed_bytes = window.unconfirmed_bytes.saturating_sub(bytes);
         window.confirmed_bytes += bytes;
 
-        let empty_message = Message { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
+        let empty_message = AckWindowEntry { priority, bytes: 0, in_flight_bytes: 0, confirmed_at: now };
         let message = window.messages.entry(number).or_insert(empty_message);
         message.bytes += bytes;
         message.in_flight_bytes = window.confirmed_bytes;
 
-        if window.messages.len() > MESSAGES_MAX {
+        if window.messages.len() > MAX_MESSAGES_PER_LANE {
             let evicted_bytes = window.messages.pop_first().map_or(0, |(_, oldest)| oldest.bytes);
             window.confirmed_bytes -= evicted_bytes;
         }
@@ -216,24 +217,24 @@ impl AckWindow {
 
     pub(super) fn on_reply(&mut self, reply: &ReaderProgress<'_>, now: Instant) {
         self.has_replies = true;
-        if !reply.has_mute_competitor {
+        if !reply.has_competitor_without_replies {
             self.blocked_for = Duration::ZERO;
         }
 
         // A message with backlog priority overtakes nothing, so its arrival counts for both priorities.
-        let [fresh, backlog] = reply.arrived.map(Option::unwrap_or_default);
+        let [fresh, backlog] = reply.latest_arrivals.map(Option::unwrap_or_default);
         let latest_arrivals = [fresh.max(backlog), backlog];
 
         for lane in Lane::ALL {
             let index = lane as usize;
-            self.arrived[index] = self.arrived[index].max(latest_arrivals[index]);
-            self.acknowledge(lane, reply.done, now);
+            self.latest_arrivals[index] = self.latest_arrivals[index].max(latest_arrivals[index]);
+            self.acknowledge(lane, reply.acked_ranges, now);
 
             // An idle reader has capacity. The messages that it has overtaken are lost, or another reader is stuck.
             if !reply.is_busy {
                 self.lanes[index].remove_while(|number, message| {
                     let is_overtaken = number < latest_arrivals[message.priority as usize];
-                    is_overtaken && now - message.confirmed_at >= STALLED_AFTER
+                    is_overtaken && now - message.confirmed_at >= READER_STALL_TIMEOUT
                 });
             }
         }
@@ -252,12 +253,12 @@ impl AckWindow {
 
         let latency = now - message.confirmed_at;
         self.base_latency = self.base_latency.min(latency);
-        self.acknowledged_at = Some(now);
+        self.last_ack_at = Some(now);
         self.blocked_for = Duration::ZERO;
 
         let target = match lane {
-            Lane::Fresh => FRESH_TARGET,
-            Lane::Backlog => BACKLOG_TARGET.max(self.base_latency + QUEUEING_MIN),
+            Lane::Fresh => FRESH_TARGET_LATENCY,
+            Lane::Backlog => BACKLOG_TARGET_LATENCY.max(self.base_latency + MIN_QUEUEING_DELAY),
         };
 
         // At the speed that this message saw, the readers acknowledge this many bytes within the target.
@@ -273,17 +274,17 @@ impl AckWindow {
             let ceiling_bytes = fitting_bytes.min(MAX_IN_FLIGHT_MULTIPLE * message.in_flight_bytes);
             window.limit_bytes.max(grown_bytes.min(ceiling_bytes))
         };
-        window.limit_bytes = limit_bytes.clamp(LIMIT_BYTES_MIN, LIMIT_BYTES_MAX);
+        window.limit_bytes = limit_bytes.clamp(MIN_LIMIT_BYTES, MAX_LIMIT_BYTES);
     }
 }
 
 impl LaneWindow {
-    fn bytes(&self) -> usize {
+    fn unacked_bytes(&self) -> usize {
         self.confirmed_bytes + self.unconfirmed_bytes
     }
 
     /// Removes the oldest messages while `should_remove` returns true. Returns their size.
-    fn remove_while(&mut self, should_remove: impl Fn(u64, &Message) -> bool) -> usize {
+    fn remove_while(&mut self, should_remove: impl Fn(u64, &AckWindowEntry) -> bool) -> usize {
         let mut removed_bytes = 0;
         while let Some(oldest) = self.messages.first_entry()
             && should_remove(*oldest.key(), oldest.get())
@@ -302,7 +303,7 @@ mod tests {
     const MESSAGE_BYTES: usize = 16 * 1024;
 
     /// Sends backlog messages after number `last` until the window closes, and returns the new last number.
-    fn fill(window: &mut AckWindow, mut last: u64, now: Instant) -> u64 {
+    fn fill_window(window: &mut AckWindow, mut last: u64, now: Instant) -> u64 {
         while window.poll_open(Lane::Backlog, now) {
             last += 1;
             window.on_confirmed(Lane::Backlog, last, Lane::Backlog, MESSAGE_BYTES, now);
@@ -313,7 +314,7 @@ mod tests {
     /// Polls a full window for up to an hour while the readers repeat `reply`. Returns how long it took to open.
     fn time_to_open(mut window: AckWindow, reply: Option<ReaderProgress<'_>>) -> Option<Duration> {
         let start = Instant::now();
-        fill(&mut window, 0, start);
+        fill_window(&mut window, 0, start);
 
         for polls in 1..4 * 3600 {
             let elapsed = POLL_INTERVAL * polls;
@@ -331,9 +332,9 @@ mod tests {
     fn one_slow_reader_does_not_keep_the_window_closed() {
         let mut window = AckWindow::default();
         let now = Instant::now();
-        let last = fill(&mut window, 0, now);
+        let last = fill_window(&mut window, 0, now);
 
-        window.on_reply(&ReaderProgress { done: &[(last, last)], ..ReaderProgress::default() }, now);
+        window.on_reply(&ReaderProgress { acked_ranges: &[(last, last)], ..ReaderProgress::default() }, now);
         assert!(!window.is_nearly_full() && window.poll_open(Lane::Backlog, now));
     }
 
@@ -348,11 +349,11 @@ mod tests {
         let mut read = |seconds: u32, per_second: u64| {
             let previously_acked = last_acked;
             for _ in 0..seconds {
-                last_sent = fill(&mut window, last_sent, now);
+                last_sent = fill_window(&mut window, last_sent, now);
                 now += Duration::from_secs(1);
                 let range = (last_acked + 1, last_sent.min(last_acked + per_second));
                 last_acked = range.1;
-                window.on_reply(&ReaderProgress { done: &[range], ..ReaderProgress::default() }, now);
+                window.on_reply(&ReaderProgress { acked_ranges: &[range], ..ReaderProgress::default() }, now);
             }
             (last_acked - previously_acked, last_sent - last_acked)
         };
@@ -372,28 +373,32 @@ mod tests {
         window.on_confirmed(Lane::Fresh, 1, Lane::Fresh, 100, now);
 
         assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now)), [true; 2]);
-        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now + STALLED_AFTER)), [false; 2]);
+        assert_eq!(Lane::ALL.map(|lane| window.poll_open(lane, now + READER_STALL_TIMEOUT)), [false; 2]);
     }
 
     #[test]
     fn lost_messages_leave_the_window() {
-        let heartbeat = ReaderProgress { arrived: [None, Some(100)], ..ReaderProgress::default() };
-        assert_eq!(time_to_open(AckWindow::default(), Some(heartbeat)), Some(STALLED_AFTER));
+        let heartbeat = ReaderProgress { latest_arrivals: [None, Some(100)], ..ReaderProgress::default() };
+        assert_eq!(time_to_open(AckWindow::default(), Some(heartbeat)), Some(READER_STALL_TIMEOUT));
     }
 
     #[test]
     fn stuck_readers_get_only_a_few_probes() {
         let mut window = AckWindow::default();
         let start = Instant::now();
-        let last_before_stall = fill(&mut window, 0, start);
+        let last_before_stall = fill_window(&mut window, 0, start);
 
         let mut last = last_before_stall;
         for now in (0..240).map(|seconds| start + Duration::from_secs(seconds)) {
             window.on_reply(
-                &ReaderProgress { arrived: [Some(last + 1); 2], is_busy: true, ..ReaderProgress::default() },
+                &ReaderProgress {
+                    latest_arrivals: [Some(last + 1); 2],
+                    is_busy: true,
+                    ..ReaderProgress::default()
+                },
                 now,
             );
-            last = fill(&mut window, last, now);
+            last = fill_window(&mut window, last, now);
         }
 
         assert_eq!(last - last_before_stall, 4);
@@ -403,7 +408,7 @@ mod tests {
     fn only_readers_that_all_reply_can_keep_the_window_closed() {
         let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
         let beside_a_silent_reader =
-            ReaderProgress { has_mute_competitor: true, ..ReaderProgress::default() };
+            ReaderProgress { has_competitor_without_replies: true, ..ReaderProgress::default() };
 
         assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
         assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));

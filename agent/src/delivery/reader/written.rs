@@ -8,18 +8,18 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
 use foldhash::HashSet;
-use forwarder::source::subscription::BatchId;
+use forwarder::source::subscription::DedupKey;
 use parking_lot::Mutex;
 
 /// The size of one generation, summed over all origins.
-const BATCHES_TOTAL: usize = 224 * 1024;
+const BATCHES_PER_GENERATION: usize = 224 * 1024;
 /// The bounds of the per-origin quota. A session has at most 16,384 unacknowledged messages.
-const BATCHES_MIN: usize = 224;
-const BATCHES_MAX: usize = 28 * 1024;
+const MIN_BATCHES_PER_ORIGIN: usize = 224;
+const MAX_BATCHES_PER_ORIGIN: usize = 28 * 1024;
 
 /// The recently written batches. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct WrittenBatches {
+pub(crate) struct WrittenBatchCache {
     origins: Arc<Mutex<HashMap<String, BatchHashGenerations>>>,
     hasher: RandomState,
 }
@@ -31,8 +31,8 @@ struct BatchHashGenerations {
     older: HashSet<u64>,
 }
 
-impl WrittenBatches {
-    pub(crate) fn contains(&self, origin: &str, batch: BatchId) -> bool {
+impl WrittenBatchCache {
+    pub(crate) fn contains(&self, origin: &str, batch: DedupKey) -> bool {
         let hash = self.hasher.hash_one(batch);
         let origins = self.origins.lock();
         let Some(generations) = origins.get(origin) else { return false };
@@ -44,9 +44,10 @@ impl WrittenBatches {
     }
 
     /// Adds `batches`. The caller bounds the number of origins.
-    pub(crate) fn insert(&self, origin: &str, batches: &[BatchId]) {
+    pub(crate) fn insert(&self, origin: &str, batches: &[DedupKey]) {
         let mut origins = self.origins.lock();
-        let quota = (BATCHES_TOTAL / origins.len().max(1)).clamp(BATCHES_MIN, BATCHES_MAX);
+        let quota = (BATCHES_PER_GENERATION / origins.len().max(1))
+            .clamp(MIN_BATCHES_PER_ORIGIN, MAX_BATCHES_PER_ORIGIN);
         let BatchHashGenerations { newer, older } = origins.entry(origin.to_owned()).or_default();
 
         for batch in batches {
@@ -66,15 +67,15 @@ mod tests {
 
     #[test]
     fn a_busy_origin_displaces_only_its_own_batches() {
-        let id = |seq: usize| BatchId { epoch: Epoch([1; 16]), seq: seq as u64, checksum: 7 };
-        let written = WrittenBatches::default();
+        let id = |seq: usize| DedupKey { epoch: Epoch([1; 16]), seq: seq as u64, checksum: 7 };
+        let written = WrittenBatchCache::default();
 
         written.insert("quiet", &[id(0)]);
-        written.insert("busy", &(0..=2 * BATCHES_MAX).map(id).collect::<Vec<_>>());
+        written.insert("busy", &(0..=2 * MAX_BATCHES_PER_ORIGIN).map(id).collect::<Vec<_>>());
 
         assert!(written.contains("quiet", id(0)));
-        assert!(written.contains("busy", id(BATCHES_MAX)));
+        assert!(written.contains("busy", id(MAX_BATCHES_PER_ORIGIN)));
         assert!(!written.contains("busy", id(0)));
-        assert!(!written.contains("quiet", BatchId { checksum: 8, ..id(0) }));
+        assert!(!written.contains("quiet", DedupKey { checksum: 8, ..id(0) }));
     }
 }

@@ -8,30 +8,30 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::sink::graphite::ServerEvent;
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
-use super::AGE_MAX;
-use super::message::{ReplayProgress, ReplayRequest, SourceReport, milliseconds};
-use super::plan::{GraphiteLink, ReplayPlan, ReplaySource};
+use super::MAX_REPLAY_AGE;
+use super::message::{ReplayProgress, ReplayRequest, ReplaySourceReport, saturating_millis};
+use super::plan::{LinkReplaySettings, ReplayPlan, ReplaySource};
 use super::state::{
-    AgentSpool, DatabaseRestart, Replay, ReplayState, RestartEvidence, RestartState, SourceProgress,
-    SourceState,
+    AgentSpoolIdentity, DatabaseRestart, ReplaySourceProgress, ReplaySourceState, ReplayState,
+    RequestedReplay, RestartEvidence, RestartState,
 };
 
 /// The first delay lets the receipts from before the restart reach the spools.
-const FIRST_DELAY: Duration = Duration::from_secs(3);
+const FIRST_REPLAY_DELAY: Duration = Duration::from_secs(3);
 const DELAY_FACTOR: u32 = 4;
-const DELAY_MAX: Duration = Duration::from_secs(3600);
+const MAX_REPLAY_DELAY: Duration = Duration::from_secs(3600);
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
 /// The number of restarts, and of replays, beyond which finished ones are forgotten.
-const HISTORY_MAX: usize = 100;
-const MANUAL_REPLAYS_MAX: usize = 8;
+const MAX_HISTORY_ENTRIES: usize = 100;
+const MAX_MANUAL_REPLAYS: usize = 8;
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
-pub(super) struct Coordinator {
+pub(super) struct ReplayCoordinator {
     pub(super) plan: ReplayPlan,
     pub(super) state: ReplayState,
     pub(super) needs_saving: bool,
@@ -52,13 +52,13 @@ struct LinkUptime {
 /// The clock of an agent, according to its latest watermark.
 #[derive(Debug)]
 struct AgentClock {
-    time: Wall,
-    heard_at: Instant,
+    time: WallTime,
+    received_at: Instant,
 }
 
 impl LinkUptime {
     /// How long a server has been available without any server going down.
-    fn stable_for(&self) -> Option<Duration> {
+    fn stable_duration(&self) -> Option<Duration> {
         let up_since = *self.up_since.values().min()?;
         let stable_since = match self.failed_at {
             Some(failed_at) => failed_at.max(up_since),
@@ -68,7 +68,7 @@ impl LinkUptime {
     }
 }
 
-impl Coordinator {
+impl ReplayCoordinator {
     pub(super) fn reconfigure(&mut self, plan: ReplayPlan) {
         self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
         self.state.delivered_ms.retain(|link, _| plan.graphite_links.contains_key(link));
@@ -77,7 +77,7 @@ impl Coordinator {
     }
 
     /// Continues from `saved_state`. After a crash or reboot of the writer, its servers count as restarted too.
-    pub(super) fn restore(&mut self, saved_state: ReplayState, boot_id: Option<String>, now: Wall) {
+    pub(super) fn restore(&mut self, saved_state: ReplayState, boot_id: Option<String>, now: WallTime) {
         let has_rebooted = saved_state.boot_id != boot_id;
         let has_crashed = !saved_state.has_stopped_cleanly;
         self.state = ReplayState { boot_id, has_stopped_cleanly: false, ..saved_state };
@@ -94,7 +94,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn on_server_event(&mut self, link: &str, server: String, event: ServerEvent, now: Wall) {
+    pub(super) fn on_server_event(&mut self, link: &str, server: String, event: ServerEvent, now: WallTime) {
         let uptime = self.uptimes.entry(link.to_owned()).or_default();
         match event {
             ServerEvent::Connected => {
@@ -120,7 +120,7 @@ impl Coordinator {
     }
 
     /// Does nothing if `server` has confirmed nothing since its last restart.
-    fn record_restart(&mut self, link: &str, server: &str, evidence: RestartEvidence, now: Wall) {
+    fn record_restart(&mut self, link: &str, server: &str, evidence: RestartEvidence, now: WallTime) {
         let Some(servers) = self.state.delivered_ms.get_mut(link) else { return };
         let Some(delivered_at) = servers.remove(server) else { return };
         let Some(settings) = self.plan.graphite_links.get(link) else { return };
@@ -153,17 +153,17 @@ impl Coordinator {
         };
 
         if let Some(obstacle) = obstacle_to_replay(Some(settings), &restart, now) {
-            restart.give_up(obstacle.to_owned(), now);
+            restart.mark_unverified(obstacle.to_owned(), now);
         }
         self.state.restarts.insert(0, restart);
     }
 
     /// Call this about once per second.
-    pub(super) fn tick(&mut self, now: Wall) {
+    pub(super) fn tick(&mut self, now: WallTime) {
         for replay in &mut self.state.replays {
             let age =
                 if replay.is_manual() { now.since(replay.started_ms) } else { now.since(replay.first_ms) };
-            if age > AGE_MAX {
+            if age > MAX_REPLAY_AGE {
                 replay.expire_pending_sources();
             }
         }
@@ -181,18 +181,18 @@ impl Coordinator {
             }
         }
 
-        trim(&mut self.state.restarts, |restart| restart.state.is_pending());
-        trim(&mut self.state.replays, Replay::is_pending);
+        trim_history(&mut self.state.restarts, |restart| restart.state.is_pending());
+        trim_history(&mut self.state.replays, RequestedReplay::is_pending);
     }
 
-    fn start_if_due(&mut self, index: usize, now: Wall) {
+    fn start_if_due(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
         let settings = self.plan.graphite_links.get(&restart.link);
         if let Some(obstacle) = obstacle_to_replay(settings, restart, now) {
-            restart.give_up(obstacle.to_owned(), now);
+            restart.mark_unverified(obstacle.to_owned(), now);
             return;
         }
-        let Some(GraphiteLink { window: Some(window), sources }) = settings else { return };
+        let Some(LinkReplaySettings { window: Some(window), sources }) = settings else { return };
 
         // If the previous replay may have been delivered within the range, the server has lost it again.
         let affected_starts = restart.first_ms - *window..=restart.last_ms;
@@ -203,16 +203,17 @@ impl Coordinator {
             _ => 0,
         };
 
-        let required_uptime = DELAY_MAX.min(FIRST_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
-        let uptime = self.uptimes.get(&restart.link).and_then(LinkUptime::stable_for);
+        let required_uptime =
+            MAX_REPLAY_DELAY.min(FIRST_REPLAY_DELAY * DELAY_FACTOR.saturating_pow(failed_attempts));
+        let uptime = self.uptimes.get(&restart.link).and_then(LinkUptime::stable_duration);
         if uptime.is_none_or(|uptime| uptime < required_uptime) {
             return;
         }
 
-        let replay = Replay {
+        let replay = RequestedReplay {
             link: Some(restart.link.clone()),
             failed_attempts,
-            ..new_replay(Period { first: restart.first_ms, last: restart.last_ms }, sources, now)
+            ..new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now)
         };
         tracing::info!(
             link = restart.link,
@@ -226,7 +227,7 @@ impl Coordinator {
         self.state.replays.insert(0, replay);
     }
 
-    fn finish_if_done(&mut self, index: usize, now: Wall) {
+    fn finish_if_done(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
         let Some(replay) = self.state.replays.iter().find(|replay| Some(replay.id) == restart.replay) else {
             return;
@@ -235,7 +236,8 @@ impl Coordinator {
             return;
         }
 
-        let mut failed_sources = replay.sources.iter().filter(|source| source.state != SourceState::Done);
+        let mut failed_sources =
+            replay.sources.iter().filter(|source| source.state != ReplaySourceState::Done);
         let Some(first_failure) = failed_sources.next() else {
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
             restart.state = RestartState::Replayed;
@@ -248,14 +250,14 @@ impl Coordinator {
         if other_failures > 0 {
             reason += &format!(", and {other_failures} more failed");
         }
-        restart.give_up(reason, now);
+        restart.mark_unverified(reason, now);
     }
 
     pub(super) fn start_manual(
         &mut self,
-        range: Period,
+        range: TimeRange,
         site: Option<&str>,
-        now: Wall,
+        now: WallTime,
     ) -> Result<u32, String> {
         let ReplayPlan { node, manual_sources, .. } = &self.plan;
         if manual_sources.is_empty() {
@@ -277,7 +279,7 @@ impl Coordinator {
         // A site that is cut off keeps its replays pending, and must not prevent new ones.
         let pending_replays =
             self.state.replays.iter_mut().filter(|replay| replay.is_manual() && replay.is_pending());
-        for replay in pending_replays.skip(MANUAL_REPLAYS_MAX - 1) {
+        for replay in pending_replays.skip(MAX_MANUAL_REPLAYS - 1) {
             replay.expire_pending_sources();
         }
 
@@ -289,12 +291,12 @@ impl Coordinator {
     }
 
     /// Empty until a watermark has shown the clock of `agent`.
-    pub(super) fn requests_for(&self, agent: &str, now: Wall) -> Vec<ReplayRequest> {
+    pub(super) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
         let clock_ms = if agent == self.plan.node {
             now
         } else {
             let Some(clock) = self.clocks.get(agent) else { return Vec::new() };
-            clock.time + clock.heard_at.elapsed()
+            clock.time + clock.received_at.elapsed()
         };
 
         let mut requests = Vec::new();
@@ -310,28 +312,28 @@ impl Coordinator {
                     id: replay.id,
                     backlog: source.backlog.clone(),
                     clock_ms,
-                    first_ago_ms: milliseconds(now.since(replay.first_ms)),
-                    last_ago_ms: milliseconds(now.since(replay.last_ms)),
-                    lost_ago_ms: milliseconds(now.since(lost_at)),
+                    first_ago_ms: saturating_millis(now.since(replay.first_ms)),
+                    last_ago_ms: saturating_millis(now.since(replay.last_ms)),
+                    lost_ago_ms: saturating_millis(now.since(lost_at)),
                 });
             }
         }
         requests
     }
 
-    pub(super) fn on_report(&mut self, report: &SourceReport, now: Wall) {
+    pub(super) fn on_report(&mut self, report: &ReplaySourceReport, now: WallTime) {
         if report.mesh != self.plan.mesh || !self.plan.has_source(&report.sender) {
             return;
         }
 
-        let clock = AgentClock { time: report.sent_ms, heard_at: Instant::now() };
+        let clock = AgentClock { time: report.sent_ms, received_at: Instant::now() };
         self.clocks.insert(report.sender.clone(), clock);
 
         let previous_spool = self.state.agent_spools.get(&report.sender);
         let is_new_spool = previous_spool.is_none_or(|spool| spool.created_ms != report.spool_created_ms);
         if is_new_spool {
             let replaced_ms = if previous_spool.is_some() { Some(now) } else { None };
-            let spool = AgentSpool { created_ms: report.spool_created_ms, replaced_ms };
+            let spool = AgentSpoolIdentity { created_ms: report.spool_created_ms, replaced_ms };
             self.state.agent_spools.insert(report.sender.clone(), spool);
             self.needs_saving = true;
         }
@@ -343,8 +345,8 @@ impl Coordinator {
 
         // An agent that reports no progress at all cannot replay on request.
         for source in self.state.replays.iter_mut().flat_map(|replay| &mut replay.sources) {
-            if source.agent == report.sender && source.state == SourceState::Requested {
-                source.state = SourceState::Unsupported;
+            if source.agent == report.sender && source.state == ReplaySourceState::Requested {
+                source.state = ReplaySourceState::Unsupported;
             }
         }
     }
@@ -374,15 +376,15 @@ impl Coordinator {
             source.covered_since_ms = missing_until.filter(|time| *time >= replay.first_ms);
 
             source.state = match (progress.is_done, source.covered_since_ms) {
-                (false, _) => SourceState::Sending,
-                (true, None) => SourceState::Done,
-                (true, Some(_)) => SourceState::Partial,
+                (false, _) => ReplaySourceState::Sending,
+                (true, None) => ReplaySourceState::Done,
+                (true, Some(_)) => ReplaySourceState::Partial,
             };
         }
     }
 }
 
-impl Replay {
+impl RequestedReplay {
     /// Whether an operator started the replay.
     fn is_manual(&self) -> bool {
         self.link.is_none()
@@ -393,14 +395,14 @@ impl Replay {
         for source in &mut self.sources {
             if source.state.is_pending() {
                 tracing::debug!(agent = source.agent, link = source.backlog, "a replay request has expired");
-                source.state = SourceState::Expired;
+                source.state = ReplaySourceState::Expired;
             }
         }
     }
 }
 
 impl DatabaseRestart {
-    fn give_up(&mut self, reason: String, now: Wall) {
+    fn mark_unverified(&mut self, reason: String, now: WallTime) {
         tracing::info!(
             link = self.link,
             server = self.server,
@@ -417,9 +419,9 @@ impl DatabaseRestart {
 
 /// Why `restart` cannot be replayed automatically over its `link`.
 fn obstacle_to_replay(
-    link: Option<&GraphiteLink>,
+    link: Option<&LinkReplaySettings>,
     restart: &DatabaseRestart,
-    now: Wall,
+    now: WallTime,
 ) -> Option<&'static str> {
     let Some(link) = link else { return Some("the link is no longer in the topology") };
 
@@ -427,24 +429,24 @@ fn obstacle_to_replay(
         Some("'replay_window' is off")
     } else if !link.replays_automatically() {
         Some("a replay needs 'hold' on a direct link, or 'acks: end-to-end' on a broker")
-    } else if now.since(restart.first_ms) > AGE_MAX {
+    } else if now.since(restart.first_ms) > MAX_REPLAY_AGE {
         Some("the deliveries are too old for an automatic replay")
     } else {
         None
     }
 }
 
-fn new_replay(range: Period, sources: &[ReplaySource], now: Wall) -> Replay {
-    let initial_progress = |source: &ReplaySource| SourceProgress {
+fn new_replay(range: TimeRange, sources: &[ReplaySource], now: WallTime) -> RequestedReplay {
+    let initial_progress = |source: &ReplaySource| ReplaySourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
-        state: if source.can_replay { SourceState::Requested } else { SourceState::Unsupported },
+        state: if source.can_replay { ReplaySourceState::Requested } else { ReplaySourceState::Unsupported },
         metrics: 0,
         remaining: 0,
         covered_since_ms: None,
     };
 
-    Replay {
+    RequestedReplay {
         id: fastrand::u32(..),
         link: None,
         started_ms: now,
@@ -456,8 +458,8 @@ fn new_replay(range: Period, sources: &[ReplaySource], now: Wall) -> Replay {
 }
 
 /// Removes the oldest entries that are not pending.
-fn trim<T>(newest_first: &mut Vec<T>, is_pending: impl Fn(&T) -> bool) {
-    while newest_first.len() > HISTORY_MAX
+fn trim_history<T>(newest_first: &mut Vec<T>, is_pending: impl Fn(&T) -> bool) {
+    while newest_first.len() > MAX_HISTORY_ENTRIES
         && let Some(index) = newest_first.iter().rposition(|entry| !is_pending(entry))
     {
         newest_first.remove(index);

@@ -6,59 +6,61 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::{Clock, Pace, Period, Wall};
+use forwarder::{Clock, LinkPacer, TimeRange, WallTime};
 use parking_lot::Mutex;
-use spool::{BatchId, Change, ChangeAction, ChangeError, ReadConsistency, Selection, Spool, SpoolHandle};
+use spool::{
+    BatchRowId, BatchSelection, ChangeAction, ChangeError, ReadConsistency, Spool, SpoolChange, SpoolHandle,
+};
 use tokio::time::{Instant, sleep};
 
-use super::TICK;
-use super::message::{ReplayProgress, ReplayRequest, milliseconds};
+use super::TICK_INTERVAL;
+use super::message::{ReplayProgress, ReplayRequest, saturating_millis};
 
 /// The spool may record a receipt this much later than the database has read the batch.
-const RECEIPT_DELAY: Duration = Duration::from_secs(5);
+const MAX_RECEIPT_DELAY: Duration = Duration::from_secs(5);
 /// A job is forgotten once its writer has stopped repeating the request for this long.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
+const JOB_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A job is advancing if its backlog has shrunk within this time.
-const ADVANCES_WITHIN: Duration = Duration::from_secs(15);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// A replay is spread over this many seconds. At full speed, it would overflow a receiver that applies no backpressure,
 /// such as carbon-relay, which then drops fresh metrics too.
 const SPREAD_SECONDS: u64 = 60;
 /// A small replay finishes sooner, at this rate.
-const LINES_PER_SECOND_MIN: u64 = 2000;
-const JOBS_MAX: usize = 1024;
+const MIN_LINES_PER_SECOND: u64 = 2000;
+const MAX_JOBS: usize = 1024;
 /// Maximum number of jobs in one watermark. The others follow once these are no longer requested.
-const REPORTED_MAX: usize = 8;
+const MAX_JOBS_PER_WATERMARK: usize = 8;
 
 /// The jobs of one agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReplayJobs {
     /// By backlog and request ID.
-    jobs: Arc<Mutex<BTreeMap<(String, u32), Job>>>,
+    jobs: Arc<Mutex<BTreeMap<(String, u32), ReplayJob>>>,
     /// By backlog.
-    paces: Arc<Mutex<BTreeMap<String, Pace>>>,
+    pacers: Arc<Mutex<BTreeMap<String, LinkPacer>>>,
 }
 
 /// The state of one replay request at its source.
 #[derive(Debug, Clone, Copy)]
-struct Job {
-    range: Period,
-    lost_at: Wall,
+struct ReplayJob {
+    range: TimeRange,
+    lost_at: WallTime,
     requested_at: Instant,
     is_throttled: bool,
     /// Once the batches are queued, the newest batch at that time.
-    queued_through: Option<BatchId>,
+    queued_through: Option<BatchRowId>,
     /// The fewest undelivered metrics that the backlog has had since then, and when.
     lowest_undelivered: Option<(i64, Instant)>,
     progress: ReplayProgress,
 }
 
 impl ReplayJobs {
-    pub(super) fn set_pace(&self, backlog: &str, pacer: Pace) {
-        self.paces.lock().insert(backlog.to_owned(), pacer);
+    pub(super) fn set_pacer(&self, backlog: &str, pacer: LinkPacer) {
+        self.pacers.lock().insert(backlog.to_owned(), pacer);
     }
 
     /// Creates a job for `request`, or keeps its job alive if the request is a repetition.
-    pub(super) fn accept(&self, request: &ReplayRequest, now: Wall) {
+    pub(super) fn accept_request(&self, request: &ReplayRequest, now: WallTime) {
         let mut jobs = self.jobs.lock();
         let key = (request.backlog.clone(), request.id);
         if let Some(job) = jobs.get_mut(&key) {
@@ -67,11 +69,11 @@ impl ReplayJobs {
         }
 
         // The writer repeats its request, so ignoring this copy only delays the replay.
-        if jobs.len() >= JOBS_MAX {
+        if jobs.len() >= MAX_JOBS {
             tracing::debug!(link = request.backlog, "postponing a replay, because there are too many");
             return;
         }
-        let Some((range, lost_at)) = request.on_own_clock(now) else {
+        let Some((range, lost_at)) = request.to_local_times(now) else {
             tracing::debug!(
                 link = request.backlog,
                 "ignoring a replay request with an outdated clock reading"
@@ -79,7 +81,7 @@ impl ReplayJobs {
             return;
         };
 
-        let job = Job {
+        let job = ReplayJob {
             range,
             lost_at,
             requested_at: Instant::now(),
@@ -98,24 +100,24 @@ impl ReplayJobs {
             all_jobs.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job).collect();
 
         jobs.sort_by_key(|job| Reverse(job.requested_at));
-        jobs.iter().take(REPORTED_MAX).map(|job| job.progress).collect()
+        jobs.iter().take(MAX_JOBS_PER_WATERMARK).map(|job| job.progress).collect()
     }
 
     pub(super) fn is_advancing(&self) -> bool {
-        self.jobs.lock().values().any(Job::is_advancing)
+        self.jobs.lock().values().any(ReplayJob::is_advancing)
     }
 
     /// Advances all unfinished jobs once per tick. Never returns.
     pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
         loop {
-            sleep(TICK).await;
-            self.jobs.lock().retain(|_, job| job.requested_at.elapsed() < FORGOTTEN_AFTER);
+            sleep(TICK_INTERVAL).await;
+            self.jobs.lock().retain(|_, job| job.requested_at.elapsed() < JOB_IDLE_TIMEOUT);
 
             // Work on copies, because the lock cannot be held while waiting for the spool.
             let jobs = self.jobs.lock().clone();
             for (key, mut job) in jobs.into_iter().filter(|(_, job)| !job.progress.is_done) {
                 let (backlog, _) = &key;
-                let pacer = self.paces.lock().get(backlog).cloned();
+                let pacer = self.pacers.lock().get(backlog).cloned();
 
                 // The status already reports why a spool is full or cannot be written.
                 if let Err(error) = job.advance(backlog, pacer, spool, clock.now()).await {
@@ -124,17 +126,17 @@ impl ReplayJobs {
 
                 // The writer may have repeated its request in the meantime.
                 if let Some(stored_job) = self.jobs.lock().get_mut(&key) {
-                    *stored_job = Job { requested_at: stored_job.requested_at, ..job };
+                    *stored_job = ReplayJob { requested_at: stored_job.requested_at, ..job };
                 }
             }
         }
     }
 }
 
-impl Job {
+impl ReplayJob {
     fn is_advancing(&self) -> bool {
         let has_shrunk_recently =
-            self.lowest_undelivered.is_some_and(|(_, time)| time.elapsed() < ADVANCES_WITHIN);
+            self.lowest_undelivered.is_some_and(|(_, time)| time.elapsed() < PROGRESS_TIMEOUT);
         !self.progress.is_done && has_shrunk_recently
     }
 
@@ -142,19 +144,19 @@ impl Job {
     async fn advance(
         &mut self,
         backlog: &str,
-        pacer: Option<Pace>,
+        pacer: Option<LinkPacer>,
         spool: &SpoolHandle,
-        now: Wall,
+        now: WallTime,
     ) -> Result<()> {
         let last_batch = match self.queued_through {
             Some(last_batch) => last_batch,
-            None => self.queue(backlog, pacer, spool, now).await?,
+            None => self.queue_batches(backlog, pacer, spool, now).await?,
         };
         self.queued_through = Some(last_batch);
 
         let name = backlog.to_owned();
         let read = move |spool: &mut Spool| Ok((spool.has_sent_through(&name, last_batch)?, spool.report()?));
-        let (is_sent, report) = spool.read_at(ReadConsistency::Recent, read).await?;
+        let (is_sent, report) = spool.read_with_consistency(ReadConsistency::Recent, read).await?;
 
         let undelivered_lines = match report.links.iter().find(|link| link.name == backlog) {
             Some(link) if !is_sent => link.backlog.lines + link.unacknowledged.lines,
@@ -170,7 +172,7 @@ impl Job {
             let lost_at = self.lost_at;
             let losses = spool.read(move |spool| spool.losses(lost_at)).await?;
             if losses.iter().any(|loss| loss.link == backlog) {
-                self.progress.uncovered_ms = Some(milliseconds(self.range.last.since(self.range.first)));
+                self.progress.uncovered_ms = Some(saturating_millis(self.range.last.since(self.range.first)));
             }
         }
 
@@ -179,17 +181,17 @@ impl Job {
     }
 
     /// Queues the batches of the range. Returns the newest batch of the spool.
-    async fn queue(
+    async fn queue_batches(
         &mut self,
         backlog: &str,
-        pacer: Option<Pace>,
+        pacer: Option<LinkPacer>,
         spool: &SpoolHandle,
-        now: Wall,
-    ) -> Result<BatchId> {
-        let change = Change {
-            selection: Selection { link: Some(backlog.to_owned()), ..Selection::default() },
+        now: WallTime,
+    ) -> Result<BatchRowId> {
+        let change = SpoolChange {
+            selection: BatchSelection { link: Some(backlog.to_owned()), ..BatchSelection::default() },
             action: ChangeAction::Restore {
-                delivered_ms: self.range.first..=self.range.last + RECEIPT_DELAY,
+                delivered_ms: self.range.first..=self.range.last + MAX_RECEIPT_DELAY,
                 lost_ms: self.lost_at,
             },
             is_dry_run: false,
@@ -199,15 +201,15 @@ impl Job {
         if let Some(pacer) = pacer
             && !self.is_throttled
         {
-            let dry_run = spool.change(Change { is_dry_run: true, ..change.clone() }, now).await?;
+            let dry_run = spool.apply_change(SpoolChange { is_dry_run: true, ..change.clone() }, now).await?;
             let lines = dry_run.iter().map(|link| link.lines).sum();
-            let lines_per_second = LINES_PER_SECOND_MIN.max(lines / SPREAD_SECONDS);
+            let lines_per_second = MIN_LINES_PER_SECOND.max(lines / SPREAD_SECONDS);
             pacer.throttle_backlog(lines, lines_per_second);
             self.is_throttled = true;
         }
 
-        let result = spool.change(change, now).await;
-        if let Err(ChangeError::NoRoom { lines }) = result {
+        let result = spool.apply_change(change, now).await;
+        if let Err(ChangeError::OutOfSpace { lines }) = result {
             // These lines were queued before the spool filled up.
             self.progress.metrics += lines;
         }
@@ -230,7 +232,7 @@ impl Job {
         if let Some(purged_until) = purged_until
             && purged_until >= self.range.first
         {
-            self.progress.uncovered_ms = Some(milliseconds(purged_until.since(self.range.first)));
+            self.progress.uncovered_ms = Some(saturating_millis(purged_until.since(self.range.first)));
         }
         Ok(last_batch)
     }

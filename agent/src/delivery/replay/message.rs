@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// A request whose bounds are further apart than this is ignored, because a more recent copy will follow.
-const UNCERTAINTY_MAX: Duration = Duration::from_secs(120);
+const MAX_CLOCK_UNCERTAINTY: Duration = Duration::from_secs(120);
 /// A lower bound that is further in the future means that the agent's clock was set back.
-const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(2);
+const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(2);
 
 /// Requests that an agent replay what one of its backlogs has delivered in a time range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub(crate) struct ReplayRequest {
     pub(super) id: u32,
     pub(super) backlog: String,
     /// A lower bound on the agent's clock when the request was sent.
-    pub(super) clock_ms: Wall,
+    pub(super) clock_ms: WallTime,
     pub(super) first_ago_ms: u64,
     pub(super) last_ago_ms: u64,
     /// Batches that were replayed more recently than this are skipped.
@@ -29,8 +29,8 @@ pub(crate) struct ReplayRequest {
 
 impl ReplayRequest {
     /// The range and the time of the loss on the clock of the agent, which receives the request at `now`.
-    pub(super) fn on_own_clock(&self, now: Wall) -> Option<(Period, Wall)> {
-        let plausible_times = now - UNCERTAINTY_MAX..=now + CLOCK_DRIFT_MAX;
+    pub(super) fn to_local_times(&self, now: WallTime) -> Option<(TimeRange, WallTime)> {
+        let plausible_times = now - MAX_CLOCK_UNCERTAINTY..=now + MAX_CLOCK_DRIFT;
         if !plausible_times.contains(&self.clock_ms) {
             return None;
         }
@@ -38,7 +38,7 @@ impl ReplayRequest {
         let first = self.clock_ms.min(now) - Duration::from_millis(self.first_ago_ms);
         let last = now - Duration::from_millis(self.last_ago_ms);
         let lost_at = now - Duration::from_millis(self.lost_ago_ms);
-        Some((Period { first, last }, lost_at))
+        Some((TimeRange { first, last }, lost_at))
     }
 }
 
@@ -60,17 +60,17 @@ pub(crate) struct ReplayProgress {
 /// The keys of a watermark that concern replays.
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct SourceReport {
+pub(crate) struct ReplaySourceReport {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,
     #[serde(rename = "told_ms")]
-    pub(super) sent_ms: Wall,
-    pub(super) spool_created_ms: Option<Wall>,
+    pub(super) sent_ms: WallTime,
+    pub(super) spool_created_ms: Option<WallTime>,
     /// `None` if the agent's release cannot replay on request.
     pub(super) replays: Option<Vec<ReplayProgress>>,
 }
 
-pub(super) fn milliseconds(duration: Duration) -> u64 {
+pub(super) fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -9,23 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use forwarder::sink::graphite::{Network, ServerEvent, ServerObserver};
+use forwarder::sink::graphite::{ServerEvent, ServerObserver, SocketConnector};
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use topology::model::{Database, Endpoint};
 
-use super::Replays;
+use super::ReplayManager;
 
 /// An exiting process may close its connections before its listening socket, so one successful probe proves nothing.
-const PROBES: usize = 2;
+const REQUIRED_SUCCESSFUL_PROBES: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 /// A booting host refuses connections only until the server starts, so an unreachable host is probed this often.
-const UNREACHABLE_INTERVAL: Duration = Duration::from_secs(2);
+const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Observes the Graphite servers of one link or consumer.
 pub(crate) struct RestartObserver {
-    replays: Replays,
+    replays: ReplayManager,
     link: String,
     clock: Clock,
     /// Each server is notified after a disconnect.
@@ -33,9 +33,9 @@ pub(crate) struct RestartObserver {
     on_restart: Box<dyn Fn() + Send + Sync>,
 }
 
-impl Replays {
+impl ReplayManager {
     /// Creates the observer for `link`. It calls `on_restart` while a server that is going to get a replay is down.
-    pub(crate) fn observer(
+    pub(crate) fn new_restart_observer(
         &self,
         link: &str,
         database: Option<&Database>,
@@ -61,11 +61,11 @@ impl Replays {
 
 impl ServerObserver for RestartObserver {
     fn on_event(&self, server: &Endpoint, event: ServerEvent) {
-        self.replays.update(|coordinator| {
+        self.replays.update_coordinator(|coordinator| {
             coordinator.on_server_event(&self.link, server.to_string(), event, self.clock.now())
         });
 
-        if event == ServerEvent::Refused && self.replays.is_repairing() {
+        if event == ServerEvent::Refused && self.replays.has_pending_restart() {
             (self.on_restart)();
         }
 
@@ -79,12 +79,16 @@ impl ServerObserver for RestartObserver {
 
 impl RestartObserver {
     /// Runs `link`, and probes its servers in the meantime.
-    pub(crate) async fn probe_during<T>(&self, link: impl Future<Output = T>, network: &dyn Network) -> T {
+    pub(crate) async fn probe_during<T>(
+        &self,
+        link: impl Future<Output = T>,
+        network: &dyn SocketConnector,
+    ) -> T {
         let probes = async {
             let probe_loops = self
                 .servers
                 .iter()
-                .map(|(server, disconnected)| self.keep_probing(server, disconnected, network));
+                .map(|(server, disconnected)| self.probe_after_disconnects(server, disconnected, network));
             join_all(probe_loops).await;
 
             // This is reached only if the link has no Graphite servers.
@@ -98,18 +102,18 @@ impl RestartObserver {
         }
     }
 
-    async fn keep_probing(
+    async fn probe_after_disconnects(
         &self,
         server: &Endpoint,
         disconnected: &Notify,
-        network: &dyn Network,
+        network: &dyn SocketConnector,
     ) -> Infallible {
         loop {
             disconnected.notified().await;
 
             let mut successful_probes = 0;
-            while successful_probes < PROBES && self.has_deliveries(server) {
-                let probe = timeout(UNREACHABLE_INTERVAL, network.dial(server.clone())).await;
+            while successful_probes < REQUIRED_SUCCESSFUL_PROBES && self.has_deliveries(server) {
+                let probe = timeout(UNREACHABLE_PROBE_INTERVAL, network.connect(server.clone())).await;
 
                 // Close the connection before sleeping.
                 match probe.map(|connection| connection.map(drop)) {
@@ -117,8 +121,10 @@ impl RestartObserver {
                         successful_probes += 1;
                         sleep(PROBE_INTERVAL).await;
                     }
-                    Ok(Err(error)) if error.is_refused() => self.on_event(server, ServerEvent::Refused),
-                    Ok(Err(_)) => sleep(UNREACHABLE_INTERVAL).await,
+                    Ok(Err(error)) if error.is_connection_refused() => {
+                        self.on_event(server, ServerEvent::Refused)
+                    }
+                    Ok(Err(_)) => sleep(UNREACHABLE_PROBE_INTERVAL).await,
                     Err(_timed_out) => {}
                 }
             }

@@ -11,14 +11,14 @@ pub(crate) struct ReplayPlan {
     pub(super) mesh: String,
     pub(super) node: String,
     /// By link name.
-    pub(super) graphite_links: BTreeMap<String, GraphiteLink>,
+    pub(super) graphite_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
     pub(super) manual_sources: Vec<ReplaySource>,
 }
 
 /// A link or a consumer that writes to Graphite.
 #[derive(Debug, Clone)]
-pub(super) struct GraphiteLink {
+pub(super) struct LinkReplaySettings {
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
     pub(super) sources: Vec<ReplaySource>,
@@ -33,17 +33,18 @@ pub(super) struct ReplaySource {
     pub(super) can_replay: bool,
 }
 
-impl GraphiteLink {
+impl LinkReplaySettings {
     pub(super) fn replays_automatically(&self) -> bool {
         self.window.is_some() && self.sources.iter().any(|source| source.can_replay)
     }
 }
 
 impl ReplayPlan {
-    pub(crate) fn of_consumer(mesh: &MeshView, consumer: &Consumer) -> Self {
+    pub(crate) fn for_consumer(mesh: &MeshView, consumer: &Consumer) -> Self {
         let mut graphite_links = BTreeMap::new();
         if let Some(graphite) = consumer.database.graphite() {
-            let link = GraphiteLink { window: graphite.replay_window, sources: sending_agents(mesh) };
+            let link =
+                LinkReplaySettings { window: graphite.replay_window, sources: sources_from_feeds(mesh) };
             graphite_links.insert(consumer.name.clone(), link);
         }
 
@@ -51,11 +52,11 @@ impl ReplayPlan {
             mesh: mesh.name.clone(),
             node: consumer.name.clone(),
             graphite_links,
-            manual_sources: sending_agents(mesh),
+            manual_sources: sources_from_feeds(mesh),
         }
     }
 
-    pub(crate) fn of_agent(mesh: &MeshView, agent: &Agent) -> Self {
+    pub(crate) fn for_agent(mesh: &MeshView, agent: &Agent) -> Self {
         let mut plan = Self { mesh: mesh.name.clone(), node: agent.name.clone(), ..Self::default() };
         for link in &agent.forward {
             let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
@@ -71,17 +72,19 @@ impl ReplayPlan {
                 };
 
                 plan.manual_sources.push(source.clone());
-                let graphite_link = GraphiteLink { window: graphite.replay_window, sources: vec![source] };
+                let graphite_link =
+                    LinkReplaySettings { window: graphite.replay_window, sources: vec![source] };
                 plan.graphite_links.insert(backlog, graphite_link);
             }
         }
 
         // A reader of a broker has only its own share of the queue, whereas the sites have everything.
-        if mesh.feeds.iter().any(|feed| feed.is_acknowledged) {
+        if mesh.feeds.iter().any(|feed| feed.has_end_to_end_acks) {
             if agent.is_consumer {
                 plan.manual_sources.clear();
             }
-            plan.manual_sources.extend(sending_agents(mesh).into_iter().filter(|source| source.can_replay));
+            plan.manual_sources
+                .extend(sources_from_feeds(mesh).into_iter().filter(|source| source.can_replay));
         }
         plan
     }
@@ -92,13 +95,13 @@ impl ReplayPlan {
     }
 }
 
-fn sending_agents(mesh: &MeshView) -> Vec<ReplaySource> {
+fn sources_from_feeds(mesh: &MeshView) -> Vec<ReplaySource> {
     let mut sources = Vec::new();
     for feed in &mesh.feeds {
         sources.push(ReplaySource {
             agent: feed.sender.clone(),
             backlog: feed.backlog.clone(),
-            can_replay: feed.is_acknowledged,
+            can_replay: feed.has_end_to_end_acks,
         });
     }
     sources

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use forwarder::{LogThrottle, Wall};
+use forwarder::{LogThrottle, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Replays;
+use super::ReplayManager;
 use crate::state_file;
 
 /// The file in the spool directory that contains the [`ReplayState`].
-const FILE: &str = "restarts.json";
+const STATE_FILE: &str = "restarts.json";
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -25,22 +25,22 @@ pub(crate) struct ReplayState {
     pub(super) boot_id: Option<String>,
     pub(crate) has_stopped_cleanly: bool,
     /// The latest delivery since each server's last restart, by link and server.
-    pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, Wall>>,
+    pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
     /// By agent name.
-    pub(super) agent_spools: BTreeMap<String, AgentSpool>,
+    pub(super) agent_spools: BTreeMap<String, AgentSpoolIdentity>,
     /// Newest first.
     pub(crate) restarts: Vec<DatabaseRestart>,
     /// Newest first.
-    pub(crate) replays: Vec<Replay>,
+    pub(crate) replays: Vec<RequestedReplay>,
 }
 
 /// The spool that an agent is using.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AgentSpool {
+pub(super) struct AgentSpoolIdentity {
     /// Identifies the spool. This time is on the agent's clock.
-    pub(super) created_ms: Option<Wall>,
+    pub(super) created_ms: Option<WallTime>,
     /// When it was seen to replace another spool. It holds none of the earlier deliveries.
-    pub(super) replaced_ms: Option<Wall>,
+    pub(super) replaced_ms: Option<WallTime>,
 }
 
 /// A Graphite server that has or may have restarted, and so lost its cache. Further restarts before the replay starts
@@ -50,18 +50,18 @@ pub(crate) struct DatabaseRestart {
     pub(crate) link: String,
     pub(crate) server: String,
     pub(crate) evidence: RestartEvidence,
-    pub(crate) detected_ms: Wall,
+    pub(crate) detected_ms: WallTime,
     /// The start of the deliveries that may be lost.
-    pub(crate) first_ms: Wall,
+    pub(crate) first_ms: WallTime,
     /// When the latest restart was detected.
-    pub(crate) last_ms: Wall,
+    pub(crate) last_ms: WallTime,
     pub(crate) state: RestartState,
     /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
     pub(crate) expects_replay: bool,
     /// The ID of its replay.
     pub(crate) replay: Option<u32>,
     /// When it became replayed or unverified.
-    pub(crate) ended_ms: Option<Wall>,
+    pub(crate) ended_ms: Option<WallTime>,
     /// Why it is unverified.
     pub(crate) reason: Option<String>,
 }
@@ -104,19 +104,19 @@ impl RestartState {
 
 /// A replay of the deliveries from `first_ms` to `last_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Replay {
+pub(crate) struct RequestedReplay {
     pub(crate) id: u32,
     /// The link whose server has restarted. `None` if an operator started the replay.
     pub(crate) link: Option<String>,
-    pub(crate) started_ms: Wall,
-    pub(crate) first_ms: Wall,
-    pub(crate) last_ms: Wall,
+    pub(crate) started_ms: WallTime,
+    pub(crate) first_ms: WallTime,
+    pub(crate) last_ms: WallTime,
     /// The number of directly preceding replays that were followed by another restart.
     pub(crate) failed_attempts: u32,
-    pub(crate) sources: Vec<SourceProgress>,
+    pub(crate) sources: Vec<ReplaySourceProgress>,
 }
 
-impl Replay {
+impl RequestedReplay {
     pub(crate) fn is_pending(&self) -> bool {
         self.sources.iter().any(|source| source.state.is_pending())
     }
@@ -124,19 +124,19 @@ impl Replay {
 
 /// One backlog's part of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SourceProgress {
+pub(crate) struct ReplaySourceProgress {
     pub(crate) agent: String,
     pub(crate) backlog: String,
-    pub(crate) state: SourceState,
+    pub(crate) state: ReplaySourceState,
     pub(crate) metrics: u64,
     pub(crate) remaining: u64,
     /// Set if the source covers only the deliveries after this time.
-    pub(crate) covered_since_ms: Option<Wall>,
+    pub(crate) covered_since_ms: Option<WallTime>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum SourceState {
+pub(crate) enum ReplaySourceState {
     Requested,
     Sending,
     Done,
@@ -146,7 +146,7 @@ pub(crate) enum SourceState {
     Expired,
 }
 
-impl SourceState {
+impl ReplaySourceState {
     pub(crate) fn is_pending(self) -> bool {
         matches!(self, Self::Requested | Self::Sending)
     }
@@ -169,14 +169,14 @@ impl SourceState {
 impl ReplayState {
     /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
     pub(crate) fn load(dir: &Path) -> Self {
-        let json = fs::read(dir.join(FILE)).unwrap_or_default();
+        let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
     async fn save(&self, dir: &Path) -> io::Result<()> {
-        let file = dir.join(FILE);
-        state_file::replace(&file, serde_json::to_vec(self)?).await?;
-        state_file::sync_directory_of(&file).await
+        let file = dir.join(STATE_FILE);
+        state_file::replace_atomically(&file, serde_json::to_vec(self)?).await?;
+        state_file::sync_parent_directory(&file).await
     }
 
     fn is_empty(&self) -> bool {
@@ -193,9 +193,9 @@ pub(crate) fn boot_id() -> Option<String> {
     Some(content.trim().to_owned())
 }
 
-impl Replays {
+impl ReplayManager {
     /// Saves the state to `dir` until `stop`, and then records a clean stop.
-    pub(crate) async fn keep_saving(self, dir: PathBuf, stop: CancellationToken) {
+    pub(crate) async fn save_until_stopped(self, dir: PathBuf, stop: CancellationToken) {
         let mut saved_state = ReplayState::default();
         let mut warnings = LogThrottle::default();
 
@@ -205,12 +205,12 @@ impl Replays {
                 match state.save(&dir).await {
                     Ok(()) => saved_state = state.clone(),
                     Err(error) => {
-                        let should_warn = warnings.failed(Instant::now(), FILE).is_some();
+                        let should_warn = warnings.record_failure(Instant::now(), STATE_FILE).is_some();
                         if should_warn {
                             tracing::warn!(
                                 dir = %dir.display(),
                                 %error,
-                                "cannot save {FILE}, so a crash of this node could cancel a replay"
+                                "cannot save {STATE_FILE}, so a crash of this node could cancel a replay"
                             );
                         }
                     }
@@ -220,7 +220,7 @@ impl Replays {
             if state.has_stopped_cleanly {
                 return;
             }
-            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.changed.notified())).await;
+            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.save_requested.notified())).await;
         }
     }
 }

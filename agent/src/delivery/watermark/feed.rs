@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forwarder::{Rounded, Wall};
+use forwarder::{RoundedDuration, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::NumberSet;
-use topology::model::Feed;
+use spool::SeqRangeSet;
+use topology::model::InboundFeed;
 
-use super::message::{Claim, Times, Watermark, advance};
-use super::unverified::UnverifiedRanges;
-use super::{FEED_LAG_THRESHOLD, LATE_AFTER};
+use super::message::{DeliveryClaim, OriginWatermarks, WatermarkMessage, advance_watermarks};
+use super::unverified::FeedUnverifiedRanges;
+use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
 /// Identifies a feed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,31 +30,40 @@ impl FeedKey {
 /// The state of a feed that is persisted and shared with competing consumers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Proof {
+pub(crate) struct FeedCheckpoint {
     /// The effective watermark per origin. A rerouted origin remains until a watermark that omits it takes effect.
-    pub(super) times: Times,
+    #[serde(rename = "times")]
+    pub(super) watermarks: OriginWatermarks,
     /// When the latest effective watermark was sent.
-    pub(super) counted_ms: Option<Wall>,
+    #[serde(rename = "counted_ms")]
+    pub(super) effective_sent_at: Option<WallTime>,
     /// The messages and the line count of that watermark.
-    pub(super) counted: Claim,
+    #[serde(rename = "counted")]
+    pub(super) effective_claim: DeliveryClaim,
     /// Until this time on the sender's clock, a node with inaccessible records may have consumed messages.
-    pub(super) unrecorded_ms: Option<Wall>,
+    #[serde(rename = "unrecorded_ms")]
+    pub(super) unrecorded_until: Option<WallTime>,
     /// When the latest watermark was sent.
-    pub(super) told_ms: Option<Wall>,
+    #[serde(rename = "told_ms")]
+    pub(super) latest_sent_at: Option<WallTime>,
     /// The send sequence numbers in the latest watermark. Later watermarks list the same runs.
-    pub(super) listed: NumberSet,
+    #[serde(rename = "listed")]
+    pub(super) listed_seqs: SeqRangeSet,
     /// The send sequence numbers that have been processed or recorded as lost.
-    pub(super) done: NumberSet,
+    #[serde(rename = "done")]
+    pub(super) processed_seqs: SeqRangeSet,
     /// The pending watermarks, by send time.
-    pub(super) waiting: BTreeMap<Wall, Claim>,
-    pub(super) gaps: UnverifiedRanges,
+    #[serde(rename = "waiting")]
+    pub(super) pending: BTreeMap<WallTime, DeliveryClaim>,
+    #[serde(rename = "gaps")]
+    pub(super) unverified: FeedUnverifiedRanges,
 }
 
-impl Proof {
+impl FeedCheckpoint {
     /// Discards the watermarks of all origins that are not in `sites`.
-    pub(super) fn keep_to(&mut self, sites: &BTreeSet<String>) {
-        self.times.retain(|origin, _| sites.contains(origin));
-        for claim in self.waiting.values_mut() {
+    pub(super) fn retain_origins(&mut self, sites: &BTreeSet<String>) {
+        self.watermarks.retain(|origin, _| sites.contains(origin));
+        for claim in self.pending.values_mut() {
             claim.times.retain(|origin, _| sites.contains(origin));
         }
     }
@@ -63,145 +72,160 @@ impl Proof {
 /// The watermarks that this node has received from one backlog of another agent.
 #[derive(Debug)]
 pub(super) struct FeedState {
-    pub(super) feed: Feed,
-    pub(super) proof: Proof,
+    pub(super) config: InboundFeed,
+    pub(super) checkpoint: FeedCheckpoint,
     /// Maximum number of ranges kept per run. Ranges coalesce as the numbers from all competing consumers are merged.
-    pub(super) ranges_max: usize,
+    pub(super) max_ranges: usize,
 }
 
 impl FeedState {
-    pub(super) fn new(feed: Feed, checkpoint: Proof, max_ranges: usize) -> Self {
-        Self { feed, proof: checkpoint, ranges_max: max_ranges }
+    pub(super) fn new(feed: InboundFeed, checkpoint: FeedCheckpoint, max_ranges: usize) -> Self {
+        Self { config: feed, checkpoint, max_ranges }
     }
 
     /// Returns the state to carry over when the feed is reconfigured as `new_config`.
-    pub(super) fn into_proof(mut self, new_config: &Feed) -> Proof {
+    pub(super) fn into_checkpoint(mut self, new_config: &InboundFeed) -> FeedCheckpoint {
         // A competing consumer that is removed takes its records with it.
         let loses_competitor =
-            self.feed.competitors.iter().any(|name| !new_config.competitors.contains(name));
-        if loses_competitor && let Some(sent_at) = self.proof.told_ms {
-            self.note_unrecorded(sent_at + FEED_LAG_THRESHOLD);
+            self.config.competing_consumers.iter().any(|name| !new_config.competing_consumers.contains(name));
+        if loses_competitor && let Some(sent_at) = self.checkpoint.latest_sent_at {
+            self.mark_records_unavailable(sent_at + FEED_LAG_THRESHOLD);
         }
-        self.proof
+        self.checkpoint
     }
 
     /// The origins whose metrics may arrive on this feed. May contain duplicates.
     pub(super) fn origins(&self) -> impl Iterator<Item = &String> {
-        self.feed.origins.iter().chain(self.proof.times.keys())
+        self.config.origins.iter().chain(self.checkpoint.watermarks.keys())
     }
 
     /// Returns the part of the state to persist.
-    pub(super) fn lasting(&self, max_ranges: usize) -> Proof {
-        let mut checkpoint = self.proof.clone();
-        checkpoint.done = checkpoint.done.first(max_ranges);
+    pub(super) fn checkpoint_for_file(&self, max_ranges: usize) -> FeedCheckpoint {
+        let mut checkpoint = self.checkpoint.clone();
+        checkpoint.processed_seqs = checkpoint.processed_seqs.lowest_ranges(max_ranges);
 
         // The next watermark lists the pending messages again, unless the sender has switched to acknowledgements.
-        if !self.feed.is_acknowledged && !checkpoint.listed.is_empty() {
-            checkpoint.waiting.clear();
+        if !self.config.has_end_to_end_acks && !checkpoint.listed_seqs.is_empty() {
+            checkpoint.pending.clear();
         }
         checkpoint
     }
 
     /// The effective watermark of `origin`, if it is known.
-    pub(super) fn time_of(&self, origin: &str) -> Option<Wall> {
-        self.proof.times.get(origin).copied()
+    pub(super) fn effective_watermark(&self, origin: &str) -> Option<WallTime> {
+        self.checkpoint.watermarks.get(origin).copied()
     }
 
     /// Processes a `watermark` from the feed's sender.
-    pub(super) fn heard(&mut self, watermark: Watermark, now: Wall) {
-        let sent_at = watermark.told_ms;
+    pub(super) fn on_watermark(&mut self, watermark: WatermarkMessage, now: WallTime) {
+        let sent_at = watermark.sent_at;
         let mut claim = watermark.claim;
 
         // A clock that is ahead must not hide a backlog.
-        if let Some(sender_watermark) = claim.times.get_mut(&self.feed.sender) {
+        if let Some(sender_watermark) = claim.times.get_mut(&self.config.sender) {
             let clock_lead = sent_at.since(now);
             *sender_watermark = *sender_watermark - clock_lead;
         }
 
         if let Some(&lowest_watermark) = claim.times.values().min() {
-            self.proof.gaps.heard(watermark.spool_created_ms, lowest_watermark, sent_at, now);
+            self.checkpoint.unverified.on_watermark(
+                watermark.spool_created_ms,
+                lowest_watermark,
+                sent_at,
+                now,
+            );
         }
-        self.proof.gaps.report(watermark.unverified);
-        self.note_latest(Some(sent_at), &claim.send_seqs, now);
+        self.checkpoint.unverified.add_reported_range(watermark.unverified);
+        self.record_latest_watermark(Some(sent_at), &claim.send_seqs, now);
 
         // The watermark takes effect at once, unless it or an earlier one lists unprocessed messages.
-        self.wait(sent_at, claim);
-        self.settle(now);
+        self.add_pending(sent_at, claim);
+        self.apply_ready_watermarks(now);
     }
 
     /// Merges a `checkpoint` from a competing consumer, or one that this node saved earlier.
-    pub(super) fn learn(&mut self, checkpoint: Proof, now: Wall) {
-        self.proof.gaps.merge(checkpoint.gaps);
+    pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedCheckpoint, now: WallTime) {
+        self.checkpoint.unverified.merge(checkpoint.unverified);
 
-        let effective_claim = Claim { times: checkpoint.times, ..checkpoint.counted };
-        self.count(checkpoint.counted_ms, effective_claim, now);
+        let effective_claim = DeliveryClaim { times: checkpoint.watermarks, ..checkpoint.effective_claim };
+        self.apply_watermark(checkpoint.effective_sent_at, effective_claim, now);
 
-        if let Some(until) = checkpoint.unrecorded_ms {
-            self.note_unrecorded(until);
+        if let Some(until) = checkpoint.unrecorded_until {
+            self.mark_records_unavailable(until);
         }
-        self.note_latest(checkpoint.told_ms, &checkpoint.listed, now);
+        self.record_latest_watermark(checkpoint.latest_sent_at, &checkpoint.listed_seqs, now);
 
-        for (sent_at, claim) in checkpoint.waiting {
-            self.wait(sent_at, claim);
+        for (sent_at, claim) in checkpoint.pending {
+            self.add_pending(sent_at, claim);
         }
-        self.redeem(&checkpoint.done);
-        self.settle(now);
+        self.mark_processed(&checkpoint.processed_seqs);
+        self.apply_ready_watermarks(now);
     }
 
     /// Records the send time and the messages of a watermark, unless a later watermark is known.
-    fn note_latest(&mut self, sent_at: Option<Wall>, listed_seqs: &NumberSet, now: Wall) {
-        if is_latest_send_time(sent_at, self.proof.told_ms, now) {
-            self.proof.told_ms = sent_at.map(|time| time.min(now));
-            self.proof.listed = listed_seqs.clone();
+    fn record_latest_watermark(
+        &mut self,
+        sent_at: Option<WallTime>,
+        listed_seqs: &SeqRangeSet,
+        now: WallTime,
+    ) {
+        if is_latest_send_time(sent_at, self.checkpoint.latest_sent_at, now) {
+            self.checkpoint.latest_sent_at = sent_at.map(|time| time.min(now));
+            self.checkpoint.listed_seqs = listed_seqs.clone();
         }
     }
 
     /// Applies a watermark that has taken effect.
-    pub(super) fn count(&mut self, sent_at: Option<Wall>, mut claim: Claim, now: Wall) {
+    pub(super) fn apply_watermark(
+        &mut self,
+        sent_at: Option<WallTime>,
+        mut claim: DeliveryClaim,
+        now: WallTime,
+    ) {
         let mut watermarks = std::mem::take(&mut claim.times);
-        let checkpoint = &mut self.proof;
-        let is_planned = |origin: &String| self.feed.origins.binary_search(origin).is_ok();
+        let checkpoint = &mut self.checkpoint;
+        let is_planned = |origin: &String| self.config.origins.binary_search(origin).is_ok();
 
         // Only the latest watermark determines which former origins still have metrics on this route.
-        if !is_latest_send_time(sent_at, checkpoint.counted_ms, now) {
+        if !is_latest_send_time(sent_at, checkpoint.effective_sent_at, now) {
             watermarks.retain(|origin, _| is_planned(origin));
-        } else if sent_at != checkpoint.counted_ms {
+        } else if sent_at != checkpoint.effective_sent_at {
             // The parts of a split watermark share one send time, so they do not remove each other's origins.
-            checkpoint.times.retain(|origin, _| is_planned(origin) || watermarks.contains_key(origin));
-            checkpoint.counted_ms = sent_at;
-            checkpoint.counted = claim;
+            checkpoint.watermarks.retain(|origin, _| is_planned(origin) || watermarks.contains_key(origin));
+            checkpoint.effective_sent_at = sent_at;
+            checkpoint.effective_claim = claim;
         }
 
-        advance(&mut checkpoint.times, watermarks, now);
+        advance_watermarks(&mut checkpoint.watermarks, watermarks, now);
     }
 
     /// Whether watermarks are arriving on this feed.
-    pub(super) fn is_heard(&self, now: Wall) -> bool {
-        self.proof.told_ms.is_some_and(|sent_at| now.since(sent_at) < LATE_AFTER)
+    pub(super) fn has_recent_watermark(&self, now: WallTime) -> bool {
+        self.checkpoint.latest_sent_at.is_some_and(|sent_at| now.since(sent_at) < LATE_THRESHOLD)
     }
 
     /// Explains why the watermark of `origin` is late or unknown.
-    pub(super) fn waits_for(
+    pub(super) fn describe_delay(
         &self,
         origin: &str,
         query_errors: &HashMap<String, String>,
-        now: Wall,
+        now: WallTime,
     ) -> String {
         if let Some(reason) = self.describe_reconciliation_delay(query_errors, now) {
             return reason;
         }
 
-        let sender = &self.feed.sender;
-        let Some(sent_at) = self.proof.told_ms else {
+        let sender = &self.config.sender;
+        let Some(sent_at) = self.checkpoint.latest_sent_at else {
             return format!("no watermark received from {sender}; releases before 0.2.0 send none");
         };
 
         let age = now.since(sent_at);
         if age >= FEED_LAG_THRESHOLD {
-            format!("no watermark received from {sender} for {}", Rounded(age))
-        } else if self.time_of(origin).is_none() {
+            format!("no watermark received from {sender} for {}", RoundedDuration(age))
+        } else if self.effective_watermark(origin).is_none() {
             format!("the watermark is also unknown at {sender}")
-        } else if self.feed.is_acknowledged {
+        } else if self.config.has_end_to_end_acks {
             format!("its metrics are queued or unacknowledged at {sender}")
         } else {
             format!("its metrics have not left {sender} yet")
@@ -210,7 +234,7 @@ impl FeedState {
 }
 
 /// Whether a watermark is at least as recent as the previous one. `None` stands for no watermark.
-fn is_latest_send_time(sent_at: Option<Wall>, previous_sent_at: Option<Wall>, now: Wall) -> bool {
+fn is_latest_send_time(sent_at: Option<WallTime>, previous_sent_at: Option<WallTime>, now: WallTime) -> bool {
     match (sent_at, previous_sent_at) {
         (_, None) => true,
         (None, Some(_)) => false,

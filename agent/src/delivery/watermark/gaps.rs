@@ -3,52 +3,52 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::progress::SiteKey;
-use super::{CompleteShown, LATE_AFTER};
+use super::{LATE_THRESHOLD, WatermarkView};
 
 /// Maximum number of filled gaps to keep.
-const FILLED_MAX: usize = 1000;
+const MAX_FILLED_GAPS: usize = 1000;
 
 /// A time range whose metrics were delayed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Gap {
+pub(crate) struct DeliveryGap {
     pub(crate) origin: String,
     pub(crate) database: String,
     /// The time at which the database stopped being complete.
-    pub(crate) first_ms: Wall,
+    pub(crate) first_ms: WallTime,
     /// The last time at which the watermark was stalled.
-    pub(crate) last_ms: Wall,
+    pub(crate) last_ms: WallTime,
     /// When the database was complete again.
-    pub(crate) filled_ms: Option<Wall>,
+    pub(crate) filled_ms: Option<WallTime>,
 }
 
 /// The current and the past gaps of all sites.
 #[derive(Debug, Default)]
-pub(super) struct Gaps {
+pub(super) struct GapHistory {
     open: HashMap<SiteKey, OpenGap>,
     /// Newest first.
-    filled: VecDeque<Gap>,
+    filled: VecDeque<DeliveryGap>,
 }
 
 /// A gap whose metrics have not all arrived yet.
 #[derive(Debug)]
 struct OpenGap {
-    gap: Gap,
-    filled_until: Wall,
+    gap: DeliveryGap,
+    filled_until: WallTime,
 }
 
-impl Gaps {
-    pub(super) fn of(saved_gaps: Vec<Gap>) -> Self {
+impl GapHistory {
+    pub(super) fn from_saved(saved_gaps: Vec<DeliveryGap>) -> Self {
         let mut history = Self::default();
         for gap in saved_gaps {
             if gap.filled_ms.is_none() {
                 let key = SiteKey { origin: gap.origin.clone(), database: gap.database.clone() };
                 history.open.insert(key, OpenGap { filled_until: gap.first_ms, gap });
-            } else if history.filled.len() < FILLED_MAX {
+            } else if history.filled.len() < MAX_FILLED_GAPS {
                 history.filled.push_back(gap);
             }
         }
@@ -56,11 +56,11 @@ impl Gaps {
     }
 
     /// Updates the gaps from the `watermarks` of all origins and databases at `now`.
-    pub(super) fn note(&mut self, watermarks: &[CompleteShown], now: Wall) {
+    pub(super) fn update(&mut self, watermarks: &[WatermarkView], now: WallTime) {
         let mut previous_gaps = std::mem::take(&mut self.open);
         for view in watermarks {
             let key = SiteKey { origin: view.origin.clone(), database: view.database.clone() };
-            let is_late = view.until_ms.is_none_or(|watermark| now.since(watermark) >= LATE_AFTER);
+            let is_late = view.until_ms.is_none_or(|watermark| now.since(watermark) >= LATE_THRESHOLD);
 
             match (previous_gaps.remove(&key), view.until_ms) {
                 (None, Some(watermark)) if is_late => {
@@ -71,16 +71,18 @@ impl Gaps {
                     open_gap.fill_or_extend(watermark, now);
                     self.open.insert(key, open_gap);
                 }
-                (Some(open_gap), _) => self.filled.push_front(Gap { filled_ms: Some(now), ..open_gap.gap }),
+                (Some(open_gap), _) => {
+                    self.filled.push_front(DeliveryGap { filled_ms: Some(now), ..open_gap.gap })
+                }
                 (None, _) => {}
             }
         }
 
-        self.filled.truncate(FILLED_MAX);
+        self.filled.truncate(MAX_FILLED_GAPS);
     }
 
     /// Returns the open gaps, followed by the filled gaps.
-    pub(super) fn all(&self) -> Vec<Gap> {
+    pub(super) fn to_vec(&self) -> Vec<DeliveryGap> {
         let mut gaps: Vec<_> = self.open.values().map(|open_gap| open_gap.gap.clone()).collect();
         gaps.sort_by_cached_key(|gap| (Reverse(gap.first_ms), gap.origin.clone()));
 
@@ -90,13 +92,13 @@ impl Gaps {
 }
 
 impl OpenGap {
-    fn new(SiteKey { origin, database }: SiteKey, watermark: Wall, now: Wall) -> Self {
-        let gap = Gap { origin, database, first_ms: watermark, last_ms: now, filled_ms: None };
+    fn new(SiteKey { origin, database }: SiteKey, watermark: WallTime, now: WallTime) -> Self {
+        let gap = DeliveryGap { origin, database, first_ms: watermark, last_ms: now, filled_ms: None };
         Self { gap, filled_until: watermark }
     }
 
     /// A gap grows only while the `watermark` stands still.
-    fn fill_or_extend(&mut self, watermark: Option<Wall>, now: Wall) {
+    fn fill_or_extend(&mut self, watermark: Option<WallTime>, now: WallTime) {
         match watermark {
             Some(watermark) if watermark > self.filled_until => self.filled_until = watermark,
             _ => self.gap.last_ms = now,

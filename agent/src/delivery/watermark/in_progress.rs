@@ -6,34 +6,34 @@ use std::sync::Arc;
 
 use forwarder::wire::SendSeq;
 use parking_lot::Mutex;
-use spool::NumberSet;
+use spool::SeqRangeSet;
 
 use super::WatermarkTracker;
 
 /// The number of copies of each message from one sender.
-type Messages = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
+type MessageCopyCounts = Arc<Mutex<BTreeMap<SendSeq, usize>>>;
 
 /// The messages in progress, by sender.
 #[derive(Debug, Default)]
-pub(super) struct InProgress(HashMap<String, Messages>);
+pub(super) struct InProgressMessages(HashMap<String, MessageCopyCounts>);
 
 /// Keeps one message in progress until it is dropped.
 pub(crate) struct InProgressGuard {
-    messages: Messages,
+    messages: MessageCopyCounts,
     send_seq: SendSeq,
 }
 
-impl InProgress {
-    fn begin(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+impl InProgressMessages {
+    fn track(&mut self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
         let messages = self.0.entry(sender.to_owned()).or_default();
         *messages.lock().entry(send_seq).or_default() += 1;
         InProgressGuard { messages: Arc::clone(messages), send_seq }
     }
 
-    pub(super) fn of(&self, sender: &str) -> NumberSet {
+    pub(super) fn send_seqs(&self, sender: &str) -> SeqRangeSet {
         match self.0.get(sender) {
             Some(messages) => messages.lock().keys().copied().collect(),
-            None => NumberSet::default(),
+            None => SeqRangeSet::default(),
         }
     }
 }
@@ -50,12 +50,12 @@ impl Drop for InProgressGuard {
 
 impl WatermarkTracker {
     /// Records that this node is working on a message from `sender`.
-    pub(crate) fn begin(&self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
-        self.0.lock().in_progress.begin(sender, send_seq)
+    pub(crate) fn mark_in_progress(&self, sender: &str, send_seq: SendSeq) -> InProgressGuard {
+        self.0.lock().in_progress.track(sender, send_seq)
     }
 
     /// The messages from `sender` that this node is working on.
-    pub(crate) fn in_progress(&self, sender: &str) -> NumberSet {
-        self.0.lock().in_progress.of(sender)
+    pub(crate) fn in_progress_seqs(&self, sender: &str) -> SeqRangeSet {
+        self.0.lock().in_progress.send_seqs(sender)
     }
 }

@@ -4,45 +4,45 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::Wall;
-use forwarder::wire::Watermarks;
+use forwarder::WallTime;
+use forwarder::wire::WatermarkMessages;
 use serde::{Deserialize, Serialize};
-use spool::NumberSet;
+use spool::SeqRangeSet;
 
-use super::unverified::Unverified;
+use super::unverified::UnverifiedRange;
 use crate::delivery::replay::message::ReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
-const TIMES_BYTES_MAX: usize = 3500;
+const MAX_TIMESTAMP_BYTES_PER_MESSAGE: usize = 3500;
 /// The JSON size of one timestamp entry, excluding the origin name.
-const TIME_BYTES: usize = 18;
+const TIMESTAMP_ENTRY_BYTES: usize = 18;
 
 /// A timestamp at least this far in the future indicates a clock step. Smaller differences occur when two tasks use
 /// their clock readings out of order.
-const STEP_MIN: Duration = Duration::from_secs(2);
+const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The watermark of each origin, on that origin's clock. Origins with an unknown watermark have no entry.
-pub(crate) type Times = BTreeMap<String, Wall>;
+pub(crate) type OriginWatermarks = BTreeMap<String, WallTime>;
 
 /// Asserts that a backlog's next hop has confirmed everything accepted before `times`, except for recorded losses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Claim {
-    pub(super) times: Times,
+pub(super) struct DeliveryClaim {
+    pub(super) times: OriginWatermarks,
     /// The messages that carried the most recent of these metrics to a broker.
-    #[serde(skip_serializing_if = "NumberSet::is_empty")]
+    #[serde(skip_serializing_if = "SeqRangeSet::is_empty")]
     #[serde(rename = "tickets")]
-    pub(super) send_seqs: NumberSet,
+    pub(super) send_seqs: SeqRangeSet,
     /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lines: Option<u64>,
 }
 
-impl Claim {
+impl DeliveryClaim {
     /// Estimates the lines in those `messages` that were sent between the `previous` claim and this one. Without line
     /// counts, each message is assumed to have `average_lines`.
-    pub(super) fn lines_in(&self, messages: &NumberSet, previous: &Self, average_lines: u64) -> u64 {
+    pub(super) fn estimate_lines(&self, messages: &SeqRangeSet, previous: &Self, average_lines: u64) -> u64 {
         let new_messages = self.send_seqs.difference(&previous.send_seqs);
         let message_count = new_messages.intersection(messages).count();
 
@@ -58,40 +58,41 @@ impl Claim {
 
 /// The message in which a backlog reports its watermarks to its next hop.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Watermark {
+pub(crate) struct WatermarkMessage {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,
     /// The send time, on the sender's clock.
-    pub(super) told_ms: Wall,
+    #[serde(rename = "told_ms")]
+    pub(super) sent_at: WallTime,
     /// When the sender's process started. Releases before 0.4.0 do not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) started_ms: Option<Wall>,
+    pub(super) started_ms: Option<WallTime>,
     /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) spool_created_ms: Option<Wall>,
+    pub(super) spool_created_ms: Option<WallTime>,
     /// The latest range that the sender has passed without evidence of delivery.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) unverified: Option<Unverified>,
+    pub(super) unverified: Option<UnverifiedRange>,
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) replays: Option<Vec<ReplayProgress>>,
     #[serde(flatten)]
-    pub(super) claim: Claim,
+    pub(super) claim: DeliveryClaim,
 }
 
-impl Watermark {
-    pub(super) fn read(json: &[u8]) -> Option<Self> {
+impl WatermarkMessage {
+    pub(super) fn decode(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
 
     /// Serializes the watermark, with its times split across as many messages as necessary.
-    pub(super) fn write(mut self) -> Watermarks {
-        let mut parts = BTreeMap::<usize, Times>::new();
+    pub(super) fn encode(mut self) -> WatermarkMessages {
+        let mut parts = BTreeMap::<usize, OriginWatermarks>::new();
         let mut total_bytes = 0;
         for (origin, time) in std::mem::take(&mut self.claim.times) {
-            total_bytes += origin.len() + TIME_BYTES;
-            let part_index = total_bytes / TIMES_BYTES_MAX;
+            total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
+            let part_index = total_bytes / MAX_TIMESTAMP_BYTES_PER_MESSAGE;
             parts.entry(part_index).or_default().insert(origin, time);
         }
 
@@ -108,11 +109,15 @@ impl Watermark {
 
 /// Advances `watermarks` to `targets`, capped at `now`. A watermark never moves backwards, unless this node's clock is
 /// set back to before it.
-pub(super) fn advance(watermarks: &mut Times, targets: Times, now: Wall) {
-    watermarks.retain(|_, watermark| watermark.since(now) < STEP_MIN);
+pub(super) fn advance_watermarks(
+    watermarks: &mut OriginWatermarks,
+    targets: OriginWatermarks,
+    now: WallTime,
+) {
+    watermarks.retain(|_, watermark| watermark.since(now) < MIN_CLOCK_STEP);
 
     for (origin, target) in targets {
-        let watermark = watermarks.entry(origin).or_insert(Wall::MIN);
+        let watermark = watermarks.entry(origin).or_insert(WallTime::MIN);
         *watermark = target.min(now).max(*watermark);
     }
 }

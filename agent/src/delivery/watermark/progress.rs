@@ -1,6 +1,6 @@
 //! Classifies each site by the progress of its watermark.
 //!
-//! A site is stalled if its watermark has not advanced for [`STALLED_AFTER`]. This needs no connection to the site, so
+//! A site is stalled if its watermark has not advanced for [`STALL_TIMEOUT`]. This needs no connection to the site, so
 //! it detects a link outage, a dead agent, and a broker that the consumers are not reading.
 //!
 //! When a site reconnects to a broker, all watermarks queue behind its backlog until a slow database has ingested it.
@@ -11,17 +11,17 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use forwarder::{Offset, Wall};
+use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_AFTER, Watermark};
+use super::{LATE_THRESHOLD, WatermarkMessage};
 
 /// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
-pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(150);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 /// A watermark of this age triggers a warning.
-pub(crate) const BEHIND_AFTER: Duration = Duration::from_secs(120);
+pub(crate) const BEHIND_THRESHOLD: Duration = Duration::from_secs(120);
 /// Maximum advance of queue time per update. The messages in a larger jump may have gone to a competing consumer.
-const QUEUE_STEP_MAX: Duration = Duration::from_secs(30);
+const MAX_QUEUE_TIME_STEP: Duration = Duration::from_secs(30);
 /// The ETA is based on the progress within this time.
 const ETA_WINDOW: Duration = Duration::from_secs(120);
 
@@ -53,54 +53,54 @@ pub(super) struct SiteKey {
 
 /// The progress of all sites whose metrics a node writes.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct SiteProgressTracker {
     sites: HashMap<SiteKey, SiteProgress>,
     /// By origin.
-    traffic: HashMap<String, Traffic>,
+    traffic: HashMap<String, OriginTraffic>,
     /// When this consumer or a competing one last wrote backlog.
-    pub(super) backlog_written_at: Option<Wall>,
+    pub(super) backlog_written_at: Option<WallTime>,
     /// The latest send time of the watermarks that a broker has delivered.
-    queue_time: Wall,
-    last_round: Option<Round>,
+    queue_time: WallTime,
+    last_update: Option<UpdateTimestamps>,
     /// The sum of the clock steps already applied to the timers.
-    stepped: Offset,
+    applied_clock_steps: ClockOffset,
 }
 
 /// The wall time and the queue time of an update.
 #[derive(Debug, Clone, Copy)]
-struct Round {
-    at: Wall,
-    queue_time: Wall,
+struct UpdateTimestamps {
+    wall_time: WallTime,
+    queue_time: WallTime,
 }
 
 #[derive(Debug)]
 struct SiteProgress {
-    until: Option<Wall>,
+    watermark: Option<WallTime>,
     /// When the site last made progress, shifted forward by any time since then in which queue time did not advance.
-    moved_at: Wall,
+    last_progress_at: WallTime,
     /// When the watermark last changed.
-    advanced_at: Wall,
+    advanced_at: WallTime,
     /// The updates that made progress within [`ETA_WINDOW`], oldest first.
-    samples: VecDeque<Sample>,
+    samples: VecDeque<CatchUpSample>,
     eta: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Sample {
-    at: Wall,
+struct CatchUpSample {
+    sampled_at: WallTime,
     /// The accept time that the delivery had reached.
-    position: Wall,
+    position: WallTime,
     written_lines: u64,
 }
 
 /// The batches of one origin that have reached this node.
 #[derive(Debug, Default)]
-struct Traffic {
-    arrived_at: Option<Wall>,
+struct OriginTraffic {
+    last_batch_at: Option<WallTime>,
     /// Whether a batch or a watermark has arrived since the last update.
     is_alive: bool,
     /// The earliest accept time of the backlog written since the last update.
-    backlog_position: Option<Wall>,
+    backlog_position: Option<WallTime>,
     /// An estimate for all competing consumers together.
     written_lines: u64,
     /// The backlog that the origin reported on a message, minus the lines written since.
@@ -110,45 +110,45 @@ struct Traffic {
 /// A message from a broker that a consumer has written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WrittenMessage {
-    pub(crate) accepted_at: Wall,
+    pub(crate) accepted_at: WallTime,
     pub(crate) lines: u64,
     /// The backlog of its sender at the time of sending, if the message reports it.
     pub(crate) sender_backlog: Option<u64>,
 }
 
-impl Progress {
+impl SiteProgressTracker {
     /// Adjusts the stall timers for clock steps. `total_steps` is the sum of all steps so far.
-    pub(super) fn follow_clock(&mut self, total_steps: Offset) {
-        let step = total_steps - self.stepped;
-        self.stepped = total_steps;
+    pub(super) fn adjust_for_clock_steps(&mut self, total_steps: ClockOffset) {
+        let step = total_steps - self.applied_clock_steps;
+        self.applied_clock_steps = total_steps;
 
-        let shift = |time: Wall| Wall(time.0.saturating_add(step.0));
+        let shift = |time: WallTime| WallTime(time.0.saturating_add(step.0));
         for site in self.sites.values_mut() {
-            site.moved_at = shift(site.moved_at);
+            site.last_progress_at = shift(site.last_progress_at);
         }
         for traffic in self.traffic.values_mut() {
-            traffic.arrived_at = traffic.arrived_at.map(shift);
+            traffic.last_batch_at = traffic.last_batch_at.map(shift);
         }
-        if let Some(last_update) = &mut self.last_round {
-            last_update.at = shift(last_update.at);
+        if let Some(last_update) = &mut self.last_update {
+            last_update.wall_time = shift(last_update.wall_time);
         }
     }
 
     /// Records the arrival of a batch from `origin`.
-    pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
+    pub(super) fn on_batch_received(&mut self, origin: &str, now: WallTime) {
         if let Some(traffic) = self.traffic.get_mut(origin) {
-            traffic.arrived_at = Some(now);
+            traffic.last_batch_at = Some(now);
             traffic.is_alive = true;
         }
     }
 
     /// Records that a broker has delivered a `watermark`, which may still have to wait for earlier messages.
-    pub(super) fn watermark_arrived(&mut self, watermark: &Watermark, now: Wall) {
-        self.queue_time = self.queue_time.max(watermark.told_ms).min(now);
+    pub(super) fn on_watermark_received(&mut self, watermark: &WatermarkMessage, now: WallTime) {
+        self.queue_time = self.queue_time.max(watermark.sent_at).min(now);
 
         for (origin, time) in &watermark.claim.times {
             // A relay keeps repeating the last watermark of a site that is down.
-            let was_current = watermark.told_ms.since(*time) < LATE_AFTER;
+            let was_current = watermark.sent_at.since(*time) < LATE_THRESHOLD;
             if was_current && let Some(traffic) = self.traffic.get_mut(origin) {
                 traffic.is_alive = true;
             }
@@ -156,9 +156,15 @@ impl Progress {
     }
 
     /// Records a written `message` from `origin`. `consumers` is the number of consumers reading its queue.
-    pub(super) fn written(&mut self, origin: &str, message: WrittenMessage, consumers: u64, now: Wall) {
+    pub(super) fn on_message_written(
+        &mut self,
+        origin: &str,
+        message: WrittenMessage,
+        consumers: u64,
+        now: WallTime,
+    ) {
         let Some(traffic) = self.traffic.get_mut(origin) else { return };
-        let is_backlog = now.since(message.accepted_at) >= LATE_AFTER;
+        let is_backlog = now.since(message.accepted_at) >= LATE_THRESHOLD;
         if !is_backlog {
             return;
         }
@@ -176,30 +182,31 @@ impl Progress {
     }
 
     /// Records when a competing consumer last wrote backlog.
-    pub(super) fn merge_backlog_written_at(&mut self, written_at: Wall) {
+    pub(super) fn merge_backlog_written_at(&mut self, written_at: WallTime) {
         if self.backlog_written_at.is_none_or(|previous| previous < written_at) {
             self.backlog_written_at = Some(written_at);
         }
     }
 
     /// Restarts the stall timers of all sites.
-    pub(super) fn replay_advanced(&mut self, now: Wall) {
+    pub(super) fn on_replay_progress(&mut self, now: WallTime) {
         for site in self.sites.values_mut() {
-            site.moved_at = now;
+            site.last_progress_at = now;
         }
     }
 
     /// Completes an update with the current `watermarks` of all sites.
     pub(super) fn finish_update(
         &mut self,
-        watermarks: impl Iterator<Item = (SiteKey, Option<Wall>)>,
-        now: Wall,
+        watermarks: impl Iterator<Item = (SiteKey, Option<WallTime>)>,
+        now: WallTime,
     ) {
         // The time may come from a clock that is ahead.
         self.backlog_written_at = self.backlog_written_at.map(|time| time.min(now));
         let is_writing_backlog = self.is_writing_backlog(now);
 
-        let last_update = self.last_round.replace(Round { at: now, queue_time: self.queue_time });
+        let last_update =
+            self.last_update.replace(UpdateTimestamps { wall_time: now, queue_time: self.queue_time });
         let mut previous_sites = std::mem::take(&mut self.sites);
         for (key, watermark) in watermarks {
             let mut site = previous_sites.remove(&key).unwrap_or_else(|| SiteProgress::new(watermark, now));
@@ -207,9 +214,9 @@ impl Progress {
 
             // Behind a backlog, any sign of life is progress, and silence grows only with queue time.
             if is_writing_backlog && let Some(last_update) = last_update {
-                let queue_step = self.queue_time.since(last_update.queue_time).min(QUEUE_STEP_MAX);
-                let silence = last_update.at.since(site.moved_at) + queue_step;
-                site.moved_at = if traffic.is_alive { now } else { now - silence };
+                let queue_step = self.queue_time.since(last_update.queue_time).min(MAX_QUEUE_TIME_STEP);
+                let silence = last_update.wall_time.since(site.last_progress_at) + queue_step;
+                site.last_progress_at = if traffic.is_alive { now } else { now - silence };
             }
 
             site.update(watermark, traffic, now);
@@ -223,16 +230,22 @@ impl Progress {
     }
 
     /// Classifies a site that has this `watermark`.
-    pub(super) fn state(&self, key: &SiteKey, watermark: Option<Wall>, now: Wall) -> SiteState {
-        let is_progressing = self.sites.get(key).is_none_or(|site| now.since(site.moved_at) < STALLED_AFTER);
-        let last_arrival = self.traffic.get(&key.origin).and_then(|traffic| traffic.arrived_at);
-        let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALLED_AFTER);
+    pub(super) fn classify_site(
+        &self,
+        key: &SiteKey,
+        watermark: Option<WallTime>,
+        now: WallTime,
+    ) -> SiteState {
+        let is_progressing =
+            self.sites.get(key).is_none_or(|site| now.since(site.last_progress_at) < STALL_TIMEOUT);
+        let last_arrival = self.traffic.get(&key.origin).and_then(|traffic| traffic.last_batch_at);
+        let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALL_TIMEOUT);
 
         match watermark {
-            Some(watermark) if now.since(watermark) < BEHIND_AFTER => SiteState::Current,
+            Some(watermark) if now.since(watermark) < BEHIND_THRESHOLD => SiteState::Current,
             Some(_) if is_progressing => SiteState::Behind,
             Some(_) => SiteState::Stalled,
-            None if is_progressing && self.is_queued(key, now) => SiteState::Behind,
+            None if is_progressing && self.is_queued_behind_backlog(key, now) => SiteState::Behind,
             None if is_progressing => SiteState::Unknown,
             None if has_traffic => SiteState::Unverified,
             None => SiteState::Stalled,
@@ -240,21 +253,21 @@ impl Progress {
     }
 
     /// Whether the watermark is waiting behind a backlog at the broker.
-    pub(super) fn is_queued(&self, key: &SiteKey, now: Wall) -> bool {
+    pub(super) fn is_queued_behind_backlog(&self, key: &SiteKey, now: WallTime) -> bool {
         let Some(site) = self.sites.get(key) else { return false };
 
-        let is_watermark_stuck = now.since(site.advanced_at) >= LATE_AFTER;
-        let is_progressing = now.since(site.moved_at) < LATE_AFTER;
+        let is_watermark_stuck = now.since(site.advanced_at) >= LATE_THRESHOLD;
+        let is_progressing = now.since(site.last_progress_at) < LATE_THRESHOLD;
         self.is_writing_backlog(now) && is_watermark_stuck && is_progressing
     }
 
-    fn is_writing_backlog(&self, now: Wall) -> bool {
-        self.backlog_written_at.is_some_and(|time| now.since(time) < LATE_AFTER)
+    fn is_writing_backlog(&self, now: WallTime) -> bool {
+        self.backlog_written_at.is_some_and(|time| now.since(time) < LATE_THRESHOLD)
     }
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
-    pub(super) fn eta(&self, key: &SiteKey, now: Wall) -> Option<Duration> {
-        if self.is_queued(key, now) {
+    pub(super) fn eta(&self, key: &SiteKey, now: WallTime) -> Option<Duration> {
+        if self.is_queued_behind_backlog(key, now) {
             return self.sites.values().filter_map(|site| site.eta).max();
         }
         self.sites.get(key)?.eta
@@ -263,21 +276,21 @@ impl Progress {
 
 impl SiteProgress {
     /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
-    fn new(watermark: Option<Wall>, now: Wall) -> Self {
+    fn new(watermark: Option<WallTime>, now: WallTime) -> Self {
         let advanced_at = watermark.unwrap_or(now);
-        Self { until: watermark, moved_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
+        Self { watermark, last_progress_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
     }
 
-    fn update(&mut self, watermark: Option<Wall>, traffic: &Traffic, now: Wall) {
-        let has_advanced = watermark.is_some() && watermark != self.until;
+    fn update(&mut self, watermark: Option<WallTime>, traffic: &OriginTraffic, now: WallTime) {
+        let has_advanced = watermark.is_some() && watermark != self.watermark;
         if has_advanced {
             self.advanced_at = now;
         }
-        self.until = watermark;
+        self.watermark = watermark;
 
         // The clock may have been set back.
-        self.moved_at = self.moved_at.min(now);
-        self.samples.retain(|sample| now.since(sample.at) <= ETA_WINDOW);
+        self.last_progress_at = self.last_progress_at.min(now);
+        self.samples.retain(|sample| now.since(sample.sampled_at) <= ETA_WINDOW);
 
         // Written backlog shows progress even while the watermark stands still.
         let new_position = match traffic.backlog_position {
@@ -286,23 +299,27 @@ impl SiteProgress {
             None => None,
         };
         if let Some(position) = new_position {
-            self.moved_at = now;
-            if now.since(position) < LATE_AFTER {
+            self.last_progress_at = now;
+            if now.since(position) < LATE_THRESHOLD {
                 self.samples.clear();
             } else {
-                self.samples.push_back(Sample { at: now, position, written_lines: traffic.written_lines });
+                self.samples.push_back(CatchUpSample {
+                    sampled_at: now,
+                    position,
+                    written_lines: traffic.written_lines,
+                });
             }
         }
 
-        self.eta = self.estimate(traffic.remaining_lines, now);
+        self.eta = self.estimate_catch_up_time(traffic.remaining_lines, now);
     }
 
     /// Extrapolates from the remaining lines if they are known, because a backlog may have been accepted in bursts.
     /// Otherwise extrapolates the rate at which the lag shrinks.
-    fn estimate(&self, remaining_lines: u64, now: Wall) -> Option<Duration> {
+    fn estimate_catch_up_time(&self, remaining_lines: u64, now: WallTime) -> Option<Duration> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
-        let window = last.at.since(first.at);
+        let window = last.sampled_at.since(first.sampled_at);
         let written_lines = last.written_lines - first.written_lines;
 
         let remaining_windows = if remaining_lines > 0 && written_lines > 0 {

@@ -6,73 +6,74 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_AFTER, Unverified, UnverifiedReason, WatermarkTracker};
+use super::{LATE_THRESHOLD, UnverifiedRange, UnverifiedReason, WatermarkTracker};
 
 /// Maximum number of unverified ranges that are kept.
-const RANGES_MAX: usize = 8;
+const MAX_UNVERIFIED_RANGES: usize = 8;
 
 /// The spool of a reader, as a reply describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReaderSpool {
     /// Identifies the spool. `None` if an earlier release created it.
-    created_ms: Option<Wall>,
-    /// The reader's watermark for the agent's metrics, or [`Wall::EPOCH`] while that is unknown. `None` if all
+    created_ms: Option<WallTime>,
+    /// The reader's watermark for the agent's metrics, or [`WallTime::EPOCH`] while that is unknown. `None` if all
     /// acknowledged metrics are in the database.
-    undelivered_since_ms: Option<Wall>,
+    undelivered_since_ms: Option<WallTime>,
 }
 
 /// The last known state of the spools of an agent's readers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReaderSpools {
+pub(crate) struct ReaderSpoolTracker {
     /// The latest description of each reader's spool, and when it arrived.
-    latest: BTreeMap<String, (ReaderSpool, Wall)>,
+    latest: BTreeMap<String, (ReaderSpool, WallTime)>,
     /// Newest first.
-    pub(super) unverified: Vec<Unverified>,
+    pub(super) unverified: Vec<UnverifiedRange>,
 }
 
-impl ReaderSpools {
+impl ReaderSpoolTracker {
     pub(super) fn is_empty(&self) -> bool {
         self.latest.is_empty() && self.unverified.is_empty()
     }
 
-    fn record(&mut self, reader: &str, spool: ReaderSpool, now: Wall) {
+    fn record_spool(&mut self, reader: &str, spool: ReaderSpool, now: WallTime) {
         let Some((previous_spool, replied_at)) = self.latest.insert(reader.to_owned(), (spool, now)) else {
             return;
         };
 
         let is_replaced = previous_spool.created_ms != spool.created_ms;
         if is_replaced && let Some(first) = previous_spool.undelivered_since_ms {
-            self.list_unverified(reader, Period { first, last: replied_at }, now);
+            self.record_unverified(reader, TimeRange { first, last: replied_at }, now);
         }
     }
 
     /// Forgets the readers that are not among the `nodes` of the topology. A reader that was behind may have taken its
     /// backlog with it.
-    pub(super) fn forget_removed(&mut self, nodes: &BTreeSet<String>, now: Wall) {
+    pub(super) fn forget_removed_readers(&mut self, nodes: &BTreeSet<String>, now: WallTime) {
         for (reader, (spool, replied_at)) in std::mem::take(&mut self.latest) {
             if nodes.contains(&reader) {
                 self.latest.insert(reader, (spool, replied_at));
             } else if let Some(first) = spool.undelivered_since_ms
-                && replied_at.since(first) > LATE_AFTER
+                && replied_at.since(first) > LATE_THRESHOLD
             {
-                self.list_unverified(&reader, Period { first, last: replied_at }, now);
+                self.record_unverified(&reader, TimeRange { first, last: replied_at }, now);
             }
         }
     }
 
-    fn list_unverified(&mut self, reader: &str, period: Period, now: Wall) {
-        self.unverified.insert(0, Unverified::new(reader, UnverifiedReason::ReaderReplaced, period, now));
-        self.unverified.truncate(RANGES_MAX);
+    fn record_unverified(&mut self, reader: &str, period: TimeRange, now: WallTime) {
+        self.unverified
+            .insert(0, UnverifiedRange::new(reader, UnverifiedReason::ReaderReplaced, period, now));
+        self.unverified.truncate(MAX_UNVERIFIED_RANGES);
     }
 }
 
 impl WatermarkTracker {
     /// Describes this node's spool for a reply to `sender`. `None` if the node never stores metrics.
-    pub(crate) fn own_spool(&self, sender: &str) -> Option<ReaderSpool> {
+    pub(crate) fn describe_own_spool(&self, sender: &str) -> Option<ReaderSpool> {
         let state = self.0.lock();
 
         let mut watermarks = Vec::new();
@@ -80,7 +81,7 @@ impl WatermarkTracker {
             for outlet in &state.plan.outlets {
                 let spools_feed = outlet.queue == feed.queue && !outlet.backlog.is_empty();
                 if spools_feed {
-                    watermarks.push(state.outgoing_watermark(outlet, sender).unwrap_or(Wall::EPOCH));
+                    watermarks.push(state.outgoing_watermark(outlet, sender).unwrap_or(WallTime::EPOCH));
                 }
             }
         }
@@ -88,18 +89,18 @@ impl WatermarkTracker {
         let watermark = watermarks.into_iter().min()?;
         let may_have_metrics = state.plan.spools_all_metrics || state.has_backlog;
         Some(ReaderSpool {
-            created_ms: state.spool_created,
+            created_ms: state.spool_created_at,
             undelivered_since_ms: may_have_metrics.then_some(watermark),
         })
     }
 
     /// Records the `spool` that a reply from `reader` describes.
-    pub(crate) fn record_reader_spool(&self, reader: &str, spool: Option<ReaderSpool>, now: Wall) {
+    pub(crate) fn record_reader_spool(&self, reader: &str, spool: Option<ReaderSpool>, now: WallTime) {
         let mut state = self.0.lock();
         if let Some(spool) = spool
             && state.plan.sites.contains(reader)
         {
-            state.reader_spools.record(reader, spool, now);
+            state.reader_spools.record_spool(reader, spool, now);
         }
     }
 
@@ -115,21 +116,21 @@ mod tests {
 
     fn spool(created_ms: i64, undelivered_since_ms: Option<i64>) -> ReaderSpool {
         ReaderSpool {
-            created_ms: Some(Wall(created_ms)),
-            undelivered_since_ms: undelivered_since_ms.map(Wall),
+            created_ms: Some(WallTime(created_ms)),
+            undelivered_since_ms: undelivered_since_ms.map(WallTime),
         }
     }
 
-    fn ranges(spools: &ReaderSpools) -> Vec<(&str, i64, i64)> {
+    fn ranges(spools: &ReaderSpoolTracker) -> Vec<(&str, i64, i64)> {
         spools.unverified.iter().map(|range| (&*range.node, range.first_ms.0, range.last_ms.0)).collect()
     }
 
     #[test]
     fn a_replaced_spool_is_reported_once_if_it_may_have_had_metrics() {
-        let mut spools = ReaderSpools::default();
+        let mut spools = ReaderSpoolTracker::default();
         for (created_ms, now) in [(1, 50), (1, 60), (70, 80), (70, 90)] {
-            spools.record("ring", spool(created_ms, Some(40)), Wall(now));
-            spools.record("prometheus", spool(created_ms, None), Wall(now));
+            spools.record_spool("ring", spool(created_ms, Some(40)), WallTime(now));
+            spools.record_spool("prometheus", spool(created_ms, None), WallTime(now));
         }
 
         assert_eq!(ranges(&spools), [("ring", 40, 60)]);
@@ -137,11 +138,11 @@ mod tests {
 
     #[test]
     fn a_removed_reader_is_reported_if_it_was_behind() {
-        let mut spools = ReaderSpools::default();
-        spools.record("behind", spool(1, Some(1000)), Wall(200_000));
-        spools.record("current", spool(1, Some(180_000)), Wall(200_000));
+        let mut spools = ReaderSpoolTracker::default();
+        spools.record_spool("behind", spool(1, Some(1000)), WallTime(200_000));
+        spools.record_spool("current", spool(1, Some(180_000)), WallTime(200_000));
 
-        spools.forget_removed(&BTreeSet::new(), Wall(300_000));
+        spools.forget_removed_readers(&BTreeSet::new(), WallTime(300_000));
 
         assert_eq!(ranges(&spools), [("behind", 1000, 200_000)]);
     }

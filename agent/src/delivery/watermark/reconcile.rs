@@ -26,46 +26,46 @@ mod routes;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use forwarder::Wall;
-use forwarder::humanize::grouped;
-use spool::NumberSet;
+use forwarder::WallTime;
+use forwarder::humanize::format_thousands;
+use spool::SeqRangeSet;
 use tokio::sync::{Notify, watch};
 
 use super::feed::{FeedKey, FeedState};
-use super::{Outlet, Unverified};
+use super::{MetricOutlet, UnverifiedRange};
 #[cfg(test)]
-pub(super) use overdue::OVERDUE_AFTER;
-pub(crate) use overdue::Overdue;
+pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
+pub(crate) use overdue::OverdueMessages;
 use overdue::{MessageTotals, OverdueDetector};
 pub(crate) use pending::RecordLookup;
-pub(super) use routes::Routes;
+pub(super) use routes::QueuesToVerify;
 
 /// The reconciliation state of one node, apart from what is in the feeds' checkpoints.
 #[derive(Debug, Default)]
 pub(super) struct ReconciliationState {
     /// The competing consumers that could not be queried in the last update, each with its error.
-    pub(super) unasked: HashMap<String, String>,
+    pub(super) query_errors: HashMap<String, String>,
     /// The messages that each competing consumer is working on. `None` if it does not report them.
-    pub(super) in_progress_elsewhere: HashMap<String, Option<NumberSet>>,
+    pub(super) in_progress_by_competitor: HashMap<String, Option<SeqRangeSet>>,
     /// Notified when a competing consumer is shutting down.
-    departure: Arc<Notify>,
+    competitor_departing: Arc<Notify>,
     /// Notified once the records of that consumer have been fetched.
-    fetched: watch::Sender<()>,
+    records_fetched: watch::Sender<()>,
 
     overdue_detectors: BTreeMap<FeedKey, OverdueDetector>,
     /// By sender.
-    sizes: HashMap<String, MessageTotals>,
+    message_totals: HashMap<String, MessageTotals>,
 
-    pub(super) routes: Routes,
+    pub(super) routes: QueuesToVerify,
     /// The range that this node could not verify when it last stopped using a broker.
-    pub(super) rerouted: Option<Unverified>,
+    pub(super) rerouted_range: Option<UnverifiedRange>,
 }
 
 impl ReconciliationState {
     /// Switches to the routes of `outlets`, and restarts the timers of all missing messages.
-    pub(super) fn reconfigure(&mut self, outlets: &[Outlet]) {
+    pub(super) fn reconfigure(&mut self, outlets: &[MetricOutlet]) {
         self.overdue_detectors.clear();
-        self.routes.follow(outlets);
+        self.routes.reconfigure(outlets);
     }
 }
 
@@ -74,11 +74,11 @@ impl FeedState {
     pub(super) fn describe_reconciliation_delay(
         &self,
         query_errors: &HashMap<String, String>,
-        now: Wall,
+        now: WallTime,
     ) -> Option<String> {
-        let sender = &self.feed.sender;
-        if let Some((competitor, error)) = self.unreachable(query_errors, now) {
-            let is_sender_silent = self.blocked_at(query_errors, now) == sender;
+        let sender = &self.config.sender;
+        if let Some((competitor, error)) = self.unreachable_competitor(query_errors, now) {
+            let is_sender_silent = self.blocking_node(query_errors, now) == sender;
             let silence = if is_sender_silent {
                 format!("no watermarks are arriving from {sender}, and ")
             } else {
@@ -87,40 +87,42 @@ impl FeedState {
             return Some(format!("{silence}competing consumer {competitor} cannot be queried: {error}"));
         }
 
-        let oldest_claim = self.proof.waiting.values().next()?;
-        let missing_seqs = oldest_claim.send_seqs.difference(&self.proof.done);
+        let oldest_claim = self.checkpoint.pending.values().next()?;
+        let missing_seqs = oldest_claim.send_seqs.difference(&self.checkpoint.processed_seqs);
         let reason = match missing_seqs.count() {
             1 => format!("the broker has not delivered a message from {sender}"),
-            count => format!("the broker has not delivered {} messages from {sender}", grouped(count)),
+            count => {
+                format!("the broker has not delivered {} messages from {sender}", format_thousands(count))
+            }
         };
         Some(reason)
     }
 
     /// Returns the node that is blocking the watermark: an unreachable competing consumer, unless the sender is also
     /// silent. Otherwise returns the sender.
-    pub(super) fn blocked_at<'a>(
+    pub(super) fn blocking_node<'a>(
         &'a self,
         query_errors: &'a HashMap<String, String>,
-        now: Wall,
+        now: WallTime,
     ) -> &'a String {
-        match self.unreachable(query_errors, now) {
-            Some((competitor, _)) if self.is_heard(now) => competitor,
-            _ => &self.feed.sender,
+        match self.unreachable_competitor(query_errors, now) {
+            Some((competitor, _)) if self.has_recent_watermark(now) => competitor,
+            _ => &self.config.sender,
         }
     }
 
     /// An unreachable competing consumer that may have the records or watermarks that this node lacks, and its error.
-    fn unreachable<'a>(
+    fn unreachable_competitor<'a>(
         &self,
         query_errors: &'a HashMap<String, String>,
-        now: Wall,
+        now: WallTime,
     ) -> Option<(&'a String, &'a String)> {
-        let lacks_records = !self.proof.waiting.is_empty();
-        let lacks_watermarks = !self.feed.is_acknowledged && !self.is_heard(now);
+        let lacks_records = !self.checkpoint.pending.is_empty();
+        let lacks_watermarks = !self.config.has_end_to_end_acks && !self.has_recent_watermark(now);
         if !lacks_records && !lacks_watermarks {
             return None;
         }
 
-        self.feed.competitors.iter().find_map(|competitor| query_errors.get_key_value(competitor))
+        self.config.competing_consumers.iter().find_map(|competitor| query_errors.get_key_value(competitor))
     }
 }

@@ -2,28 +2,31 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forwarder::Wall;
-use forwarder::humanize::path_of;
+use forwarder::WallTime;
+use forwarder::humanize::to_metric_path_segment;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedState;
 use super::progress::SiteKey;
-use super::{FEED_LAG_THRESHOLD, FarEnd, LATE_AFTER, Outlet, SiteState, State, WatermarkTracker};
+use super::{
+    FEED_LAG_THRESHOLD, LATE_THRESHOLD, MetricOutlet, OutletDestination, SiteState, WatermarkTracker,
+    WatermarkTrackerState,
+};
 
 /// The watermark of one origin in one database, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CompleteShown {
+pub(crate) struct WatermarkView {
     pub(crate) origin: String,
     pub(crate) database: String,
     /// The watermark for the metrics that this node writes, or `None` if it is unknown.
-    pub(crate) until_ms: Option<Wall>,
+    pub(crate) until_ms: Option<WallTime>,
     /// The number of nodes that write the origin's metrics to the database. The database's watermark is the minimum
     /// across these nodes.
     pub(crate) writers: usize,
     /// Whether this node's watermark is valid for all writers, because they form one consumer group.
     #[serde(skip)]
-    pub(crate) is_sufficient: bool,
+    pub(crate) covers_all_writers: bool,
     /// The reason the watermark is late or unknown.
     pub(crate) waits_for: Option<String>,
     /// The nearest node that is blocking a late or unknown watermark.
@@ -43,7 +46,7 @@ struct WatermarkDelay {
 
 impl WatermarkTracker {
     /// Returns the watermark of each origin in each of this node's databases.
-    pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
+    pub(crate) fn views(&self, now: WallTime) -> Vec<WatermarkView> {
         let state = self.0.lock();
 
         let mut feeds_by_origin = HashMap::<_, Vec<_>>::new();
@@ -54,7 +57,7 @@ impl WatermarkTracker {
         }
 
         let mut views = Vec::new();
-        for ((database, origin), writers) in state.writers() {
+        for ((database, origin), writers) in state.writer_counts() {
             let feeds = feeds_by_origin.get(&origin).map(Vec::as_slice).unwrap_or_default();
             views.push(state.site_view(&SiteKey { origin, database }, writers, feeds, now));
         }
@@ -63,33 +66,37 @@ impl WatermarkTracker {
 
     /// Returns the watermarks as Graphite self-metrics, each with its name suffix. An unknown watermark is 0, so that
     /// `minSeries` does not skip it.
-    pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
-        if !self.plan().has_figures {
+    pub(crate) fn self_metrics(&self, now: WallTime) -> Vec<(String, i64)> {
+        if !self.plan().has_self_metrics {
             return Vec::new();
         }
 
         let mut metrics = Vec::new();
-        for view in self.shown(now) {
-            let suffix = format!("complete_until.{}.{}", path_of(&view.database), path_of(&view.origin));
-            metrics.push((suffix, view.until_ms.map_or(0, Wall::seconds)));
+        for view in self.views(now) {
+            let suffix = format!(
+                "complete_until.{}.{}",
+                to_metric_path_segment(&view.database),
+                to_metric_path_segment(&view.origin)
+            );
+            metrics.push((suffix, view.until_ms.map_or(0, WallTime::seconds)));
         }
         metrics
     }
 }
 
-impl State {
+impl WatermarkTrackerState {
     /// Describes the watermark of a site whose metrics arrive on `feeds`.
-    fn site_view(&self, key: &SiteKey, writers: usize, feeds: &[&FeedState], now: Wall) -> CompleteShown {
+    fn site_view(&self, key: &SiteKey, writers: usize, feeds: &[&FeedState], now: WallTime) -> WatermarkView {
         let SiteKey { origin, database } = key;
         let watermark = self.complete_until(database, origin, feeds).map(|time| time.min(now));
-        let mut view = CompleteShown {
+        let mut view = WatermarkView {
             origin: origin.clone(),
             database: database.clone(),
             until_ms: watermark,
             writers,
-            is_sufficient: self.plan.written_by_one_group.contains(&(database.clone(), origin.clone())),
-            state: self.progress.state(key, watermark, now),
-            ..CompleteShown::default()
+            covers_all_writers: self.plan.written_by_one_group.contains(&(database.clone(), origin.clone())),
+            state: self.progress.classify_site(key, watermark, now),
+            ..WatermarkView::default()
         };
 
         let is_behind = view.state == SiteState::Behind;
@@ -97,32 +104,33 @@ impl State {
             view.eta_seconds = self.progress.eta(key, now).map(|eta| eta.as_secs());
         }
 
-        let is_late = watermark.is_none_or(|time| now.since(time) >= LATE_AFTER);
-        let delay = if is_behind && self.progress.is_queued(key, now) {
+        let is_late = watermark.is_none_or(|time| now.since(time) >= LATE_THRESHOLD);
+        let delay = if is_behind && self.progress.is_queued_behind_backlog(key, now) {
             WatermarkDelay {
                 reason: "the consumers are working through a backlog".to_owned(),
                 blocking_node: self.plan.node.clone(),
             }
         } else if is_late {
-            self.waits_for(origin, feeds, now)
+            self.explain_delay(origin, feeds, now)
         } else {
             return view;
         };
 
-        let mut silent_feeds =
-            feeds.iter().filter(|feed| feed.feed.sender == delay.blocking_node && !feed.is_heard(now));
-        view.blocked_link = silent_feeds.find_map(|feed| feed.feed.link()).map(str::to_owned);
+        let mut silent_feeds = feeds
+            .iter()
+            .filter(|feed| feed.config.sender == delay.blocking_node && !feed.has_recent_watermark(now));
+        view.blocked_link = silent_feeds.find_map(|feed| feed.config.link_name()).map(str::to_owned);
         view.blocked_at = Some(delay.blocking_node);
         view.waits_for = Some(delay.reason);
         view
     }
 
     /// Returns the plan's writer counts, plus former origins that still have metrics in transit.
-    fn writers(&self) -> BTreeMap<(String, String), usize> {
-        let mut writers = self.plan.writers.clone();
+    fn writer_counts(&self) -> BTreeMap<(String, String), usize> {
+        let mut writers = self.plan.writer_counts.clone();
         for outlet in &self.plan.outlets {
-            let FarEnd::Database(database) = &outlet.leads_to else { continue };
-            let Some(watermarks) = self.passed.get(&outlet.backlog) else { continue };
+            let OutletDestination::Database(database) = &outlet.destination else { continue };
+            let Some(watermarks) = self.outgoing_watermarks.get(&outlet.backlog) else { continue };
             for origin in watermarks.keys() {
                 writers.entry((database.clone(), origin.clone())).or_insert(1);
             }
@@ -134,16 +142,17 @@ impl State {
 
     /// Returns the minimum watermark across all outlets that deliver metrics from `origin` to `database`. The metrics
     /// arrive on `feeds`.
-    fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
+    fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<WallTime> {
         let mut watermarks = Vec::new();
         for outlet in &self.plan.outlets {
-            let leads_to_database = matches!(&outlet.leads_to, FarEnd::Database(name) if name == database);
+            let leads_to_database =
+                matches!(&outlet.destination, OutletDestination::Database(name) if name == database);
             if !leads_to_database {
                 continue;
             }
 
             let carries_origin =
-                origin == self.plan.node || feeds.iter().any(|feed| feed.feed.queue == outlet.queue);
+                origin == self.plan.node || feeds.iter().any(|feed| feed.config.queue == outlet.queue);
             match self.outgoing_watermark(outlet, origin) {
                 Some(watermark) => watermarks.push(watermark),
                 // One unknown watermark makes the minimum unknown.
@@ -155,21 +164,21 @@ impl State {
     }
 
     /// The watermark of `origin` at `outlet`, if it is known.
-    pub(super) fn outgoing_watermark(&self, outlet: &Outlet, origin: &str) -> Option<Wall> {
-        self.passed.get(&outlet.backlog)?.get(origin).copied()
+    pub(super) fn outgoing_watermark(&self, outlet: &MetricOutlet, origin: &str) -> Option<WallTime> {
+        self.outgoing_watermarks.get(&outlet.backlog)?.get(origin).copied()
     }
 
     /// Returns the reason the watermark of `origin` is late or unknown, and the node that is blocking it.
-    fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> WatermarkDelay {
+    fn explain_delay(&self, origin: &str, feeds: &[&FeedState], now: WallTime) -> WatermarkDelay {
         // A feed with an unknown watermark counts as the slowest, because `None` sorts first.
-        let slowest_feed = feeds.iter().min_by_key(|feed| feed.time_of(origin));
+        let slowest_feed = feeds.iter().min_by_key(|feed| feed.effective_watermark(origin));
         if let Some(feed) = slowest_feed
-            && feed.time_of(origin).is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
+            && feed.effective_watermark(origin).is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
         {
-            let query_errors = &self.reconciliation.unasked;
+            let query_errors = &self.reconciliation.query_errors;
             return WatermarkDelay {
-                reason: feed.waits_for(origin, query_errors, now),
-                blocking_node: feed.blocked_at(query_errors, now).clone(),
+                reason: feed.describe_delay(origin, query_errors, now),
+                blocking_node: feed.blocking_node(query_errors, now).clone(),
             };
         }
 

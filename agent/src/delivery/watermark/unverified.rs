@@ -8,25 +8,25 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::humanize::grouped;
-use forwarder::{Period, Wall};
+use forwarder::humanize::format_thousands;
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::UnverifiedMetrics;
 
 /// Maximum number of spools tracked per sender.
-const SPOOLS_MAX: usize = 8;
+const MAX_SPOOLS_PER_SENDER: usize = 8;
 /// A feed keeps one unrecorded range. It grows instead of being replaced while the status still shows it.
-const MERGED_WITHIN: Duration = Duration::from_secs(24 * 3600);
+const RANGE_MERGE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// A time range in which metrics from a node may be missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Unverified {
+pub(crate) struct UnverifiedRange {
     /// The agent that had accepted or relayed the metrics.
     pub(crate) node: String,
     pub(crate) reason: UnverifiedReason,
-    pub(crate) first_ms: Wall,
-    pub(crate) last_ms: Wall,
-    pub(crate) detected_ms: Wall,
+    pub(crate) first_ms: WallTime,
+    pub(crate) last_ms: WallTime,
+    pub(crate) detected_ms: WallTime,
     /// The approximate number of metrics that may be missing, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) metrics: Option<u64>,
@@ -50,15 +50,20 @@ pub(crate) enum UnverifiedReason {
     Unrecorded,
 }
 
-impl Unverified {
+impl UnverifiedRange {
     /// Describes metrics that the spool of `node` has deleted.
-    pub(crate) fn of_spool(node: &str, metrics: UnverifiedMetrics) -> Self {
+    pub(crate) fn from_evicted_metrics(node: &str, metrics: UnverifiedMetrics) -> Self {
         let range =
             Self::new(node, UnverifiedReason::Unacknowledged, metrics.accepted_at, metrics.deleted_at);
         Self { metrics: Some(metrics.lines.unsigned_abs()), ..range }
     }
 
-    pub(super) fn new(node: &str, reason: UnverifiedReason, period: Period, detected_ms: Wall) -> Self {
+    pub(super) fn new(
+        node: &str,
+        reason: UnverifiedReason,
+        period: TimeRange,
+        detected_ms: WallTime,
+    ) -> Self {
         Self {
             node: node.to_owned(),
             reason,
@@ -73,14 +78,14 @@ impl Unverified {
     pub(crate) fn describe(&self) -> String {
         let reason = self.reason.describe();
         match self.metrics {
-            Some(metrics) => format!("{reason} (about {} metrics)", grouped(metrics)),
+            Some(metrics) => format!("{reason} (about {} metrics)", format_thousands(metrics)),
             None => reason.to_owned(),
         }
     }
 
     /// Sorts the `ranges` of several feeds or nodes, newest first. A replaced spool appears once, with its widest
     /// range.
-    pub(crate) fn merged(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
+    pub(crate) fn sort_and_dedup(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
         let mut ranges: Vec<_> = ranges.collect();
         ranges.sort_by_cached_key(|range| (Reverse(range.last_ms), range.node.clone(), range.first_ms));
         ranges.dedup_by(|range, previous| range.last_ms == previous.last_ms && range.node == previous.node);
@@ -103,35 +108,36 @@ impl UnverifiedReason {
 /// The unverified ranges of one feed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct UnverifiedRanges {
-    /// By creation time. [`Wall::EPOCH`] stands for a spool that was created before 0.3.0.
-    spools: BTreeMap<Wall, KnownSpool>,
+pub(super) struct FeedUnverifiedRanges {
+    /// By creation time. [`WallTime::EPOCH`] stands for a spool that was created before 0.3.0.
+    spools: BTreeMap<WallTime, SenderSpoolRecord>,
     /// The latest range with unrecorded messages.
-    unrecorded: Option<Unverified>,
+    unrecorded: Option<UnverifiedRange>,
     /// The latest range that the sender has reported.
     #[serde(skip_serializing_if = "Option::is_none")]
-    reported: Option<Unverified>,
+    reported: Option<UnverifiedRange>,
 }
 
 /// A spool that the feed's sender has used.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct KnownSpool {
-    first_heard_ms: Wall,
+struct SenderSpoolRecord {
+    #[serde(rename = "first_heard_ms")]
+    first_seen_at: WallTime,
     /// The spool had forwarded everything that was accepted before this time.
-    forwarded_ms: Wall,
+    forwarded_ms: WallTime,
     /// When the sender switched back to an older spool, for example after one boot without the spool volume.
-    abandoned_ms: Option<Wall>,
+    abandoned_ms: Option<WallTime>,
 }
 
-impl UnverifiedRanges {
+impl FeedUnverifiedRanges {
     /// Records a watermark message. `spool_created_at` identifies the sender's spool, and `watermark` is the minimum
     /// across its origins.
-    pub(super) fn heard(
+    pub(super) fn on_watermark(
         &mut self,
-        spool_created_at: Option<Wall>,
-        watermark: Wall,
-        sent_at: Wall,
-        now: Wall,
+        spool_created_at: Option<WallTime>,
+        watermark: WallTime,
+        sent_at: WallTime,
+        now: WallTime,
     ) {
         // If a newer spool already existed when the message was sent, the sender has switched back from it.
         if let Some(created_at) = spool_created_at {
@@ -142,21 +148,27 @@ impl UnverifiedRanges {
             }
         }
 
-        let spool = KnownSpool { first_heard_ms: now, forwarded_ms: watermark, abandoned_ms: None };
-        self.add_spool(spool_created_at.unwrap_or(Wall::EPOCH), spool);
+        let spool = SenderSpoolRecord { first_seen_at: now, forwarded_ms: watermark, abandoned_ms: None };
+        self.add_spool(spool_created_at.unwrap_or(WallTime::EPOCH), spool);
     }
 
     /// Records that no consumer has a record of about this many `metrics` that `node` sent during `period`.
-    pub(super) fn unrecorded(&mut self, node: &str, mut period: Period, mut metrics: u64, now: Wall) {
+    pub(super) fn add_unrecorded_range(
+        &mut self,
+        node: &str,
+        mut period: TimeRange,
+        mut metrics: u64,
+        now: WallTime,
+    ) {
         if let Some(previous) = &self.unrecorded
-            && now.since(previous.detected_ms) < MERGED_WITHIN
+            && now.since(previous.detected_ms) < RANGE_MERGE_WINDOW
         {
-            period = period.join(Period { first: previous.first_ms, last: previous.last_ms });
+            period = period.union(TimeRange { first: previous.first_ms, last: previous.last_ms });
             metrics = metrics.saturating_add(previous.metrics.unwrap_or(0));
         }
 
-        let range = Unverified::new(node, UnverifiedReason::Unrecorded, period, now);
-        self.unrecorded = Some(Unverified { metrics: Some(metrics), ..range });
+        let range = UnverifiedRange::new(node, UnverifiedReason::Unrecorded, period, now);
+        self.unrecorded = Some(UnverifiedRange { metrics: Some(metrics), ..range });
     }
 
     pub(super) fn merge(&mut self, other: Self) {
@@ -168,13 +180,13 @@ impl UnverifiedRanges {
     }
 
     /// Records a `range` from one of the sender's watermarks.
-    pub(super) fn report(&mut self, range: Option<Unverified>) {
+    pub(super) fn add_reported_range(&mut self, range: Option<UnverifiedRange>) {
         keep_latest_range(&mut self.reported, range);
     }
 
-    fn add_spool(&mut self, created_at: Wall, spool: KnownSpool) {
+    fn add_spool(&mut self, created_at: WallTime, spool: SenderSpoolRecord) {
         let record = self.spools.entry(created_at).or_insert(spool);
-        record.first_heard_ms = record.first_heard_ms.min(spool.first_heard_ms);
+        record.first_seen_at = record.first_seen_at.min(spool.first_seen_at);
         record.forwarded_ms = record.forwarded_ms.max(spool.forwarded_ms);
         if let Some(abandoned_at) = spool.abandoned_ms
             && record.abandoned_ms.is_none_or(|previous| abandoned_at < previous)
@@ -182,19 +194,19 @@ impl UnverifiedRanges {
             record.abandoned_ms = Some(abandoned_at);
         }
 
-        if self.spools.len() > SPOOLS_MAX {
+        if self.spools.len() > MAX_SPOOLS_PER_SENDER {
             self.spools.pop_first();
         }
     }
 
     /// The ranges of the feed, whose sender is `node`.
-    pub(super) fn ranges(&self, node: &str) -> Vec<Unverified> {
+    pub(super) fn ranges(&self, node: &str) -> Vec<UnverifiedRange> {
         let mut ranges = Vec::new();
 
         // Each spool was replaced by the next newer one.
         let successors = self.spools.iter().skip(1);
         for (spool, (&replaced_at, successor)) in self.spools.values().zip(successors) {
-            ranges.extend(spool.unforwarded_range(node, replaced_at, successor.first_heard_ms));
+            ranges.extend(spool.unforwarded_range(node, replaced_at, successor.first_seen_at));
         }
 
         // A spool may also have been abandoned for an older one.
@@ -205,26 +217,31 @@ impl UnverifiedRanges {
         }
 
         for range in self.unrecorded.iter().chain(&self.reported) {
-            ranges.push(Unverified { node: node.to_owned(), ..*range });
+            ranges.push(UnverifiedRange { node: node.to_owned(), ..*range });
         }
         ranges
     }
 }
 
-impl KnownSpool {
+impl SenderSpoolRecord {
     /// The range whose metrics may still have been in this spool of `node` when it was replaced, if any.
-    fn unforwarded_range(&self, node: &str, replaced_at: Wall, detected_at: Wall) -> Option<Unverified> {
+    fn unforwarded_range(
+        &self,
+        node: &str,
+        replaced_at: WallTime,
+        detected_at: WallTime,
+    ) -> Option<UnverifiedRange> {
         if self.forwarded_ms >= replaced_at {
             return None;
         }
 
-        let period = Period { first: self.forwarded_ms, last: replaced_at };
-        Some(Unverified::new(node, UnverifiedReason::SpoolReplaced, period, detected_at))
+        let period = TimeRange { first: self.forwarded_ms, last: replaced_at };
+        Some(UnverifiedRange::new(node, UnverifiedReason::SpoolReplaced, period, detected_at))
     }
 }
 
 /// Replaces `latest` with `candidate`, unless the candidate was detected earlier.
-fn keep_latest_range(latest: &mut Option<Unverified>, candidate: Option<Unverified>) {
+fn keep_latest_range(latest: &mut Option<UnverifiedRange>, candidate: Option<UnverifiedRange>) {
     let Some(candidate) = candidate else { return };
     if latest.as_ref().is_none_or(|range| range.detected_ms <= candidate.detected_ms) {
         *latest = Some(candidate);

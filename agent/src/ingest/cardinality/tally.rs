@@ -8,38 +8,38 @@ use serde::{Deserialize, Serialize};
 use topology::model::ClientSet;
 
 /// This many new series from one client are a spike. The alert rule has the same threshold.
-const SPIKE_SERIES: u32 = 10_000;
+const MIN_SPIKE_SERIES: u32 = 10_000;
 /// Smaller increases are a spike once they add up to this many series and to this percentage of the known series. A
 /// fleet that replaces a tenth of its hosts per hour stays below the percentage.
-pub(super) const FLEET_SPIKE_SERIES: usize = 20_000;
-const FLEET_SPIKE_PERCENT: usize = 3;
+pub(super) const MIN_FLEET_SPIKE_SERIES: usize = 20_000;
+const MIN_FLEET_SPIKE_PERCENT: usize = 3;
 /// An ordinary host has at most this many series.
-const HOST_SERIES: u32 = 2000;
+const MAX_ORDINARY_HOST_SERIES: u32 = 2000;
 /// The maximum number of tallies. At the limit, the half with the fewest series is evicted.
-const TALLIES_MAX: usize = 8192;
-const SHOWN_MAX: usize = 10;
+const MAX_TALLIES: usize = 8192;
+const MAX_TALLIES_SHOWN: usize = 10;
 /// A tally starts sampling new names at this many new series. Rejected names are always sampled.
-const EXAMPLES_FROM: u32 = 500;
-const EXAMPLES_MAX: usize = 7;
+const MIN_NEW_SERIES_FOR_EXAMPLES: u32 = 500;
+const MAX_EXAMPLES: usize = 7;
 /// Names and examples are truncated to this length.
-const NAME_BYTES_MAX: usize = 100;
+const MAX_NAME_BYTES: usize = 100;
 
 /// Tallies by name.
 #[derive(Debug, Default)]
-pub(super) struct Tallies(HashMap<Vec<u8>, Tally, foldhash::fast::RandomState>);
+pub(super) struct SeriesTallies(HashMap<Vec<u8>, SeriesTally, foldhash::fast::RandomState>);
 
 /// The counts for one client or prefix.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct SeriesTally {
     /// Per day.
     series: RollingCount,
     /// Per period.
     new_series: RollingCount,
     /// Per period.
-    refused_metrics: RollingCount,
+    rejected_metrics: RollingCount,
     /// A uniform random sample of the offered names.
     examples: Vec<Box<[u8]>>,
-    offered: u64,
+    offered_examples: u64,
 }
 
 /// A count for the current and the previous interval.
@@ -63,7 +63,7 @@ impl RollingCount {
 /// A client or a prefix in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct TallyShown {
+pub(crate) struct SeriesTallyView {
     pub(crate) name: String,
     /// Today's or yesterday's series count, whichever is larger.
     pub(crate) series: u32,
@@ -77,17 +77,17 @@ pub(crate) struct TallyShown {
     pub(crate) is_expected: bool,
 }
 
-impl TallyShown {
+impl SeriesTallyView {
     /// Whether this client is causing a spike on its own.
     pub(crate) fn is_spiking(&self) -> bool {
-        self.new_series >= SPIKE_SERIES && !self.is_expected
+        self.new_series >= MIN_SPIKE_SERIES && !self.is_expected
     }
 }
 
 /// A cardinality spike that is spread across clients, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct FleetSpike {
+pub(crate) struct FleetCardinalitySpike {
     pub(crate) clients: u64,
     /// The client with the most new series.
     pub(crate) top_client: String,
@@ -95,68 +95,68 @@ pub(crate) struct FleetSpike {
     pub(crate) growing: Option<String>,
 }
 
-impl Tallies {
+impl SeriesTallies {
     /// Returns the tally for `name`, and creates it if necessary.
-    pub(super) fn of(&mut self, name: &[u8]) -> &mut Tally {
+    pub(super) fn get_or_insert(&mut self, name: &[u8]) -> &mut SeriesTally {
         let name = truncate_name(name);
-        if self.0.len() >= TALLIES_MAX && !self.0.contains_key(name) {
+        if self.0.len() >= MAX_TALLIES && !self.0.contains_key(name) {
             self.evict_smaller_half();
         }
         self.0.entry_ref(name).or_default()
     }
 
     fn evict_smaller_half(&mut self) {
-        let mut series_counts: Vec<_> = self.0.values().map(Tally::series).collect();
-        let (_, &mut median, _) = series_counts.select_nth_unstable(TALLIES_MAX / 2);
-        self.0.retain(|_, tally| tally.series() > median);
+        let mut series_counts: Vec<_> = self.0.values().map(SeriesTally::series_count).collect();
+        let (_, &mut median, _) = series_counts.select_nth_unstable(MAX_TALLIES / 2);
+        self.0.retain(|_, tally| tally.series_count() > median);
     }
 
-    pub(super) fn next_period(&mut self) {
+    pub(super) fn start_next_period(&mut self) {
         for tally in self.0.values_mut() {
             tally.new_series.start_next_interval();
-            tally.refused_metrics.start_next_interval();
+            tally.rejected_metrics.start_next_interval();
 
             // Keep the previous period's examples. Resetting the count lets new examples replace them quickly.
-            tally.offered = 0;
-            let is_growing = tally.new_series.total() > 0 || tally.refused_metrics.total() > 0;
+            tally.offered_examples = 0;
+            let is_growing = tally.new_series.total() > 0 || tally.rejected_metrics.total() > 0;
             if !is_growing {
                 tally.examples = Vec::new();
             }
         }
     }
 
-    pub(super) fn forget_refusals(&mut self) {
+    pub(super) fn reset_rejection_counts(&mut self) {
         for tally in self.0.values_mut() {
-            tally.refused_metrics = RollingCount::default();
+            tally.rejected_metrics = RollingCount::default();
         }
     }
 
-    pub(super) fn next_day(&mut self) {
+    pub(super) fn start_next_day(&mut self) {
         for tally in self.0.values_mut() {
             tally.series.start_next_interval();
         }
-        self.0.retain(|_, tally| tally.series() > 0);
+        self.0.retain(|_, tally| tally.series_count() > 0);
     }
 
     /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
-    pub(super) fn shown(&self, expected: &ClientSet) -> Vec<TallyShown> {
+    pub(super) fn top_views(&self, expected: &ClientSet) -> Vec<SeriesTallyView> {
         let mut ranking: Vec<_> =
-            self.0.iter().map(|(name, tally)| (name, tally, is_in(expected, name))).collect();
+            self.0.iter().map(|(name, tally)| (name, tally, contains_client(expected, name))).collect();
         ranking.sort_unstable_by_key(|&(name, tally, is_expected)| {
             let unexpected_series = if is_expected { 0 } else { tally.new_series.total() };
-            let rank = (tally.refused_metrics.total(), unexpected_series, tally.series());
+            let rank = (tally.rejected_metrics.total(), unexpected_series, tally.series_count());
             (Reverse(rank), name)
         });
 
         ranking
             .into_iter()
-            .take(SHOWN_MAX)
-            .map(|(name, tally, is_expected)| TallyShown {
+            .take(MAX_TALLIES_SHOWN)
+            .map(|(name, tally, is_expected)| SeriesTallyView {
                 name: String::from_utf8_lossy(name).into_owned(),
-                series: tally.series(),
+                series: tally.series_count(),
                 new_series: tally.new_series.total(),
-                refused_metrics: tally.refused_metrics.total(),
-                growing: common_beginning(&tally.examples),
+                refused_metrics: tally.rejected_metrics.total(),
+                growing: longest_majority_prefix(&tally.examples),
                 is_expected,
             })
             .collect()
@@ -164,25 +164,25 @@ impl Tallies {
 
     /// Adds up the new series of the clients that are neither `expected` nor a spike on their own. At a new site all
     /// series are new, so the arrival of ordinary hosts does not count.
-    pub(super) fn fleet_spike(
+    pub(super) fn detect_fleet_spike(
         &self,
         expected: &ClientSet,
         known_series: usize,
         is_new_site: bool,
-    ) -> Option<FleetSpike> {
+    ) -> Option<FleetCardinalitySpike> {
         let mut clients = Vec::new();
         for (name, tally) in &self.0 {
             let new_series = tally.new_series.total();
-            let is_small_increase = (1..SPIKE_SERIES).contains(&new_series);
-            let is_new_host = new_series >= tally.series() && new_series <= HOST_SERIES;
+            let is_small_increase = (1..MIN_SPIKE_SERIES).contains(&new_series);
+            let is_new_host = new_series >= tally.series_count() && new_series <= MAX_ORDINARY_HOST_SERIES;
             let is_joining_new_site = is_new_site && is_new_host;
-            if is_small_increase && !is_joining_new_site && !is_in(expected, name) {
+            if is_small_increase && !is_joining_new_site && !contains_client(expected, name) {
                 clients.push((name, tally));
             }
         }
 
         let new_series: u32 = clients.iter().map(|(_, tally)| tally.new_series.total()).sum();
-        let threshold = FLEET_SPIKE_SERIES.max(known_series * FLEET_SPIKE_PERCENT / 100);
+        let threshold = MIN_FLEET_SPIKE_SERIES.max(known_series * MIN_FLEET_SPIKE_PERCENT / 100);
         if (new_series as usize) < threshold {
             return None;
         }
@@ -192,57 +192,57 @@ impl Tallies {
         let examples: Vec<_> = clients
             .iter()
             .filter_map(|(_, tally)| tally.examples.first().cloned())
-            .take(EXAMPLES_MAX)
+            .take(MAX_EXAMPLES)
             .collect();
 
-        Some(FleetSpike {
+        Some(FleetCardinalitySpike {
             clients: clients.len() as u64,
             top_client: String::from_utf8_lossy(top_client).into_owned(),
             new_series,
-            growing: common_beginning(&examples),
+            growing: longest_majority_prefix(&examples),
         })
     }
 }
 
-fn is_in(clients: &ClientSet, name: &[u8]) -> bool {
+fn contains_client(clients: &ClientSet, name: &[u8]) -> bool {
     !clients.is_empty() && clients.contains(&String::from_utf8_lossy(name))
 }
 
-impl Tally {
+impl SeriesTally {
     /// Today's or yesterday's series count, whichever is larger.
-    pub(super) fn series(&self) -> u32 {
+    pub(super) fn series_count(&self) -> u32 {
         self.series.current.max(self.series.previous)
     }
 
     /// Counts a series for today.
-    pub(super) fn count(&mut self) {
+    pub(super) fn count_series(&mut self) {
         self.series.current += 1;
     }
 
     /// Records that a counted series is new. `random` decides whether its `name` becomes an example.
     pub(super) fn count_as_new(&mut self, name: &[u8], random: u64) {
         self.new_series.current += 1;
-        if self.new_series.total() >= EXAMPLES_FROM {
-            self.offer(name, random);
+        if self.new_series.total() >= MIN_NEW_SERIES_FOR_EXAMPLES {
+            self.offer_example(name, random);
         }
     }
 
-    pub(super) fn count_refused(&mut self, name: &[u8], random: u64) {
-        self.refused_metrics.current = self.refused_metrics.current.saturating_add(1);
-        self.offer(name, random);
+    pub(super) fn count_rejection(&mut self, name: &[u8], random: u64) {
+        self.rejected_metrics.current = self.rejected_metrics.current.saturating_add(1);
+        self.offer_example(name, random);
     }
 
     /// Offers a name as an example, using reservoir sampling.
-    fn offer(&mut self, name: &[u8], random: u64) {
-        self.offered += 1;
-        if self.examples.len() < EXAMPLES_MAX {
+    fn offer_example(&mut self, name: &[u8], random: u64) {
+        self.offered_examples += 1;
+        if self.examples.len() < MAX_EXAMPLES {
             self.examples.push(truncate_name(name).into());
             return;
         }
 
-        let population = self.offered.max(EXAMPLES_MAX as u64);
+        let population = self.offered_examples.max(MAX_EXAMPLES as u64);
         if let Ok(index) = usize::try_from(random % population)
-            && index < EXAMPLES_MAX
+            && index < MAX_EXAMPLES
         {
             self.examples[index] = truncate_name(name).into();
         }
@@ -250,11 +250,11 @@ impl Tally {
 }
 
 fn truncate_name(name: &[u8]) -> &[u8] {
-    &name[..name.len().min(NAME_BYTES_MAX)]
+    &name[..name.len().min(MAX_NAME_BYTES)]
 }
 
 /// Returns the longest prefix that two thirds of the `examples` share and that ends in a path or tag separator.
-fn common_beginning(examples: &[Box<[u8]>]) -> Option<String> {
+fn longest_majority_prefix(examples: &[Box<[u8]>]) -> Option<String> {
     let mut longest: Option<&[u8]> = None;
     for name in examples {
         for separator in memchr::memchr3_iter(b'.', b';', b'=', name) {
@@ -275,13 +275,13 @@ mod tests {
 
     #[test]
     fn many_small_tallies_do_not_evict_a_large_one() {
-        let mut tallies = Tallies::default();
-        for number in 0..5 * TALLIES_MAX {
-            tallies.of(number.to_string().as_bytes()).count();
-            tallies.of(b"large").count();
+        let mut tallies = SeriesTallies::default();
+        for number in 0..5 * MAX_TALLIES {
+            tallies.get_or_insert(number.to_string().as_bytes()).count_series();
+            tallies.get_or_insert(b"large").count_series();
         }
 
-        assert!(tallies.0.len() <= TALLIES_MAX);
-        assert_eq!(tallies.shown(&ClientSet::default())[0].series as usize, 5 * TALLIES_MAX);
+        assert!(tallies.0.len() <= MAX_TALLIES);
+        assert_eq!(tallies.top_views(&ClientSet::default())[0].series as usize, 5 * MAX_TALLIES);
     }
 }

@@ -1,46 +1,49 @@
 use std::ops::Range;
 
-use forwarder::{Offset, Wall};
-use line::check;
+use forwarder::{ClockOffset, WallTime};
+use line::validate_lines;
 
 use super::*;
 
-fn at(seconds: i64) -> Reading {
-    Reading { wall: Wall(seconds * 1000), stepped: Offset(0) }
+fn reading_at(seconds: i64) -> ClockReading {
+    ClockReading { wall: WallTime(seconds * 1000), wall_offset: ClockOffset(0) }
 }
 
 fn tick_at(cardinality: &CardinalityTracker, seconds: &[i64]) {
     for &second in seconds {
-        cardinality.tick(at(second));
+        cardinality.tick(reading_at(second));
     }
 }
 
 /// Sends one line per number, substituting it for `#` in `name`. Returns how many lines are accepted.
-fn send(cardinality: &CardinalityTracker, client: &str, name: &str, numbers: Range<u32>) -> u32 {
+fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbers: Range<u32>) -> u32 {
     let lines: String = numbers.map(|number| name.replace('#', &number.to_string()) + " 1\n").collect();
-    let mut checked = Checked::default();
-    check(lines.as_bytes(), 1_700_000_000, &mut checked);
+    let mut checked = ValidatedLines::default();
+    validate_lines(lines.as_bytes(), 1_700_000_000, &mut checked);
 
-    cardinality.admit_lines(&Sender { input: Input::Graphite, peer: client.into() }, &mut checked);
-    assert!(checked.refused.iter().all(|rejection| rejection.reason == Reason::TooManySeries));
-    checked.count()
+    cardinality.count_and_limit_series(
+        &SenderIdentity { input: InputKind::Graphite, peer: client.into() },
+        &mut checked,
+    );
+    assert!(checked.rejected.iter().all(|rejection| rejection.reason == RejectionReason::TooManySeries));
+    checked.valid_count()
 }
 
-fn counts(tallies: &[TallyShown]) -> Vec<(&str, u32, u32)> {
+fn counts(tallies: &[SeriesTallyView]) -> Vec<(&str, u32, u32)> {
     tallies.iter().map(|tally| (&*tally.name, tally.series, tally.new_series)).collect()
 }
 
 #[test]
 fn the_client_and_the_prefix_that_grow_come_first() {
     let cardinality = CardinalityTracker::default();
-    send(&cardinality, "large", "servers.web#.load", 0..9000);
+    send_series(&cardinality, "large", "servers.web#.load", 0..9000);
     tick_at(&cardinality, &[300, 600]);
 
-    send(&cardinality, "large", "servers.web#.load", 0..9000);
-    send(&cardinality, "app", "app.requests.user.#.count", 0..3000);
-    send(&cardinality, "rest", "hits;site=a;user=#", 0..2000);
+    send_series(&cardinality, "large", "servers.web#.load", 0..9000);
+    send_series(&cardinality, "app", "app.requests.user.#.count", 0..3000);
+    send_series(&cardinality, "rest", "hits;site=a;user=#", 0..2000);
 
-    let CardinalityShown { known, clients, prefixes, .. } = cardinality.shown();
+    let CardinalityView { known, clients, prefixes, .. } = cardinality.view();
     assert_eq!(known, 14_000);
     assert_eq!(counts(&clients), [("app", 3000, 3000), ("rest", 2000, 2000), ("large", 9000, 0)]);
     assert_eq!(counts(&prefixes), [("app", 3000, 3000), ("hits", 2000, 2000), ("servers", 9000, 0)]);
@@ -51,21 +54,21 @@ fn the_client_and_the_prefix_that_grow_come_first() {
 #[test]
 fn a_client_at_its_limit_keeps_its_known_series_and_regains_quota_when_they_stop() {
     let cardinality = CardinalityTracker::default();
-    cardinality.limit(Some(100));
-    assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
-    assert_eq!(send(&cardinality, "db", "b.#", 0..100), 100);
-    assert_eq!(cardinality.shown().clients[0].refused_metrics, 50);
+    cardinality.set_limit(Some(100));
+    assert_eq!(send_series(&cardinality, "web", "a.#", 0..150), 100);
+    assert_eq!(send_series(&cardinality, "db", "b.#", 0..100), 100);
+    assert_eq!(cardinality.view().clients[0].refused_metrics, 50);
 
-    cardinality.limit(Some(10));
-    assert_eq!(cardinality.shown().clients[0].refused_metrics, 0, "changing the limit clears the problem");
+    cardinality.set_limit(Some(10));
+    assert_eq!(cardinality.view().clients[0].refused_metrics, 0, "changing the limit clears the problem");
 
-    cardinality.tick(at(DAY_SECONDS));
-    assert_eq!(send(&cardinality, "web", "new.#", 0..5), 0, "midnight frees no quota");
-    assert_eq!(send(&cardinality, "db", "b.#", 0..150), 100);
+    cardinality.tick(reading_at(SECONDS_PER_DAY));
+    assert_eq!(send_series(&cardinality, "web", "new.#", 0..5), 0, "midnight frees no quota");
+    assert_eq!(send_series(&cardinality, "db", "b.#", 0..150), 100);
 
-    cardinality.tick(at(2 * DAY_SECONDS));
+    cardinality.tick(reading_at(2 * SECONDS_PER_DAY));
     assert_eq!(
-        ["web", "db"].map(|client| send(&cardinality, client, &format!("{client}.#"), 0..50)),
+        ["web", "db"].map(|client| send_series(&cardinality, client, &format!("{client}.#"), 0..50)),
         [10, 0]
     );
 }
@@ -74,17 +77,17 @@ fn a_client_at_its_limit_keeps_its_known_series_and_regains_quota_when_they_stop
 async fn known_series_pass_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let before = CardinalityTracker::default();
-    before.load(dir.path(), false, at(0)).await;
+    before.load(dir.path(), false, reading_at(0)).await;
     for numbers in [0..50, 50..100] {
-        send(&before, "web", "a.#", numbers);
+        send_series(&before, "web", "a.#", numbers);
         before.save(dir.path()).await.unwrap();
     }
 
     let after = CardinalityTracker::default();
-    after.load(dir.path(), true, at(DAY_SECONDS)).await;
-    after.limit(Some(10));
-    assert_eq!(send(&after, "web", "a.#", 0..150), 100);
-    assert_eq!(counts(&after.shown().clients), [("web", 100, 0)]);
+    after.load(dir.path(), true, reading_at(SECONDS_PER_DAY)).await;
+    after.set_limit(Some(10));
+    assert_eq!(send_series(&after, "web", "a.#", 0..150), 100);
+    assert_eq!(counts(&after.view().clients), [("web", 100, 0)]);
 }
 
 #[tokio::test]
@@ -92,56 +95,56 @@ async fn an_upgraded_agent_learns_its_series_before_it_rejects_any() {
     let dir = tempfile::tempdir().unwrap();
     for _restart in 0..2 {
         let cardinality = CardinalityTracker::default();
-        cardinality.load(dir.path(), true, at(0)).await;
-        cardinality.limit(Some(10));
-        assert_eq!(send(&cardinality, "web", "a.#", 0..100), 100);
-        assert_eq!(counts(&cardinality.shown().clients), [("web", 100, 0)]);
+        cardinality.load(dir.path(), true, reading_at(0)).await;
+        cardinality.set_limit(Some(10));
+        assert_eq!(send_series(&cardinality, "web", "a.#", 0..100), 100);
+        assert_eq!(counts(&cardinality.view().clients), [("web", 100, 0)]);
 
         cardinality.save(dir.path()).await.unwrap();
-        cardinality.tick(at(15 * 60));
-        assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
+        cardinality.tick(reading_at(15 * 60));
+        assert_eq!(send_series(&cardinality, "web", "a.#", 0..150), 100);
     }
 }
 
 /// Each of the `hosts` sends this many `series` under `prefix`. Returns the clients, series and prefix of the spike.
-fn deploy(
+fn send_from_hosts(
     cardinality: &CardinalityTracker,
     hosts: Range<u32>,
     prefix: &str,
     series: u32,
 ) -> Option<(u64, u32, Option<String>)> {
     for host in hosts {
-        send(cardinality, &format!("10.0.0.{host}"), &format!("{prefix}.h{host}.#"), 0..series);
+        send_series(cardinality, &format!("10.0.0.{host}"), &format!("{prefix}.h{host}.#"), 0..series);
     }
 
-    let spike = cardinality.shown().fleet_spike?;
+    let spike = cardinality.view().fleet_spike?;
     Some((spike.clients, spike.new_series, spike.growing))
 }
 
 #[test]
 fn a_bad_deploy_at_a_small_site_is_a_spike() {
     let cardinality = CardinalityTracker::default();
-    deploy(&cardinality, 0..100, "collectd", 10);
+    send_from_hosts(&cardinality, 0..100, "collectd", 10);
     tick_at(&cardinality, &[300, 600]);
 
-    assert_eq!(deploy(&cardinality, 0..100, "app", 200), Some((100, 20_000, None)));
+    assert_eq!(send_from_hosts(&cardinality, 0..100, "app", 200), Some((100, 20_000, None)));
 }
 
 #[test]
 fn a_spike_across_many_clients_is_reported_but_a_new_site_is_not() {
     let cardinality = CardinalityTracker::default();
-    send(&cardinality, "test", "hello", 0..1);
+    send_series(&cardinality, "test", "hello", 0..1);
     tick_at(&cardinality, &[0, 300, 3600]);
 
-    assert_eq!(deploy(&cardinality, 0..100, "collectd", 300), None);
+    assert_eq!(send_from_hosts(&cardinality, 0..100, "collectd", 300), None);
     assert_eq!(
-        deploy(&cardinality, 100..110, "app.user", 3000),
+        send_from_hosts(&cardinality, 100..110, "app.user", 3000),
         Some((10, 30_000, Some("app.user.".to_owned())))
     );
 
     tick_at(&cardinality, &[4000, 4500]);
-    assert_eq!(deploy(&cardinality, 0..120, "collectd", 300), None, "a few new hosts");
-    assert_eq!(deploy(&cardinality, 0..100, "app.order", 200), Some((120, 26_000, None)));
+    assert_eq!(send_from_hosts(&cardinality, 0..120, "collectd", 300), None, "a few new hosts");
+    assert_eq!(send_from_hosts(&cardinality, 0..100, "app.order", 200), Some((120, 26_000, None)));
 }
 
 #[test]
@@ -149,13 +152,14 @@ fn an_expected_client_causes_no_spike_but_keeps_its_limit() {
     let cardinality = CardinalityTracker::default();
     let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { new_series: 10.0.0.0/29 } } }";
     let topology = topology::Topology::parse(text).unwrap();
-    cardinality.expect_growth(topology.agent("a").unwrap().expected_senders.new_series.clone());
-    cardinality.limit(Some(11_000));
+    cardinality
+        .set_clients_expected_to_grow(topology.agent("a").unwrap().expected_senders.new_series.clone());
+    cardinality.set_limit(Some(11_000));
 
-    assert_eq!(deploy(&cardinality, 0..7, "ci", 3000), None);
-    assert_eq!(deploy(&cardinality, 7..9, "ci", 11_500), None);
+    assert_eq!(send_from_hosts(&cardinality, 0..7, "ci", 3000), None);
+    assert_eq!(send_from_hosts(&cardinality, 7..9, "ci", 11_500), None);
 
-    let clients = cardinality.shown().clients;
+    let clients = cardinality.view().clients;
     let top =
         [&clients[0], &clients[1]].map(|client| (&*client.name, client.is_spiking(), client.refused_metrics));
     assert_eq!(top, [("10.0.0.8", true, 500), ("10.0.0.7", false, 500)]);
@@ -166,15 +170,15 @@ fn an_expected_client_causes_no_spike_but_keeps_its_limit() {
 async fn limits_and_spikes_work_with_millions_of_series_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let before = CardinalityTracker::default();
-    deploy(&before, 0..200, "a", 10_000);
+    send_from_hosts(&before, 0..200, "a", 10_000);
     before.save(dir.path()).await.unwrap();
 
     let after = CardinalityTracker::default();
-    after.load(dir.path(), true, at(0)).await;
-    after.limit(Some(20_000));
+    after.load(dir.path(), true, reading_at(0)).await;
+    after.set_limit(Some(20_000));
 
-    assert_eq!(send(&after, "flood", "b.#", 0..30_000), 20_000);
-    assert_eq!(send(&after, "flood", "a.h199.#", 0..10_000), 10_000, "known series pass");
-    assert!(after.shown().clients[0].is_spiking());
-    assert_eq!(after.shown().known, 2_020_000);
+    assert_eq!(send_series(&after, "flood", "b.#", 0..30_000), 20_000);
+    assert_eq!(send_series(&after, "flood", "a.h199.#", 0..10_000), 10_000, "known series pass");
+    assert!(after.view().clients[0].is_spiking());
+    assert_eq!(after.view().known, 2_020_000);
 }

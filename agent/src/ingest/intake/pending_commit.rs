@@ -2,38 +2,38 @@
 
 use std::sync::Arc;
 
-use spool::{Commit, CommitError};
+use spool::{CommitError, CommitStatus};
 
-/// Completes when the lines of one [`super::Intake::accept`] call are on disk. Cheap to clone.
+/// Completes when the lines of one [`super::Intake::accept_with_backpressure`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct PendingCommit {
-    pub(super) commits: Vec<Arc<Commit>>,
+    pub(super) commits: Vec<Arc<CommitStatus>>,
     /// The number of valid lines that the cardinality limit rejected. The sender's receipt must count them.
-    pub(crate) over_limit: u64,
+    pub(crate) over_series_limit: u64,
 }
 
 impl PendingCommit {
-    pub(super) fn of(commits: Vec<Arc<Commit>>) -> Self {
-        Self { commits, over_limit: 0 }
+    pub(super) fn new(commits: Vec<Arc<CommitStatus>>) -> Self {
+        Self { commits, over_series_limit: 0 }
     }
 
     /// Requests an early commit, and waits until every line is fsynced or a commit has failed. Cancel-safe.
-    pub async fn committed(&self) -> Result<(), CommitError> {
-        self.hurry();
-        self.settled().await
+    pub async fn expedite_and_wait(&self) -> Result<(), CommitError> {
+        self.expedite();
+        self.wait_for_result().await
     }
 
     /// Requests an early commit, because a sender is waiting.
-    pub fn hurry(&self) {
+    pub fn expedite(&self) {
         for commit in &self.commits {
-            commit.hurry();
+            commit.expedite();
         }
     }
 
-    /// Waits like [`Self::committed`], but does not request an early commit. Cancel-safe.
-    pub async fn settled(&self) -> Result<(), CommitError> {
+    /// Waits like [`Self::expedite_and_wait`], but does not request an early commit. Cancel-safe.
+    pub async fn wait_for_result(&self) -> Result<(), CommitError> {
         for commit in &self.commits {
-            commit.settled().await?;
+            commit.wait_for_result().await?;
         }
         Ok(())
     }
@@ -50,10 +50,10 @@ impl PendingCommit {
 
     /// Merges `other` into this handle. Successful commits are removed, so the size is bounded by the number of commits
     /// in flight.
-    pub fn add(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.commits.retain(|commit| commit.result() != Some(&Ok(())));
         self.commits.extend(other.commits);
-        self.over_limit += other.over_limit;
+        self.over_series_limit += other.over_series_limit;
 
         // Both handles may have lines in the same batch.
         self.commits.sort_unstable_by_key(Arc::as_ptr);
@@ -69,9 +69,9 @@ impl PendingCommit {
     }
 
     /// Returns a failed handle, for lines that were not accepted.
-    pub(super) fn failed(error: CommitError) -> Self {
-        let commit = Arc::<Commit>::default();
-        commit.settle(Err(error));
-        Self::of(vec![commit])
+    pub(super) fn from_error(error: CommitError) -> Self {
+        let commit = Arc::<CommitStatus>::default();
+        commit.set_result(Err(error));
+        Self::new(vec![commit])
     }
 }

@@ -5,63 +5,65 @@ use std::sync::Arc;
 
 use forwarder::Clock;
 use parking_lot::Mutex;
-use spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, OpenLines, RawBatch};
+use spool::{
+    CommitChain, CommitStatus, CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, WriteRequest,
+};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::{Intake, Routes};
-use crate::ingest::open_batch::{Incoming, OpenBatch};
+use super::{Intake, IntakeRoutes};
+use crate::ingest::open_batch::{IncomingLines, OpenBatch};
 
 /// The open batch for one link set, shared by all connections.
-pub(super) struct SharedBatch {
+pub(super) struct SharedOpenBatch {
     link_set: usize,
-    open: Mutex<OpenBatch>,
+    batch: Mutex<OpenBatch>,
     /// Notified when the open batch gets its first line.
-    started: Notify,
+    first_line_added: Notify,
     /// One permit. Only its holder seals the open batch, so batches reach the spool in the order in which
     /// they were filled. This keeps the lines of a connection in order.
-    pub(super) turn: Semaphore,
+    pub(super) seal_lock: Semaphore,
 }
 
 /// The result of adding lines to an open batch.
-struct Filled {
+struct BatchFillOutcome {
     /// The size of the added lines. Zero if no line fitted.
-    bytes: usize,
-    commit: Arc<Commit>,
+    added_bytes: usize,
+    commit: Arc<CommitStatus>,
     /// Whether the next line would not fit.
     is_full: bool,
     /// When the batch got its first line.
-    since: Instant,
+    opened_at: Instant,
 }
 
 impl Intake {
     /// Adds all lines of `incoming` to `shared_batch`, and appends their commits to `commits`.
-    pub(super) async fn fill(
+    pub(super) async fn add_lines_to_batches(
         &self,
-        shared_batch: &SharedBatch,
-        mut incoming: Incoming<'_>,
+        shared_batch: &SharedOpenBatch,
+        mut incoming: IncomingLines<'_>,
         chain: Option<&CommitChain>,
-        commits: &mut Vec<Arc<Commit>>,
+        commits: &mut Vec<Arc<CommitStatus>>,
     ) {
-        let mut outcome = shared_batch.fill(&mut incoming, chain, &self.0.clock);
+        let mut outcome = shared_batch.add_lines(&mut incoming, chain, &self.0.clock);
         loop {
-            if outcome.bytes > 0 {
+            if outcome.added_bytes > 0 {
                 commits.push(Arc::clone(&outcome.commit));
             }
             if incoming.lines.is_empty() {
                 break;
             }
-            outcome = self.fill_in_turn(shared_batch, &mut incoming, chain).await;
+            outcome = self.seal_and_fill_next_batch(shared_batch, &mut incoming, chain).await;
         }
 
         if outcome.is_full {
-            self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.since)).await;
+            self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.opened_at)).await;
         }
     }
 
     /// Seals open batches when the spool's commit policy says so, until `stop`, then seals the rest.
-    pub async fn keep_sealing(&self, stop: CancellationToken) {
+    pub async fn run_batch_sealers(&self, stop: CancellationToken) {
         let mut route_changes = self.0.routes.subscribe();
         while !stop.is_cancelled() {
             // Each link set has its own sealer. A reload replaces them all.
@@ -70,7 +72,7 @@ impl Intake {
             let sealers = routes
                 .shared_batches
                 .iter()
-                .map(|batch| self.keep_sealing_batch(&routes, batch, &stop_sealers));
+                .map(|batch| self.run_batch_sealer(&routes, batch, &stop_sealers));
             let wait_for_reload = async {
                 stop.run_until_cancelled(route_changes.changed()).await;
                 stop_sealers.cancel();
@@ -84,26 +86,29 @@ impl Intake {
 
     /// Returns when lines that arrive now will be sealed, unless a sender is waiting for them.
     pub(crate) fn flush_deadline(&self) -> Instant {
-        self.0.spool.seal_at(OpenLines {
-            since: Instant::now(),
-            previous: None,
+        self.0.spool.seal_deadline(OpenBatchTiming {
+            first_line_at: Instant::now(),
+            previous_sealed_at: None,
             is_awaited: false,
             is_behind_backlog: false,
         })
     }
 
     /// Seals the open batch of one link set whenever it is due, until `stop`.
-    async fn keep_sealing_batch(
+    async fn run_batch_sealer(
         &self,
-        routes: &Routes,
-        shared_batch: &SharedBatch,
+        routes: &IntakeRoutes,
+        shared_batch: &SharedOpenBatch,
         stop: &CancellationToken,
     ) {
         let mut last_sealed_at = None;
         loop {
             let wait_until_due = async {
-                let Some((opened_at, commit)) = shared_batch.waiting() else { return pending().await };
-                let trigger = routes.due(shared_batch, opened_at, last_sealed_at, &commit).await;
+                let Some((opened_at, commit)) = shared_batch.open_time_and_commit() else {
+                    return pending().await;
+                };
+                let trigger =
+                    routes.wait_for_seal_trigger(shared_batch, opened_at, last_sealed_at, &commit).await;
                 (trigger, commit)
             };
 
@@ -111,7 +116,7 @@ impl Intake {
                 biased;
                 () = stop.cancelled() => break,
                 // A new batch has a new deadline.
-                () = shared_batch.started.notified() => {}
+                () = shared_batch.first_line_added.notified() => {}
                 (trigger, commit) = wait_until_due => {
                     last_sealed_at = Some(Instant::now());
                     self.seal_if_open(shared_batch, &commit, trigger).await;
@@ -119,106 +124,117 @@ impl Intake {
             }
         }
 
-        self.seal_waiting(shared_batch).await;
+        self.flush_open_batch(shared_batch).await;
     }
 
     /// Seals the open batch of `shared_batch` unless it is empty.
-    pub(super) async fn seal_waiting(&self, shared_batch: &SharedBatch) {
-        if let Some((_, commit)) = shared_batch.waiting() {
+    pub(super) async fn flush_open_batch(&self, shared_batch: &SharedOpenBatch) {
+        if let Some((_, commit)) = shared_batch.open_time_and_commit() {
             self.seal_if_open(shared_batch, &commit, CommitTrigger::Urgent).await;
         }
     }
 
     /// Seals a full batch and fills the next. Senders whose lines did not fit queue in FIFO order, so that a sender
     /// that fills batch after batch cannot starve the others.
-    async fn fill_in_turn(
+    async fn seal_and_fill_next_batch(
         &self,
-        shared_batch: &SharedBatch,
-        incoming: &mut Incoming<'_>,
+        shared_batch: &SharedOpenBatch,
+        incoming: &mut IncomingLines<'_>,
         chain: Option<&CommitChain>,
-    ) -> Filled {
+    ) -> BatchFillOutcome {
         let clock = &self.0.clock;
         // The semaphore is never closed.
-        let _seal_permit = shared_batch.turn.acquire().await.ok();
+        let _seal_permit = shared_batch.seal_lock.acquire().await.ok();
 
         // Another sender may have sealed the full batch in the meantime.
-        let outcome = shared_batch.fill(incoming, chain, clock);
-        if outcome.bytes > 0 {
+        let outcome = shared_batch.add_lines(incoming, chain, clock);
+        if outcome.added_bytes > 0 {
             return outcome;
         }
 
         // Wait before removing the batch, so that cancellation cannot lose other senders' lines.
-        let write_permit = self.0.spool.slot().await;
+        let write_permit = self.0.spool.acquire_write_permit().await;
         let Some(full_batch) = shared_batch.take_if_open(&outcome.commit) else {
-            return shared_batch.fill(incoming, chain, clock);
+            return shared_batch.add_lines(incoming, chain, clock);
         };
 
         // Fill the new batch before compressing the old batch, or other senders could fill it first.
-        let next_outcome = shared_batch.fill(incoming, chain, clock);
+        let next_outcome = shared_batch.add_lines(incoming, chain, clock);
 
-        let request = self.entry(full_batch, shared_batch, CommitTrigger::Full(outcome.since));
+        let request =
+            self.seal_into_write_request(full_batch, shared_batch, CommitTrigger::Full(outcome.opened_at));
         self.0.spool.append(request, outcome.commit, write_permit);
         next_outcome
     }
 
     /// Seals the open batch of `shared_batch` if `commit` is still its commit.
-    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, trigger: CommitTrigger) {
+    async fn seal_if_open(
+        &self,
+        shared_batch: &SharedOpenBatch,
+        commit: &Arc<CommitStatus>,
+        trigger: CommitTrigger,
+    ) {
         if !shared_batch.is_open(commit) {
             return;
         }
 
         // The semaphore is never closed.
-        let _seal_permit = shared_batch.turn.acquire().await.ok();
+        let _seal_permit = shared_batch.seal_lock.acquire().await.ok();
         // Another task may have sealed the batch in the meantime.
         if !shared_batch.is_open(commit) {
             return;
         }
 
-        let write_permit = self.0.spool.slot().await;
+        let write_permit = self.0.spool.acquire_write_permit().await;
         if let Some(batch) = shared_batch.take_if_open(commit) {
-            let request = self.entry(batch, shared_batch, trigger);
+            let request = self.seal_into_write_request(batch, shared_batch, trigger);
             self.0.spool.append(request, Arc::clone(commit), write_permit);
         }
     }
 
     /// Seals a `batch` that was removed from `shared_batch`.
-    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, trigger: CommitTrigger) -> Entry {
+    fn seal_into_write_request(
+        &self,
+        batch: RawBatch,
+        shared_batch: &SharedOpenBatch,
+        trigger: CommitTrigger,
+    ) -> WriteRequest {
         let mut sealed = batch.seal(shared_batch.link_set);
         sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
 
-        let mut request = Entry::from(vec![sealed]);
+        let mut request = WriteRequest::from(vec![sealed]);
         request.trigger = trigger;
         request
     }
 }
 
-impl Routes {
+impl IntakeRoutes {
     /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `opened_at`. Its
     /// predecessor was sealed at `last_sealed_at`.
-    async fn due(
+    async fn wait_for_seal_trigger(
         &self,
-        shared_batch: &SharedBatch,
+        shared_batch: &SharedOpenBatch,
         opened_at: Instant,
         last_sealed_at: Option<Instant>,
-        commit: &Commit,
+        commit: &CommitStatus,
     ) -> CommitTrigger {
         let mut is_awaited = false;
         loop {
             let is_behind_backlog = self.spool.is_behind(shared_batch.link_set);
-            let seal_at = self.spool.seal_at(OpenLines {
-                since: opened_at,
-                previous: last_sealed_at,
+            let seal_at = self.spool.seal_deadline(OpenBatchTiming {
+                first_line_at: opened_at,
+                previous_sealed_at: last_sealed_at,
                 is_awaited,
                 is_behind_backlog,
             });
 
             tokio::select! {
                 biased;
-                () = commit.hurried(), if !is_awaited => is_awaited = true,
+                () = commit.wait_until_expedited(), if !is_awaited => is_awaited = true,
                 // A timer would round up to the next millisecond.
                 () = ready(()), if seal_at <= Instant::now() => break,
                 () = sleep_until(seal_at) => break,
-                () = self.spool.caught_up(shared_batch.link_set), if is_behind_backlog => {}
+                () = self.spool.wait_for_links_to_catch_up(shared_batch.link_set), if is_behind_backlog => {}
             }
         }
 
@@ -226,61 +242,80 @@ impl Routes {
     }
 }
 
-impl SharedBatch {
+impl SharedOpenBatch {
     pub(super) fn new(link_set: usize) -> Self {
-        Self { link_set, open: Mutex::default(), started: Notify::new(), turn: Semaphore::new(1) }
+        Self {
+            link_set,
+            batch: Mutex::default(),
+            first_line_added: Notify::new(),
+            seal_lock: Semaphore::new(1),
+        }
     }
 
     /// Moves as many lines from `incoming` as fit.
-    fn fill(&self, incoming: &mut Incoming<'_>, chain: Option<&CommitChain>, clock: &Clock) -> Filled {
+    fn add_lines(
+        &self,
+        incoming: &mut IncomingLines<'_>,
+        chain: Option<&CommitChain>,
+        clock: &Clock,
+    ) -> BatchFillOutcome {
         let now = Instant::now();
         let wall_time = clock.now();
 
-        let mut batch = self.open.lock();
+        let mut batch = self.batch.lock();
         let was_empty = batch.is_empty();
-        let bytes = batch.fill(incoming, now, wall_time);
+        let bytes = batch.add_lines(incoming, now, wall_time);
 
         if was_empty {
-            self.started.notify_one();
+            self.first_line_added.notify_one();
         }
         if bytes > 0
             && let Some(chain) = chain
         {
-            batch.commit.join(chain);
+            batch.commit.join_chain(chain);
         }
 
         let is_full = !incoming.lines.is_empty() || batch.is_full();
-        Filled { bytes, commit: Arc::clone(&batch.commit), is_full, since: batch.since().unwrap_or(now) }
+        BatchFillOutcome {
+            added_bytes: bytes,
+            commit: Arc::clone(&batch.commit),
+            is_full,
+            opened_at: batch.opened_at().unwrap_or(now),
+        }
     }
 
     /// Adds dead letters to the open batch, and returns its commit.
-    pub(super) fn refuse(&self, dead_letters: Vec<NewDeadLetter>, now: Instant) -> Arc<Commit> {
-        let mut batch = self.open.lock();
+    pub(super) fn add_dead_letters(
+        &self,
+        dead_letters: Vec<NewDeadLetter>,
+        now: Instant,
+    ) -> Arc<CommitStatus> {
+        let mut batch = self.batch.lock();
         if batch.is_empty() {
-            self.started.notify_one();
+            self.first_line_added.notify_one();
         }
-        batch.refuse(dead_letters, now);
+        batch.add_dead_letters(dead_letters, now);
         Arc::clone(&batch.commit)
     }
 
     /// Returns when the open batch got its first line, and its commit. `None` if the batch is empty.
-    fn waiting(&self) -> Option<(Instant, Arc<Commit>)> {
-        let batch = self.open.lock();
-        let opened_at = batch.since()?;
+    fn open_time_and_commit(&self) -> Option<(Instant, Arc<CommitStatus>)> {
+        let batch = self.batch.lock();
+        let opened_at = batch.opened_at()?;
         Some((opened_at, Arc::clone(&batch.commit)))
     }
 
     /// Whether the batch that belongs to `commit` is still being filled.
-    fn is_open(&self, commit: &Arc<Commit>) -> bool {
-        Arc::ptr_eq(&self.open.lock().commit, commit)
+    fn is_open(&self, commit: &Arc<CommitStatus>) -> bool {
+        Arc::ptr_eq(&self.batch.lock().commit, commit)
     }
 
     /// Removes the open batch if it belongs to `commit`.
-    fn take_if_open(&self, commit: &Arc<Commit>) -> Option<RawBatch> {
-        let mut batch = self.open.lock();
+    fn take_if_open(&self, commit: &Arc<CommitStatus>) -> Option<RawBatch> {
+        let mut batch = self.batch.lock();
         if !Arc::ptr_eq(&batch.commit, commit) {
             return None;
         }
-        Some(batch.take())
+        Some(batch.take_batch())
     }
 }

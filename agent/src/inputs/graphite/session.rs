@@ -9,26 +9,26 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
-use line::unfinished::Unfinished;
-use line::{Checked, Sender};
+use line::partial_line::PartialLine;
+use line::{SenderIdentity, ValidatedLines};
 use socket2::{SockRef, TcpKeepalive};
 use spool::{CommitError, DropReason};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use topology::model::Listen;
+use topology::model::ListenSettings;
 
 use crate::clients::ConnectionPermit;
-use crate::clients::network::Peer;
-use crate::clients::sessions::Ended;
-use crate::clients::turn::Turn;
+use crate::clients::network::ClientAddress;
+use crate::clients::sessions::ClientSessionOutcome;
+use crate::clients::yield_budget::YieldBudget;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::inputs::graphite::outstanding::Outstanding;
-use crate::inputs::graphite::pickle::decode::Refusal;
-use crate::inputs::graphite::read_delay::{ReadDelay, WAKING_BYTES};
-use crate::inputs::graphite::scratch::{READ_BYTES, Scratch, Scratches};
-use crate::inputs::graphite::wire::Wire;
-use crate::inputs::graphite::wrong_port::Protocol;
-use crate::inputs::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
+use crate::inputs::graphite::buffer_pool::{MAX_READ_BYTES, ReadBufferPool, ReadBuffers};
+use crate::inputs::graphite::commits::ConnectionCommits;
+use crate::inputs::graphite::pickle::decode::PickleError;
+use crate::inputs::graphite::read_delay::{ReadDelay, WAKE_THRESHOLD_BYTES};
+use crate::inputs::graphite::transport::LineTransport;
+use crate::inputs::graphite::wrong_port::ForeignProtocol;
+use crate::inputs::graphite::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_READ_TIMEOUT, wait_for_shutdown_deadline};
 
 /// The idle time before TCP keepalive probes start, so that half-open connections are eventually closed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -37,62 +37,73 @@ const KEEPALIVE_PROBES: u32 = 4;
 
 /// The state that all sessions of a listener share.
 #[derive(Clone)]
-pub(crate) struct SharedState {
+pub(crate) struct GraphiteListenerState {
     pub(super) intake: Intake,
     clock: Clock,
-    scratches: Arc<Scratches>,
+    buffer_pool: Arc<ReadBufferPool>,
     /// Used to direct clients of other protocols to the correct port.
-    listen: Arc<Listen>,
+    listen: Arc<ListenSettings>,
     pub(super) stop: CancellationToken,
 }
 
-impl SharedState {
+impl GraphiteListenerState {
     /// The state of a listener that runs until `stop`.
-    pub(crate) fn new(intake: Intake, clock: Clock, listen: &Listen, stop: CancellationToken) -> Self {
-        Self { intake, clock, scratches: Arc::new(Scratches::new()), listen: Arc::new(listen.clone()), stop }
+    pub(crate) fn new(
+        intake: Intake,
+        clock: Clock,
+        listen: &ListenSettings,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            intake,
+            clock,
+            buffer_pool: Arc::new(ReadBufferPool::new()),
+            listen: Arc::new(listen.clone()),
+            stop,
+        }
     }
 }
 
 /// The state of one connection, from accept to close.
-pub(super) struct Session<W> {
-    wire: W,
+pub(super) struct GraphiteSession<W> {
+    transport: W,
     /// Whether the first line is still incomplete.
-    fresh: bool,
+    is_first_line: bool,
     /// The client exceeded its rate limit, and is not read until this time.
-    slowed_until: Option<Instant>,
+    throttled_until: Option<Instant>,
     read_delay: ReadDelay,
     /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
-    alarm: Option<Pin<Box<Sleep>>>,
-    from: Sender,
+    read_delay_timer: Option<Pin<Box<Sleep>>>,
+    sender: SenderIdentity,
     /// The number of rejected lines.
-    refused: u64,
+    rejected_lines: u64,
     permit: ConnectionPermit,
-    shared: SharedState,
-    unfinished: Unfinished,
-    outstanding: Outstanding,
-    turn: Turn,
+    shared: GraphiteListenerState,
+    partial_line: PartialLine,
+    commits: ConnectionCommits,
+    yield_budget: YieldBudget,
 }
 
 /// Why a client got no receipt.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Reset {
+pub(super) enum GraphiteSessionError {
     /// The lines were not committed, so the client must keep them.
     #[error("the lines were not committed: {0}")]
     NotCommitted(#[from] CommitError),
     /// The connection failed, or the client reset it.
     #[error("the connection was lost: {0}")]
-    Broken(#[from] io::Error),
+    ConnectionLost(#[from] io::Error),
     /// The client speaks another protocol.
     #[error("{1}")]
-    WrongPort(Protocol, String),
+    WrongPort(ForeignProtocol, String),
     /// The agent is shutting down, and the client has not half-closed.
     #[error("the agent is shutting down")]
-    Stopped,
+    ShuttingDown,
 }
 
 /// Makes every close of the socket a reset, even after a panic or when the process is killed. Otherwise the client
 /// would mistake the FIN for a receipt. Also enables TCP keepalive.
-pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
+pub(super) fn configure_socket(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_linger(Some(Duration::ZERO))?;
 
     let keepalive = TcpKeepalive::new()
@@ -102,20 +113,22 @@ pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Runs the session for one connection. A TCP socket must first be configured with [`set_up`].
-pub(super) async fn run<P>(
-    transport: impl Wire,
+/// Runs the session for one connection. A TCP socket must first be configured with [`configure_socket`].
+pub(super) async fn run_session<P>(
+    transport: impl LineTransport,
     peer: P,
     permit: ConnectionPermit,
-    shared: SharedState,
-) -> Ended<P>
+    shared: GraphiteListenerState,
+) -> ClientSessionOutcome<P>
 where
-    P: Into<Peer> + Display + Copy,
+    P: Into<ClientAddress> + Display + Copy,
 {
-    match Session::new(transport, peer.into(), permit, shared).run().await {
+    match GraphiteSession::new(transport, peer.into(), permit, shared).run().await {
         Ok(()) => None,
-        Err(Reset::WrongPort(_, advice)) => Some((peer, advice)),
-        Err(Reset::Broken(error)) if error.get_ref().is_some_and(|cause| cause.is::<Refusal>()) => {
+        Err(GraphiteSessionError::WrongPort(_, advice)) => Some((peer, advice)),
+        Err(GraphiteSessionError::ConnectionLost(error))
+            if error.get_ref().is_some_and(|cause| cause.is::<PickleError>()) =>
+        {
             Some((peer, error.to_string()))
         }
         Err(error) => {
@@ -125,41 +138,46 @@ where
     }
 }
 
-impl<W: Wire> Session<W> {
-    pub(super) fn new(transport: W, peer: Peer, mut permit: ConnectionPermit, shared: SharedState) -> Self {
+impl<W: LineTransport> GraphiteSession<W> {
+    pub(super) fn new(
+        transport: W,
+        peer: ClientAddress,
+        mut permit: ConnectionPermit,
+        shared: GraphiteListenerState,
+    ) -> Self {
         Self {
-            wire: transport,
-            fresh: true,
-            slowed_until: permit.sent(0, Instant::now()),
+            transport,
+            is_first_line: true,
+            throttled_until: permit.charge_rate_limit(0, Instant::now()),
             read_delay: ReadDelay::default(),
-            alarm: None,
-            from: Sender { input: permit.input(), peer: peer.to_string().into() },
-            refused: 0,
+            read_delay_timer: None,
+            sender: SenderIdentity { input: permit.input(), peer: peer.to_string().into() },
+            rejected_lines: 0,
             permit,
-            unfinished: Unfinished::default(),
-            outstanding: Outstanding::new(shared.intake.failures()),
-            turn: Turn::default(),
+            partial_line: PartialLine::default(),
+            commits: ConnectionCommits::new(shared.intake.watch_commit_failures()),
+            yield_budget: YieldBudget::default(),
             shared,
         }
     }
 
     /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent.
-    pub(super) async fn run(mut self) -> Result<(), Reset> {
+    pub(super) async fn run(mut self) -> Result<(), GraphiteSessionError> {
         let stop = self.shared.stop.clone();
         let result = tokio::select! {
-            result = self.carry_until_end(&stop) => result,
-            () = grace_is_over(&stop) => Err(Reset::Stopped),
+            result = self.ingest_until_end(&stop) => result,
+            () = wait_for_shutdown_deadline(&stop) => Err(GraphiteSessionError::ShuttingDown),
         };
 
         match result {
-            Ok(()) => Ok(self.wire.confirm(self.refused).await?),
+            Ok(()) => Ok(self.transport.send_receipt(self.rejected_lines).await?),
             Err(error) => {
-                if let Reset::WrongPort(protocol, advice) = &error
-                    && let Some(response) = protocol.answer(advice)
+                if let GraphiteSessionError::WrongPort(protocol, advice) = &error
+                    && let Some(response) = protocol.error_response(advice)
                 {
-                    Box::pin(self.wire.answer(&response)).await;
+                    Box::pin(self.transport.send_final_response(&response)).await;
                 } else {
-                    self.wire.refuse(&error.to_string());
+                    self.transport.send_error(&error.to_string());
                 }
                 Err(error)
             }
@@ -167,83 +185,83 @@ impl<W: Wire> Session<W> {
     }
 
     /// Reads to the end of the stream, then waits for the commits.
-    async fn carry_until_end(&mut self, stop: &CancellationToken) -> Result<(), Reset> {
+    async fn ingest_until_end(&mut self, stop: &CancellationToken) -> Result<(), GraphiteSessionError> {
         let mut shutdown = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
-                result = readable(self.slowed_until, &self.shared.intake, &mut self.wire) => {
+                result = wait_for_next_read(self.throttled_until, &self.shared.intake, &mut self.transport) => {
                     if let Err(error) = result {
-                        self.lose_unread().await;
+                        self.record_unread_as_lost().await;
                         return Err(error.into());
                     }
                 }
-                Some(()) = OptionFuture::from(self.alarm.as_mut()) => {
-                    self.wake_up();
+                Some(()) = OptionFuture::from(self.read_delay_timer.as_mut()) => {
+                    self.end_read_delay();
                     continue;
                 }
-                failure = self.outstanding.failure() => return Err(failure.into()),
+                failure = self.commits.wait_for_failure() => return Err(failure.into()),
                 () = &mut shutdown => break,
             }
 
-            let is_end = self.carry_some().await?;
+            let is_end = self.read_and_ingest().await?;
             if is_end {
-                self.outstanding.all_committed().await?;
+                self.commits.wait_for_all().await?;
                 return Ok(());
             }
         }
 
         // The agent is shutting down.
-        self.wake_up();
-        self.carry_what_arrived().await
+        self.end_read_delay();
+        self.ingest_during_shutdown().await
     }
 
     /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown, which would
     /// lose the last lines.
     fn delay_next_read(&mut self, bytes: usize) {
-        if self.alarm.is_some() || self.shared.stop.is_cancelled() {
+        if self.read_delay_timer.is_some() || self.shared.stop.is_cancelled() {
             return;
         }
 
         let now = Instant::now();
         let flush_deadline = self.shared.intake.flush_deadline();
-        let Some(delay_end) = self.read_delay.after(bytes, now, flush_deadline) else { return };
+        let Some(delay_end) = self.read_delay.on_read(bytes, now, flush_deadline) else { return };
 
-        let is_supported = self.wire.wake_at(WAKING_BYTES);
+        let is_supported = self.transport.set_wake_threshold(WAKE_THRESHOLD_BYTES);
         if is_supported {
-            self.alarm = Some(Box::pin(sleep_until(delay_end)));
+            self.read_delay_timer = Some(Box::pin(sleep_until(delay_end)));
         }
     }
 
     /// Ends the read delay, if there is one, so that a single byte wakes the session again.
-    fn wake_up(&mut self) {
-        if self.alarm.take().is_some() {
-            self.wire.wake_at(1);
+    fn end_read_delay(&mut self) {
+        if self.read_delay_timer.take().is_some() {
+            self.transport.set_wake_threshold(1);
         }
     }
 
     /// Counts the unread lines as lost when a connection closes while the spool is full.
-    async fn lose_unread(&mut self) {
+    async fn record_unread_as_lost(&mut self) {
         let mut buffer = Vec::new();
-        let mut lines = Checked::default();
-        let deadline = Instant::now() + STOP_READING;
+        let mut lines = ValidatedLines::default();
+        let deadline = Instant::now() + SHUTDOWN_READ_TIMEOUT;
 
         loop {
             // Yielding resets tokio's cooperative budget. With the budget exhausted, every socket appears empty.
             tokio::task::yield_now().await;
 
-            self.unfinished.continue_in(&mut buffer);
+            self.partial_line.move_into(&mut buffer);
             let partial_line_bytes = buffer.len();
-            buffer.reserve(READ_BYTES);
-            let result = self.wire.read_some(&mut buffer);
+            buffer.reserve(MAX_READ_BYTES);
+            let result = self.transport.read_available(&mut buffer);
             let has_new_data = buffer.len() != partial_line_bytes;
             let is_end = !has_new_data || result.is_err() || Instant::now() >= deadline;
 
             let now_seconds = self.shared.clock.now_seconds();
-            self.unfinished.check(&buffer, now_seconds, &mut lines);
+            self.partial_line.validate_complete_lines(&buffer, now_seconds, &mut lines);
             if is_end {
-                line::check_last(&self.unfinished.finish(), now_seconds, &mut lines);
+                line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, &mut lines);
             }
-            self.shared.intake.lose(DropReason::SpoolFull, lines.count());
+            self.shared.intake.record_loss(DropReason::SpoolFull, lines.valid_count());
 
             buffer.clear();
             lines.clear();
@@ -254,78 +272,86 @@ impl<W: Wire> Session<W> {
     }
 
     /// Reads buffered and in-flight lines during shutdown, to minimize loss for clients that do not use receipts.
-    async fn carry_what_arrived(&mut self) -> Result<(), Reset> {
-        let deadline = Instant::now() + STOP_READING;
+    async fn ingest_during_shutdown(&mut self) -> Result<(), GraphiteSessionError> {
+        let deadline = Instant::now() + SHUTDOWN_READ_TIMEOUT;
         let mut is_end = false;
         while !is_end && Instant::now() < deadline {
-            let Ok(result) = timeout(STOP_QUIET, readable(None, &self.shared.intake, &mut self.wire)).await
+            let Ok(result) = timeout(
+                SHUTDOWN_IDLE_TIMEOUT,
+                wait_for_next_read(None, &self.shared.intake, &mut self.transport),
+            )
+            .await
             else {
                 break;
             };
             result?;
-            is_end = self.carry_some().await?;
+            is_end = self.read_and_ingest().await?;
         }
 
-        if !is_end && self.shared.intake.full().has(DEFAULT_QUEUE) {
-            self.lose_unread().await;
+        if !is_end && self.shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+            self.record_unread_as_lost().await;
         }
 
-        self.outstanding.all_committed().await?;
-        if is_end { Ok(()) } else { Err(Reset::Stopped) }
+        self.commits.wait_for_all().await?;
+        if is_end { Ok(()) } else { Err(GraphiteSessionError::ShuttingDown) }
     }
 
     /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
     /// without LF. Returns whether the stream has ended.
-    async fn carry_some(&mut self) -> Result<bool, Reset> {
-        let mut guard = self.shared.scratches.acquire().await;
-        let Scratch { read: buffer, checked: lines } = &mut guard.scratch;
-        self.unfinished.continue_in(buffer);
-        buffer.reserve(READ_BYTES);
-        let is_end = self.wire.read_some(buffer)?;
+    async fn read_and_ingest(&mut self) -> Result<bool, GraphiteSessionError> {
+        let mut guard = self.shared.buffer_pool.acquire().await;
+        let ReadBuffers { input: buffer, lines } = &mut guard.buffers;
+        self.partial_line.move_into(buffer);
+        buffer.reserve(MAX_READ_BYTES);
+        let is_end = self.transport.read_available(buffer)?;
 
-        if self.fresh {
-            if let Some(protocol) = Protocol::of(buffer) {
-                return Err(Reset::WrongPort(protocol, protocol.advice(&self.shared.listen)));
+        if self.is_first_line {
+            if let Some(protocol) = ForeignProtocol::detect(buffer) {
+                return Err(GraphiteSessionError::WrongPort(
+                    protocol,
+                    protocol.wrong_port_advice(&self.shared.listen),
+                ));
             }
-            self.fresh = !buffer.trim_ascii_start().contains(&b'\n');
+            self.is_first_line = !buffer.trim_ascii_start().contains(&b'\n');
         }
 
         let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
-        self.unfinished.check(buffer, now_seconds, lines);
+        self.partial_line.validate_complete_lines(buffer, now_seconds, lines);
         if is_end {
-            line::check_last(&self.unfinished.finish(), now_seconds, lines);
+            line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, lines);
         }
 
         if !lines.is_empty() {
-            self.refused += lines.refused_count();
-            self.read_delay.has_timeless |= lines.has_timeless;
-            self.slowed_until = self.permit.sent(lines.line_count(), Instant::now());
+            self.rejected_lines += lines.rejected_count();
+            self.read_delay.has_default_timestamp |= lines.has_default_timestamp;
+            self.throttled_until = self.permit.charge_rate_limit(lines.line_count(), Instant::now());
 
             // Report a failed commit immediately. A later reset would discard everything sent during the wait.
             tokio::select! {
                 biased;
-                () = self.shared.intake.room(DEFAULT_QUEUE) => {}
-                failure = self.outstanding.failure() => return Err(failure.into()),
+                () = self.shared.intake.wait_for_capacity(DEFAULT_QUEUE) => {}
+                failure = self.commits.wait_for_failure() => return Err(failure.into()),
             }
-            let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, lines).await;
+            let pending =
+                self.shared.intake.accept_without_backpressure(&self.sender, DEFAULT_QUEUE, lines).await;
             drop(guard);
 
-            self.refused += pending.over_limit;
-            self.outstanding.add(pending)?;
+            self.rejected_lines += pending.over_series_limit;
+            self.commits.add(pending)?;
             self.delay_next_read(buffered_bytes);
         }
 
-        self.turn.processed(buffered_bytes).await;
+        self.yield_budget.consume(buffered_bytes).await;
         Ok(is_end)
     }
 }
 
 /// Waits for the rate limit, then for free space in the spool, then for data to read. Cancel-safe.
-async fn readable(
+async fn wait_for_next_read(
     throttled_until: Option<Instant>,
     intake: &Intake,
-    transport: &mut impl Wire,
+    transport: &mut impl LineTransport,
 ) -> io::Result<()> {
     if let Some(throttled_until) = throttled_until {
         sleep_until(throttled_until).await;
@@ -333,9 +359,9 @@ async fn readable(
 
     tokio::select! {
         biased;
-        () = intake.room(DEFAULT_QUEUE) => {}
-        error = transport.broken() => return Err(error),
+        () = intake.wait_for_capacity(DEFAULT_QUEUE) => {}
+        error = transport.wait_for_error() => return Err(error),
     }
 
-    transport.readable().await
+    transport.wait_for_data().await
 }

@@ -4,75 +4,79 @@ use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::Duration;
 
-use line::Input;
+use line::InputKind;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::clients::accept_loop::Accept;
-use crate::clients::sessions::{Ended, Sessions};
-use crate::clients::{Clients, ConnectionPermit};
-use crate::inputs::graphite::server::{Arrival, serve};
-use crate::inputs::graphite::session::{self, SharedState, set_up};
-use crate::inputs::graphite::wire::TlsWire;
-use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
+use crate::clients::accept_loop::ConnectionAcceptor;
+use crate::clients::sessions::{ClientSessionOutcome, ListenerSessions};
+use crate::clients::{ClientLimiter, ConnectionPermit};
+use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
+use crate::inputs::graphite::session::{self, GraphiteListenerState, configure_socket};
+use crate::inputs::graphite::transport::TlsLineTransport;
+use crate::tls::{ListenerKind, TcpListeners, TlsAcceptError, TlsSessionAcceptor};
 
 /// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.
-pub(crate) async fn serve_tcp(listeners: impl Into<Listeners>, clients: Clients, shared: SharedState) {
-    serve(listeners.into(), Input::Graphite, clients, shared).await;
+pub(crate) async fn serve_tcp(
+    listeners: impl Into<TcpListeners>,
+    clients: ClientLimiter,
+    shared: GraphiteListenerState,
+) {
+    serve_connections(listeners.into(), InputKind::Graphite, clients, shared).await;
 }
 
-impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
+impl IncomingConnection for (TcpStream, SocketAddr, ListenerKind) {
     type Peer = SocketAddr;
 
     fn peer(&self) -> SocketAddr {
         self.1
     }
 
-    fn turn_away(self, _reason: &str) {
+    fn reject(self, _reason: &str) {
         let (stream, ..) = self;
         // Even if this fails, the kernel resets a connection that is closed with unread data.
         drop(SockRef::from(&stream).set_linger(Some(Duration::ZERO)));
     }
 
-    fn begin(
+    fn spawn_session(
         self,
         mut permit: ConnectionPermit,
-        shared: SharedState,
-        sessions: &mut Sessions<impl Accept, SocketAddr>,
+        shared: GraphiteListenerState,
+        sessions: &mut ListenerSessions<impl ConnectionAcceptor, SocketAddr>,
     ) {
         let (stream, peer, kind) = self;
-        if let Err(error) = set_up(SockRef::from(&stream)) {
+        if let Err(error) = configure_socket(SockRef::from(&stream)) {
             tracing::debug!(%peer, %error, "graphite client disconnected before its session started");
             return;
         }
 
         match kind {
             ListenerKind::Plain => {
-                sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared))
+                sessions.spawn(permit.silence_token(), session::run_session(stream, peer, permit, shared))
             }
             // Exempt from idle eviction: a handshake takes several round trips and has its own timeout.
             ListenerKind::Tls(acceptor) => {
-                sessions.spawn(Weak::new(), run_over_tls(acceptor, stream, peer, permit, shared))
+                sessions.spawn(Weak::new(), run_tls_session(acceptor, stream, peer, permit, shared))
             }
         }
     }
 }
 
-async fn run_over_tls(
-    acceptor: Acceptor,
+async fn run_tls_session(
+    acceptor: TlsSessionAcceptor,
     stream: TcpStream,
     peer: SocketAddr,
     permit: ConnectionPermit,
-    shared: SharedState,
-) -> Ended<SocketAddr> {
+    shared: GraphiteListenerState,
+) -> ClientSessionOutcome<SocketAddr> {
     // Boxed, so that the handshake state is freed before the session starts.
     let handshake = Box::pin(acceptor.accept(stream));
     let outcome = shared.stop.run_until_cancelled(handshake).await;
 
     match outcome {
-        Some(Ok(stream)) => session::run(TlsWire::new(stream), peer, permit, shared).await,
+        Some(Ok(stream)) => session::run_session(TlsLineTransport::new(stream), peer, permit, shared).await,
         // A shutdown or a client that disconnects is not an error to report.
-        None | Some(Err(HandshakeError::Left)) => None,
+        None | Some(Err(TlsAcceptError::Disconnected)) => None,
         Some(Err(error)) => Some((peer, error.to_string())),
     }
 }

@@ -6,39 +6,39 @@ use rustix::fs::fstat;
 use tokio::net::UdpSocket;
 
 /// The kernel's UDP socket tables. Each row includes the drop count of one socket.
-const TABLES: [&str; 2] = ["/proc/self/net/udp", "/proc/self/net/udp6"];
+const UDP_TABLE_PATHS: [&str; 2] = ["/proc/self/net/udp", "/proc/self/net/udp6"];
 const INODE_COLUMN: usize = 9;
 const DROPS_COLUMN: usize = 12;
 
 /// Counts the drops of one socket.
 #[derive(Debug)]
-pub(super) struct SocketDrops {
+pub(super) struct UdpDropCounter {
     /// Identifies the socket in the kernel's tables. `None` if `fstat` failed.
     inode: Option<String>,
     /// The kernel's count when it was last read.
-    known: u32,
+    last_total: u32,
 }
 
-impl SocketDrops {
-    pub(super) fn of(socket: &UdpSocket) -> Self {
-        Self { inode: fstat(socket).ok().map(|status| status.st_ino.to_string()), known: 0 }
+impl UdpDropCounter {
+    pub(super) fn new(socket: &UdpSocket) -> Self {
+        Self { inode: fstat(socket).ok().map(|status| status.st_ino.to_string()), last_total: 0 }
     }
 
     /// Returns the number of datagrams dropped since the last call, or since the socket was created.
-    pub(super) fn take(&mut self) -> u32 {
+    pub(super) fn take_new_drops(&mut self) -> u32 {
         let Some(inode) = &self.inode else { return 0 };
-        let mut tables = TABLES.iter().filter_map(|path| fs::read_to_string(path).ok());
-        let Some(total) = tables.find_map(|table| dropped(&table, inode)) else { return 0 };
+        let mut tables = UDP_TABLE_PATHS.iter().filter_map(|path| fs::read_to_string(path).ok());
+        let Some(total) = tables.find_map(|table| parse_drop_count(&table, inode)) else { return 0 };
 
         // The kernel's counter wraps.
-        let new_drops = total.wrapping_sub(self.known);
-        self.known = total;
+        let new_drops = total.wrapping_sub(self.last_total);
+        self.last_total = total;
         new_drops
     }
 }
 
 /// Returns the drop count of the socket with this `inode`, if `table` lists it.
-fn dropped(table: &str, inode: &str) -> Option<u32> {
+fn parse_drop_count(table: &str, inode: &str) -> Option<u32> {
     for row in table.lines() {
         let columns: Vec<_> = row.split_whitespace().collect();
         if columns.get(INODE_COLUMN) == Some(&inode) {
@@ -59,8 +59,8 @@ mod tests {
  5140: 0100007F:CA65 00000000:0000 07 00000000:007FF800 00:00000000 00000000     0        0 364068 2 000000005b477d37 16360    
  5141: 0100007F:CA66 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 364069 2 000000005b477d38 0        
 ";
-        assert_eq!(dropped(table, "364068"), Some(16_360));
-        assert_eq!(dropped(table, "364069"), Some(0));
-        assert_eq!(dropped(table, "5140"), None);
+        assert_eq!(parse_drop_count(table, "364068"), Some(16_360));
+        assert_eq!(parse_drop_count(table, "364069"), Some(0));
+        assert_eq!(parse_drop_count(table, "5140"), None);
     }
 }

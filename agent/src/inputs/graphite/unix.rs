@@ -6,21 +6,21 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use line::Input;
+use line::InputKind;
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::clients::accept_loop::Accept;
-use crate::clients::network::Peer;
-use crate::clients::sessions::Sessions;
-use crate::clients::{Clients, ConnectionPermit};
-use crate::inputs::graphite::scratch::READ_BYTES;
-use crate::inputs::graphite::server::{Arrival, serve};
-use crate::inputs::graphite::session::{self, SharedState};
-use crate::inputs::graphite::wire::{Wire, answer, read_some};
+use crate::clients::accept_loop::ConnectionAcceptor;
+use crate::clients::network::ClientAddress;
+use crate::clients::sessions::ListenerSessions;
+use crate::clients::{ClientLimiter, ConnectionPermit};
+use crate::inputs::graphite::buffer_pool::MAX_READ_BYTES;
+use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
+use crate::inputs::graphite::session::{self, GraphiteListenerState};
+use crate::inputs::graphite::transport::{LineTransport, read_available, send_final_response};
 
 /// Every local user may connect, as to a port on loopback.
-const MODE: u32 = 0o666;
+const SOCKET_FILE_MODE: u32 = 0o666;
 
 /// A bound Unix socket. Dropping it removes the socket file.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct UnixSocket {
 pub(crate) enum UnixSocketError {
     /// Another kind of file exists at the path, and must not be deleted.
     #[error("{0} is not a socket; move it, or choose another path for `listen.unix`")]
-    NoSocket(PathBuf),
+    NotASocket(PathBuf),
     /// Another process is listening on the socket.
     #[error(
         "another process is listening on {path}; find it with `ss -xlp` and stop it, or choose another path for `listen.unix`"
@@ -47,7 +47,7 @@ pub(crate) enum UnixSocketError {
     },
     /// A system call failed.
     #[error("cannot listen on {path}; its directory must exist and be writable by the agent")]
-    Failed {
+    Io {
         /// The path of the socket.
         path: PathBuf,
         /// The operating system error.
@@ -59,16 +59,16 @@ pub(crate) enum UnixSocketError {
 impl UnixSocket {
     /// Binds `path`, replacing a stale socket left by a killed process.
     pub(crate) async fn bind(path: &Path) -> Result<Self, UnixSocketError> {
-        let to_error = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
+        let to_error = |cause| UnixSocketError::Io { path: path.to_owned(), cause };
 
-        if is_left_over(path).await? {
+        if is_stale_socket(path).await? {
             fs::remove_file(path).map_err(to_error)?;
         }
 
         let listener = UnixListener::bind(path).map_err(to_error)?;
         // From here on, an error drops `socket`, which removes the file.
         let socket = Self { listener, path: path.to_owned() };
-        fs::set_permissions(path, Permissions::from_mode(MODE)).map_err(to_error)?;
+        fs::set_permissions(path, Permissions::from_mode(SOCKET_FILE_MODE)).map_err(to_error)?;
         Ok(socket)
     }
 }
@@ -81,12 +81,12 @@ impl Drop for UnixSocket {
 }
 
 /// Whether `path` is a stale socket left by a dead process. Returns `false` if the path does not exist.
-pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
-    let to_error = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
+pub(crate) async fn is_stale_socket(path: &Path) -> Result<bool, UnixSocketError> {
+    let to_error = |cause| UnixSocketError::Io { path: path.to_owned(), cause };
 
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.file_type().is_socket() => {}
-        Ok(_) => return Err(UnixSocketError::NoSocket(path.to_owned())),
+        Ok(_) => return Err(UnixSocketError::NotASocket(path.to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(to_error(error)),
     }
@@ -102,89 +102,89 @@ pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
 }
 
 /// Ingests metrics from the clients of `socket` until shutdown. Returns once every session has closed.
-pub(crate) async fn serve_unix(socket: UnixSocket, clients: Clients, shared: SharedState) {
-    serve(socket, Input::Unix, clients, shared).await;
+pub(crate) async fn serve_unix(socket: UnixSocket, clients: ClientLimiter, shared: GraphiteListenerState) {
+    serve_connections(socket, InputKind::Unix, clients, shared).await;
 }
 
-impl Accept for UnixSocket {
-    type Accepted = (UnixStream, Peer);
+impl ConnectionAcceptor for UnixSocket {
+    type Connection = (UnixStream, ClientAddress);
 
-    async fn accept(&self) -> io::Result<Self::Accepted> {
+    async fn accept(&self) -> io::Result<Self::Connection> {
         let (stream, _) = self.listener.accept().await?;
-        let peer = Peer::User(stream.peer_cred()?.uid());
+        let peer = ClientAddress::User(stream.peer_cred()?.uid());
         Ok((stream, peer))
     }
 }
 
-impl Arrival for (UnixStream, Peer) {
-    type Peer = Peer;
+impl IncomingConnection for (UnixStream, ClientAddress) {
+    type Peer = ClientAddress;
 
-    fn peer(&self) -> Peer {
+    fn peer(&self) -> ClientAddress {
         self.1
     }
 
-    fn turn_away(self, reason: &str) {
-        say_error(&self.0, reason);
+    fn reject(self, reason: &str) {
+        send_error_line(&self.0, reason);
     }
 
-    fn begin(
+    fn spawn_session(
         self,
         mut permit: ConnectionPermit,
-        shared: SharedState,
-        sessions: &mut Sessions<impl Accept, Peer>,
+        shared: GraphiteListenerState,
+        sessions: &mut ListenerSessions<impl ConnectionAcceptor, ClientAddress>,
     ) {
         let (stream, peer) = self;
-        sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared));
+        sessions.spawn(permit.silence_token(), session::run_session(stream, peer, permit, shared));
     }
 }
 
-impl Wire for UnixStream {
+impl LineTransport for UnixStream {
     /// Never completes: a client's lines remain readable after it has closed the socket.
-    fn broken(&self) -> impl Future<Output = io::Error> + Send {
+    fn wait_for_error(&self) -> impl Future<Output = io::Error> + Send {
         pending()
     }
 
-    async fn readable(&mut self) -> io::Result<()> {
+    async fn wait_for_data(&mut self) -> io::Result<()> {
         Self::readable(self).await
     }
 
-    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
-        read_some(self, buffer)
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        read_available(self, buffer)
     }
 
     /// Sends an explicit receipt, because the client cannot distinguish an agent crash from a normal close.
-    async fn confirm(&mut self, rejected_lines: u64) -> io::Result<()> {
+    async fn send_receipt(&mut self, rejected_lines: u64) -> io::Result<()> {
         let text = match rejected_lines {
             0 => "ok".to_owned(),
             _ => format!(
                 "{rejected_lines} lines refused, the others are on disk; see `packetboat spool dead-letters`"
             ),
         };
-        say(self, &text);
+        send_response_line(self, &text);
         Ok(())
     }
 
-    fn refuse(&mut self, reason: &str) {
-        say_error(self, reason);
+    fn send_error(&mut self, reason: &str) {
+        send_error_line(self, reason);
     }
 
-    async fn answer(&mut self, text: &str) {
-        answer(self, text).await;
+    async fn send_final_response(&mut self, text: &str) {
+        send_final_response(self, text).await;
     }
 }
 
 /// Sends the client an error instead of a receipt.
-fn say_error(stream: &UnixStream, reason: &str) {
+fn send_error_line(stream: &UnixStream, reason: &str) {
     // Closing with unread data would cause a reset, and `nc` would not show the response.
     let mut socket = &*SockRef::from(stream);
-    drop(socket.read(&mut vec![0; READ_BYTES]));
+    drop(socket.read(&mut vec![0; MAX_READ_BYTES]));
 
-    say(stream, &format!("error: {reason}"));
+    send_response_line(stream, &format!("error: {reason}"));
 }
 
 /// Sends the one-line response, which always fits in the empty socket buffer. Errors are ignored, because a client that
 /// has closed its socket expects no response.
-fn say(stream: &UnixStream, text: &str) {
+fn send_response_line(stream: &UnixStream, text: &str) {
     let mut socket = &*SockRef::from(stream);
     drop(socket.write_all(format!("{text}\n").as_bytes()));
 }

@@ -3,10 +3,10 @@
 
 use std::net::SocketAddr;
 
-use forwarder::stomp::GRAPHITE_PORT;
-use line::LINE_BYTES_MAX;
+use forwarder::stomp::GRAPHITE_PORT_MESSAGE;
+use line::MAX_LINE_BYTES;
 use memchr::memchr;
-use topology::model::{self, Listen};
+use topology::model::{self, ListenSettings};
 
 const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
 /// The first bytes of a TLS handshake record: its content type and the major version.
@@ -14,16 +14,16 @@ const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16\x03";
 
 /// A protocol other than Graphite plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum ForeignProtocol {
     Tls,
     Http,
     Stomp,
     Pickle,
 }
 
-impl Protocol {
+impl ForeignProtocol {
     /// Detects the protocol from the first bytes of a stream. Never matches a valid metric.
-    pub(super) fn of(start: &[u8]) -> Option<Self> {
+    pub(super) fn detect(start: &[u8]) -> Option<Self> {
         let start = start.trim_ascii_start();
         if start.starts_with(TLS_HANDSHAKE_PREFIX) {
             return Some(Self::Tls);
@@ -36,7 +36,7 @@ impl Protocol {
 
         let Some(line_end) = memchr(b'\n', start) else {
             // An HTTP request line may exceed the line length limit before its LF arrives.
-            if start.len() > LINE_BYTES_MAX && starts_with_http_method(start) {
+            if start.len() > MAX_LINE_BYTES && starts_with_http_method(start) {
                 return Some(Self::Http);
             }
             return None;
@@ -54,35 +54,43 @@ impl Protocol {
     }
 
     /// Returns an error message that names the correct port.
-    pub(super) fn advice(self, listen: &Listen) -> String {
-        let port_for = |protocol: model::Protocol| {
-            describe_port(protocol.plain().name(), listen.plain(protocol), listen.tls(protocol))
+    pub(super) fn wrong_port_advice(self, listen: &ListenSettings) -> String {
+        let port_for = |protocol: model::ListenProtocol| {
+            describe_port(
+                protocol.plain_key().name(),
+                listen.plain_address(protocol),
+                listen.tls_address(protocol),
+            )
         };
 
         match self {
             Self::Tls => {
-                let port = describe_port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
+                let port =
+                    describe_port("graphite+tls", listen.tls_address(model::ListenProtocol::Graphite), None);
                 format!("it speaks TLS, but this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
-                "it speaks HTTP, but {GRAPHITE_PORT}: POST metrics to {}; for web pages, use {}",
-                port_for(model::Protocol::Post),
-                port_for(model::Protocol::Pages),
+                "it speaks HTTP, but {GRAPHITE_PORT_MESSAGE}: POST metrics to {}; for web pages, use {}",
+                port_for(model::ListenProtocol::Post),
+                port_for(model::ListenProtocol::Status),
             ),
             Self::Stomp => {
-                format!("it speaks STOMP, but {GRAPHITE_PORT}: send to {}", port_for(model::Protocol::Stomp))
+                format!(
+                    "it speaks STOMP, but {GRAPHITE_PORT_MESSAGE}: send to {}",
+                    port_for(model::ListenProtocol::Stomp)
+                )
             }
             Self::Pickle => {
                 format!(
-                    "it sends pickles, but {GRAPHITE_PORT}: send to {}",
-                    port_for(model::Protocol::Pickle)
+                    "it sends pickles, but {GRAPHITE_PORT_MESSAGE}: send to {}",
+                    port_for(model::ListenProtocol::Pickle)
                 )
             }
         }
     }
 
     /// Formats `advice` as an error response in this protocol. TLS and pickle cannot carry an error message.
-    pub(super) fn answer(self, advice: &str) -> Option<String> {
+    pub(super) fn error_response(self, advice: &str) -> Option<String> {
         let text = advice.replacen("it speaks", "the client speaks", 1);
         let head = format!("content-type:text/plain\r\ncontent-length:{}\r\n", text.len() + 1);
 
@@ -114,21 +122,21 @@ mod tests {
     #[test]
     fn the_first_line_shows_the_protocol() {
         for (start, protocol) in [
-            ("\x16\x03\x01", Some(Protocol::Tls)),
-            ("GET /metrics HTTP/1.0\n", Some(Protocol::Http)),
-            (&format!("GET /{}", "a".repeat(5000)), Some(Protocol::Http)),
+            ("\x16\x03\x01", Some(ForeignProtocol::Tls)),
+            ("GET /metrics HTTP/1.0\n", Some(ForeignProtocol::Http)),
+            (&format!("GET /{}", "a".repeat(5000)), Some(ForeignProtocol::Http)),
             ("GET /api/users 12 1700000000\n", None),
-            ("CONNECT eu:443 HTTP/1.1\r\n", Some(Protocol::Http)),
-            ("PRI * HTTP/2.0\r\n", Some(Protocol::Http)),
-            ("\nCONNECT\r\nlogin:a", Some(Protocol::Stomp)),
-            ("STOMP\n", Some(Protocol::Stomp)),
-            ("\0\0\0\x30(lp0\n", Some(Protocol::Pickle)),
+            ("CONNECT eu:443 HTTP/1.1\r\n", Some(ForeignProtocol::Http)),
+            ("PRI * HTTP/2.0\r\n", Some(ForeignProtocol::Http)),
+            ("\nCONNECT\r\nlogin:a", Some(ForeignProtocol::Stomp)),
+            ("STOMP\n", Some(ForeignProtocol::Stomp)),
+            ("\0\0\0\x30(lp0\n", Some(ForeignProtocol::Pickle)),
             ("CONNECT", None),
             ("CONNECT 1\n", None),
             ("GET 1 1700000000\n", None),
             ("", None),
         ] {
-            assert_eq!(Protocol::of(start.as_bytes()), protocol, "{start:?}");
+            assert_eq!(ForeignProtocol::detect(start.as_bytes()), protocol, "{start:?}");
         }
     }
 }

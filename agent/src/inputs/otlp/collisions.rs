@@ -11,25 +11,25 @@ use foldhash::HashMap;
 use foldhash::quality::FixedState;
 use tokio::time::Instant;
 
-use super::names::Resource;
+use super::names::ResourceAttributes;
 
 /// The number of series that are checked per resource and request.
-const SAMPLED_MAX: usize = 64;
-/// The approximate memory limit. A full table ignores new resources and series, and is cleared after [`FULL_FOR`].
-const BYTES_MAX: usize = 8 << 20;
+const MAX_SAMPLED_SERIES: usize = 64;
+/// The approximate memory limit. A full table ignores new resources and series, and is cleared after [`FULL_TABLE_RESET_DELAY`].
+const MAX_TABLE_BYTES: usize = 8 << 20;
 /// The approximate memory per series or attribute, excluding strings.
-const ENTRY_BYTES: usize = 80;
+const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// The approximate memory per resource, excluding its attributes.
-const RESOURCE_OVERHEAD_BYTES: usize = 8 * ENTRY_BYTES;
-const FULL_FOR: Duration = Duration::from_secs(600);
+const RESOURCE_OVERHEAD_BYTES: usize = 8 * ENTRY_OVERHEAD_BYTES;
+const FULL_TABLE_RESET_DELAY: Duration = Duration::from_secs(600);
 /// Points that are less than this far apart do not come from a process and its successor.
-const RESTART_MS_MIN: u64 = 1000;
+const MIN_RESTART_GAP_MS: u64 = 1000;
 /// The attributes that are suggested first, because they rarely change.
-const PREFERRED: [&str; 4] = ["host.name", "container.name", "k8s.pod.name", "k8s.container.name"];
+const PREFERRED_ATTRIBUTES: [&str; 4] = ["host.name", "container.name", "k8s.pod.name", "k8s.container.name"];
 /// The name of a suggested attribute is truncated to this length.
 const MAX_SUGGESTION_CHARS: usize = 100;
 
-fn hash(value: impl Hash) -> u64 {
+fn fixed_seed_hash(value: impl Hash) -> u64 {
     FixedState::default().hash_one(value)
 }
 
@@ -40,14 +40,14 @@ pub(super) struct SampledSeries(BTreeMap<u64, u64>);
 
 impl SampledSeries {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
-        let series_hash = hash(series);
-        let is_among_lowest = self.0.len() < SAMPLED_MAX
+        let series_hash = fixed_seed_hash(series);
+        let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
             || self.0.last_key_value().is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
         if is_among_lowest {
             self.0.insert(series_hash, time_ms);
         }
 
-        if self.0.len() > SAMPLED_MAX {
+        if self.0.len() > MAX_SAMPLED_SERIES {
             self.0.pop_last();
         }
     }
@@ -55,40 +55,40 @@ impl SampledSeries {
 
 /// Remembers which resource wrote each sampled series last.
 #[derive(Debug, Default)]
-pub(crate) struct Collisions {
+pub(crate) struct CollisionDetector {
     /// The resources by hash, each with the time when it was first seen.
-    resources: HashMap<u64, (Resource, Instant)>,
-    series: HashMap<u64, Write>,
-    bytes: usize,
+    resources: HashMap<u64, (ResourceAttributes, Instant)>,
+    last_writes: HashMap<u64, SeriesWrite>,
+    used_bytes: usize,
     full_since: Option<Instant>,
 }
 
 /// The latest write to a series.
 #[derive(Debug, Clone, Copy)]
-struct Write {
-    resource: u64,
+struct SeriesWrite {
+    resource_hash: u64,
     time_ms: u64,
     received_at: Instant,
 }
 
-impl Collisions {
+impl CollisionDetector {
     /// Records the series of a `resource`. Returns the attribute to promote if another resource writes them too. Series
     /// with different `destination`s never collide.
-    pub(super) fn check(
+    pub(super) fn record_and_check(
         &mut self,
         destination: u64,
-        resource: &Resource,
+        resource: &ResourceAttributes,
         sample: &SampledSeries,
         now: Instant,
     ) -> Option<String> {
         self.clear_if_full_too_long(now);
-        let has_capacity = self.bytes <= BYTES_MAX;
+        let has_capacity = self.used_bytes <= MAX_TABLE_BYTES;
 
-        let resource_hash = hash(resource);
+        let resource_hash = fixed_seed_hash(resource);
         if has_capacity && !self.resources.contains_key(&resource_hash) {
             let attribute_bytes: usize =
-                resource.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum();
-            self.bytes += RESOURCE_OVERHEAD_BYTES + attribute_bytes;
+                resource.iter().map(|(key, value)| ENTRY_OVERHEAD_BYTES + key.len() + value.len()).sum();
+            self.used_bytes += RESOURCE_OVERHEAD_BYTES + attribute_bytes;
             self.resources.insert(resource_hash, (resource.clone(), now));
         }
         let &(_, first_seen_at) = self.resources.get(&resource_hash)?;
@@ -96,44 +96,44 @@ impl Collisions {
         let mut colliding_hash = None;
         for (series_hash, &time_ms) in &sample.0 {
             let key = series_hash ^ destination;
-            if !has_capacity && !self.series.contains_key(&key) {
+            if !has_capacity && !self.last_writes.contains_key(&key) {
                 continue;
             }
 
-            let write = Write { resource: resource_hash, time_ms, received_at: now };
-            let Some(previous) = self.series.insert(key, write) else {
-                self.bytes += ENTRY_BYTES;
+            let write = SeriesWrite { resource_hash, time_ms, received_at: now };
+            let Some(previous) = self.last_writes.insert(key, write) else {
+                self.used_bytes += ENTRY_OVERHEAD_BYTES;
                 continue;
             };
-            if previous.resource == resource_hash {
+            if previous.resource_hash == resource_hash {
                 continue;
             }
 
             let is_concurrent =
-                first_seen_at < previous.received_at || time_ms < previous.time_ms + RESTART_MS_MIN;
+                first_seen_at < previous.received_at || time_ms < previous.time_ms + MIN_RESTART_GAP_MS;
             if is_concurrent {
-                colliding_hash = Some(previous.resource);
+                colliding_hash = Some(previous.resource_hash);
             }
         }
 
         let (colliding_resource, _) = self.resources.get(&colliding_hash?)?;
-        difference(resource, colliding_resource)
+        distinguishing_attribute(resource, colliding_resource)
     }
 
     fn clear_if_full_too_long(&mut self, now: Instant) {
-        if self.bytes <= BYTES_MAX {
+        if self.used_bytes <= MAX_TABLE_BYTES {
             return;
         }
 
         let full_since = *self.full_since.get_or_insert(now);
-        if now - full_since >= FULL_FOR {
+        if now - full_since >= FULL_TABLE_RESET_DELAY {
             *self = Self::default();
         }
     }
 }
 
 /// The most suitable attribute in which two resources differ.
-fn difference(first: &Resource, second: &Resource) -> Option<String> {
+fn distinguishing_attribute(first: &ResourceAttributes, second: &ResourceAttributes) -> Option<String> {
     let differing_keys = first.keys().chain(second.keys()).filter(|&key| first.get(key) != second.get(key));
     let best_key = differing_keys.min_by_key(|key| suggestion_rank(key))?;
     Some(best_key.chars().take(MAX_SUGGESTION_CHARS).collect())
@@ -141,10 +141,10 @@ fn difference(first: &Resource, second: &Resource) -> Option<String> {
 
 /// Ranks the preferred attributes first, then other names, and then the rest.
 fn suggestion_rank(key: &str) -> usize {
-    match PREFERRED.iter().position(|preferred_key| *preferred_key == key) {
+    match PREFERRED_ATTRIBUTES.iter().position(|preferred_key| *preferred_key == key) {
         Some(index) => index,
-        None if key.ends_with(".name") => PREFERRED.len(),
-        None => PREFERRED.len() + 1,
+        None if key.ends_with(".name") => PREFERRED_ATTRIBUTES.len(),
+        None => PREFERRED_ATTRIBUTES.len() + 1,
     }
 }
 
@@ -153,8 +153,8 @@ mod tests {
     use super::*;
 
     /// Checks requests with a host, the first of its 1,000 series, and a time in seconds. Returns the last result.
-    fn collision(requests: &[(&str, u32, u64)]) -> Option<String> {
-        let mut detector = Collisions::default();
+    fn detect_collision(requests: &[(&str, u32, u64)]) -> Option<String> {
+        let mut detector = CollisionDetector::default();
         let start = Instant::now();
 
         let mut attribute = None;
@@ -164,7 +164,8 @@ mod tests {
             for series in first..first + 1000 {
                 sample.add(series, seconds * 1000);
             }
-            attribute = detector.check(0, &resource, &sample, start + Duration::from_secs(seconds));
+            attribute =
+                detector.record_and_check(0, &resource, &sample, start + Duration::from_secs(seconds));
         }
         attribute
     }
@@ -172,9 +173,9 @@ mod tests {
     #[test]
     fn resources_collide_only_if_they_write_the_same_series_concurrently() {
         let host = Some("host.name".to_owned());
-        assert_eq!(collision(&[("a", 0, 0), ("b", 0, 0)]), host);
-        assert_eq!(collision(&[("a", 0, 0), ("b", 0, 20), ("c", 800, 40), ("a", 0, 60)]), host);
-        assert_eq!(collision(&[("a", 0, 0), ("b", 1000, 0), ("a", 0, 60)]), None);
-        assert_eq!(collision(&[("a", 0, 0), ("a", 0, 60), ("b", 0, 120)]), None);
+        assert_eq!(detect_collision(&[("a", 0, 0), ("b", 0, 0)]), host);
+        assert_eq!(detect_collision(&[("a", 0, 0), ("b", 0, 20), ("c", 800, 40), ("a", 0, 60)]), host);
+        assert_eq!(detect_collision(&[("a", 0, 0), ("b", 1000, 0), ("a", 0, 60)]), None);
+        assert_eq!(detect_collision(&[("a", 0, 0), ("a", 0, 60), ("b", 0, 120)]), None);
     }
 }

@@ -4,21 +4,21 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_varint};
+use forwarder::remote_write::protobuf::{put_bytes_field, put_fixed64_field, put_message_field, put_varint};
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-use self::Type::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
-use super::{BODY_BYTES_MAX, OtlpError};
+use self::ProtobufFieldType::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
+use super::{MAX_BODY_BYTES, OtlpError};
 
 /// The fields of a message that [`super::translation`] reads.
-struct Schema(&'static [Field]);
+struct MessageSchema(&'static [FieldSchema]);
 /// The JSON name, the protobuf field number, and the type.
-type Field = (&'static str, u8, Type);
+type FieldSchema = (&'static str, u8, ProtobufFieldType);
 
 #[derive(Clone, Copy)]
-enum Type {
+enum ProtobufFieldType {
     Text,
     Base64,
     /// A trace ID or span ID in hexadecimal.
@@ -29,61 +29,64 @@ enum Type {
     Fixed64,
     Double,
     Temporality,
-    Nested(&'static Schema),
+    Nested(&'static MessageSchema),
 }
 
-static REQUEST: Schema = Schema(&[("resourceMetrics", 1, Nested(&OF_RESOURCE))]);
-static OF_RESOURCE: Schema =
-    Schema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&OF_SCOPE))]);
-static RESOURCE: Schema = Schema(&[("attributes", 1, Nested(&KEY_VALUE))]);
-static OF_SCOPE: Schema = Schema(&[("metrics", 2, Nested(&METRIC))]);
-static METRIC: Schema = Schema(&[
+static EXPORT_REQUEST: MessageSchema = MessageSchema(&[("resourceMetrics", 1, Nested(&RESOURCE_METRICS))]);
+static RESOURCE_METRICS: MessageSchema =
+    MessageSchema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&SCOPE_METRICS))]);
+static RESOURCE: MessageSchema = MessageSchema(&[("attributes", 1, Nested(&KEY_VALUE))]);
+static SCOPE_METRICS: MessageSchema = MessageSchema(&[("metrics", 2, Nested(&METRIC))]);
+static METRIC: MessageSchema = MessageSchema(&[
     ("name", 1, Text),
     ("description", 2, Text),
     ("unit", 3, Text),
-    ("gauge", 5, Nested(&NUMBERS)),
-    ("sum", 7, Nested(&NUMBERS)),
-    ("histogram", 9, Nested(&HISTOGRAMS)),
-    ("exponentialHistogram", 10, Nested(&EXPONENTIALS)),
-    ("summary", 11, Nested(&SUMMARIES)),
+    ("gauge", 5, Nested(&GAUGE_OR_SUM_DATA)),
+    ("sum", 7, Nested(&GAUGE_OR_SUM_DATA)),
+    ("histogram", 9, Nested(&HISTOGRAM_DATA)),
+    ("exponentialHistogram", 10, Nested(&EXPONENTIAL_HISTOGRAM_DATA)),
+    ("summary", 11, Nested(&SUMMARY_DATA)),
 ]);
 
-const TEMPORALITY: Field = ("aggregationTemporality", 2, Temporality);
-static NUMBERS: Schema = Schema(&[("dataPoints", 1, Nested(&NUMBER)), TEMPORALITY, ("isMonotonic", 3, Flag)]);
-static HISTOGRAMS: Schema = Schema(&[("dataPoints", 1, Nested(&HISTOGRAM)), TEMPORALITY]);
-static EXPONENTIALS: Schema = Schema(&[("dataPoints", 1, Nested(&EXPONENTIAL)), TEMPORALITY]);
-static SUMMARIES: Schema = Schema(&[("dataPoints", 1, Nested(&SUMMARY))]);
+const TEMPORALITY_FIELD: FieldSchema = ("aggregationTemporality", 2, Temporality);
+static GAUGE_OR_SUM_DATA: MessageSchema =
+    MessageSchema(&[("dataPoints", 1, Nested(&NUMBER_POINT)), TEMPORALITY_FIELD, ("isMonotonic", 3, Flag)]);
+static HISTOGRAM_DATA: MessageSchema =
+    MessageSchema(&[("dataPoints", 1, Nested(&HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
+static EXPONENTIAL_HISTOGRAM_DATA: MessageSchema =
+    MessageSchema(&[("dataPoints", 1, Nested(&EXPONENTIAL_HISTOGRAM_POINT)), TEMPORALITY_FIELD]);
+static SUMMARY_DATA: MessageSchema = MessageSchema(&[("dataPoints", 1, Nested(&SUMMARY_POINT))]);
 
-const START: Field = ("startTimeUnixNano", 2, Fixed64);
-const TIME: Field = ("timeUnixNano", 3, Fixed64);
-const COUNT: Field = ("count", 4, Fixed64);
-const SUM: Field = ("sum", 5, Double);
-static NUMBER: Schema = Schema(&[
+const START_TIME_FIELD: FieldSchema = ("startTimeUnixNano", 2, Fixed64);
+const TIME_FIELD: FieldSchema = ("timeUnixNano", 3, Fixed64);
+const COUNT_FIELD: FieldSchema = ("count", 4, Fixed64);
+const SUM_FIELD: FieldSchema = ("sum", 5, Double);
+static NUMBER_POINT: MessageSchema = MessageSchema(&[
     ("attributes", 7, Nested(&KEY_VALUE)),
-    START,
-    TIME,
+    START_TIME_FIELD,
+    TIME_FIELD,
     ("asDouble", 4, Double),
     ("asInt", 6, Fixed64),
     ("exemplars", 5, Nested(&EXEMPLAR)),
     ("flags", 8, Varint),
 ]);
-static HISTOGRAM: Schema = Schema(&[
+static HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
     ("attributes", 9, Nested(&KEY_VALUE)),
-    START,
-    TIME,
-    COUNT,
-    SUM,
+    START_TIME_FIELD,
+    TIME_FIELD,
+    COUNT_FIELD,
+    SUM_FIELD,
     ("bucketCounts", 6, Fixed64),
     ("explicitBounds", 7, Double),
     ("exemplars", 8, Nested(&EXEMPLAR)),
     ("flags", 10, Varint),
 ]);
-static EXPONENTIAL: Schema = Schema(&[
+static EXPONENTIAL_HISTOGRAM_POINT: MessageSchema = MessageSchema(&[
     ("attributes", 1, Nested(&KEY_VALUE)),
-    START,
-    TIME,
-    COUNT,
-    SUM,
+    START_TIME_FIELD,
+    TIME_FIELD,
+    COUNT_FIELD,
+    SUM_FIELD,
     ("scale", 6, Signed),
     ("zeroCount", 7, Fixed64),
     ("positive", 8, Nested(&BUCKETS)),
@@ -91,18 +94,18 @@ static EXPONENTIAL: Schema = Schema(&[
     ("flags", 10, Varint),
     ("exemplars", 11, Nested(&EXEMPLAR)),
 ]);
-static BUCKETS: Schema = Schema(&[("offset", 1, Signed), ("bucketCounts", 2, Varint)]);
-static SUMMARY: Schema = Schema(&[
+static BUCKETS: MessageSchema = MessageSchema(&[("offset", 1, Signed), ("bucketCounts", 2, Varint)]);
+static SUMMARY_POINT: MessageSchema = MessageSchema(&[
     ("attributes", 7, Nested(&KEY_VALUE)),
-    START,
-    TIME,
-    COUNT,
-    SUM,
-    ("quantileValues", 6, Nested(&QUANTILE)),
+    START_TIME_FIELD,
+    TIME_FIELD,
+    COUNT_FIELD,
+    SUM_FIELD,
+    ("quantileValues", 6, Nested(&VALUE_AT_QUANTILE)),
     ("flags", 8, Varint),
 ]);
-static QUANTILE: Schema = Schema(&[("quantile", 1, Double), ("value", 2, Double)]);
-static EXEMPLAR: Schema = Schema(&[
+static VALUE_AT_QUANTILE: MessageSchema = MessageSchema(&[("quantile", 1, Double), ("value", 2, Double)]);
+static EXEMPLAR: MessageSchema = MessageSchema(&[
     ("filteredAttributes", 7, Nested(&KEY_VALUE)),
     ("timeUnixNano", 2, Fixed64),
     ("asDouble", 3, Double),
@@ -111,39 +114,40 @@ static EXEMPLAR: Schema = Schema(&[
     ("traceId", 5, Id),
 ]);
 
-static KEY_VALUE: Schema = Schema(&[("key", 1, Text), ("value", 2, Nested(&ANY))]);
-static ANY: Schema = Schema(&[
+static KEY_VALUE: MessageSchema = MessageSchema(&[("key", 1, Text), ("value", 2, Nested(&ANY_VALUE))]);
+static ANY_VALUE: MessageSchema = MessageSchema(&[
     ("stringValue", 1, Text),
     ("boolValue", 2, Flag),
     ("intValue", 3, Varint),
     ("doubleValue", 4, Double),
-    ("arrayValue", 5, Nested(&LIST)),
-    ("kvlistValue", 6, Nested(&MAP)),
+    ("arrayValue", 5, Nested(&ARRAY_VALUE)),
+    ("kvlistValue", 6, Nested(&KEY_VALUE_LIST)),
     ("bytesValue", 7, Base64),
 ]);
-static LIST: Schema = Schema(&[("values", 1, Nested(&ANY))]);
-static MAP: Schema = Schema(&[("values", 1, Nested(&KEY_VALUE))]);
+static ARRAY_VALUE: MessageSchema = MessageSchema(&[("values", 1, Nested(&ANY_VALUE))]);
+static KEY_VALUE_LIST: MessageSchema = MessageSchema(&[("values", 1, Nested(&KEY_VALUE))]);
 
 /// The lengths of the IDs in hexadecimal.
 const SPAN_ID_DIGITS: usize = 16;
 const TRACE_ID_DIGITS: usize = 32;
 /// The endings of the `AggregationTemporality` names, indexed by their values.
-const TEMPORALITIES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
+const TEMPORALITY_NAMES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
 /// Errors are truncated, because they may quote the body.
-const ERROR_CHARS_MAX: usize = 200;
+const MAX_ERROR_CHARS: usize = 200;
 
 /// Returns the maximum protobuf size for `bytes` bytes of JSON. The two bytes `0,` can expand to nine.
-pub(super) fn memory_for(bytes: usize) -> usize {
-    BODY_BYTES_MAX.min(5 * bytes)
+pub(super) fn max_protobuf_bytes(bytes: usize) -> usize {
+    MAX_BODY_BYTES.min(5 * bytes)
 }
 
 pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     let mut out = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let result =
-        reader.deserialize_map(Object { schema: &REQUEST, out: &mut out }).and_then(|()| reader.end());
+    let result = reader
+        .deserialize_map(JsonObjectTranscoder { schema: &EXPORT_REQUEST, out: &mut out })
+        .and_then(|()| reader.end());
 
-    if out.len() > BODY_BYTES_MAX {
+    if out.len() > MAX_BODY_BYTES {
         return Err(OtlpError::TooLarge);
     }
 
@@ -151,19 +155,19 @@ pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     if let Err(error) = result
         && !json.is_empty()
     {
-        let reason = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
-        return Err(OtlpError::Damaged(reason));
+        let reason = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+        return Err(OtlpError::MalformedBody(reason));
     }
     Ok(out)
 }
 
 /// Appends the fields of an object.
-struct Object<'a> {
-    schema: &'static Schema,
+struct JsonObjectTranscoder<'a> {
+    schema: &'static MessageSchema,
     out: &'a mut Vec<u8>,
 }
 
-impl<'de> Visitor<'de> for Object<'_> {
+impl<'de> Visitor<'de> for JsonObjectTranscoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -171,12 +175,14 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self { schema: Schema(fields), out } = self;
+        let Self { schema: MessageSchema(fields), out } = self;
         while let Some(mut key) = map.next_key::<String>()? {
             // The Collector also accepts the field names from the proto file, such as `data_points`.
             key.retain(|char| char != '_');
             match fields.iter().find(|(name, ..)| name.eq_ignore_ascii_case(&key)) {
-                Some(&(name, number, kind)) => map.next_value_seed(Value { name, number, kind, out })?,
+                Some(&(name, number, kind)) => {
+                    map.next_value_seed(JsonFieldTranscoder { name, number, kind, out })?
+                }
                 None => _ = map.next_value::<IgnoredAny>()?,
             }
         }
@@ -185,38 +191,38 @@ impl<'de> Visitor<'de> for Object<'_> {
 }
 
 /// Appends one field, or one for each item of a list.
-struct Value<'a> {
+struct JsonFieldTranscoder<'a> {
     name: &'static str,
     number: u8,
-    kind: Type,
+    kind: ProtobufFieldType,
     out: &'a mut Vec<u8>,
 }
 
-impl Value<'_> {
-    fn wrong<E: Error>(&self, description: &str) -> E {
+impl JsonFieldTranscoder<'_> {
+    fn invalid_value_error<E: Error>(&self, description: &str) -> E {
         E::invalid_value(Unexpected::Other(description), self)
     }
 
     /// Writes the field even if it is 0, because it may be a list item.
-    fn varint(self, bits: u64) {
+    fn write_varint(self, bits: u64) {
         // The low three bits of a tag are the wire type, which is 0 for a varint.
         self.out.push(self.number << 3);
         put_varint(bits, self.out);
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for JsonFieldTranscoder<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<(), D::Error> {
-        if self.out.len() > BODY_BYTES_MAX {
-            return Err(self.wrong("too much data"));
+        if self.out.len() > MAX_BODY_BYTES {
+            return Err(self.invalid_value_error("too much data"));
         }
         reader.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for JsonFieldTranscoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -224,16 +230,18 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        let Nested(schema) = self.kind else { return Err(self.wrong("an object")) };
+        let Nested(schema) = self.kind else { return Err(self.invalid_value_error("an object")) };
 
         let mut result = Ok(());
-        put_nested(self.number, self.out, |out| result = Object { schema, out }.visit_map(map));
+        put_message_field(self.number, self.out, |out| {
+            result = JsonObjectTranscoder { schema, out }.visit_map(map)
+        });
         result
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         let Self { name, number, kind, out } = self;
-        while list.next_element_seed(Value { name, number, kind, out })?.is_some() {}
+        while list.next_element_seed(JsonFieldTranscoder { name, number, kind, out })?.is_some() {}
         Ok(())
     }
 
@@ -242,7 +250,11 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_bool<E: Error>(self, flag: bool) -> Result<(), E> {
-        if matches!(self.kind, Flag) { self.visit_u64(flag.into()) } else { Err(self.wrong("a boolean")) }
+        if matches!(self.kind, Flag) {
+            self.visit_u64(flag.into())
+        } else {
+            Err(self.invalid_value_error("a boolean"))
+        }
     }
 
     fn visit_u64<E: Error>(self, number: u64) -> Result<(), E> {
@@ -250,7 +262,7 @@ impl<'de> Visitor<'de> for Value<'_> {
             Double => self.visit_f64(number as f64),
             // Only counts and timestamps are unsigned.
             _ if number.cast_signed() < 0 && matches!(self.name, "asInt" | "intValue") => {
-                Err(self.wrong("a number that exceeds 63 bits"))
+                Err(self.invalid_value_error("a number that exceeds 63 bits"))
             }
             _ => self.visit_i64(number.cast_signed()),
         }
@@ -258,45 +270,47 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_i64<E: Error>(self, number: i64) -> Result<(), E> {
         match self.kind {
-            Flag | Varint | Temporality => self.varint(number.cast_unsigned()),
-            Signed => self.varint(zigzag_encode(number)),
-            Fixed64 => put_fixed64(self.number, number.cast_unsigned(), self.out),
+            Flag | Varint | Temporality => self.write_varint(number.cast_unsigned()),
+            Signed => self.write_varint(zigzag_encode(number)),
+            Fixed64 => put_fixed64_field(self.number, number.cast_unsigned(), self.out),
             Double => return self.visit_f64(number as f64),
-            _ => return Err(self.wrong("a number")),
+            _ => return Err(self.invalid_value_error("a number")),
         }
         Ok(())
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<(), E> {
         if matches!(self.kind, Double) {
-            put_fixed64(self.number, number.to_bits(), self.out);
+            put_fixed64_field(self.number, number.to_bits(), self.out);
             return Ok(());
         }
 
         match number.to_string().parse() {
             Ok(integer) => self.visit_i64(integer),
-            Err(_) => Err(self.wrong("a number that is not a 64-bit integer")),
+            Err(_) => Err(self.invalid_value_error("a number that is not a 64-bit integer")),
         }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        let invalid_string = || self.wrong::<E>("this string");
+        let invalid_string = || self.invalid_value_error::<E>("this string");
 
         match self.kind {
-            Text => put_bytes(self.number, text.as_bytes(), self.out),
+            Text => put_bytes_field(self.number, text.as_bytes(), self.out),
             // Generic protobuf encoders write IDs in base64, which has a different length.
             Id if matches!(text.len(), SPAN_ID_DIGITS | TRACE_ID_DIGITS) => {
                 let bytes = u128::from_str_radix(text, 16).map_err(|_| invalid_string())?.to_be_bytes();
                 let padding = bytes.len() - text.len() / 2;
-                put_bytes(self.number, &bytes[padding..], self.out);
+                put_bytes_field(self.number, &bytes[padding..], self.out);
             }
             Id | Base64 => {
                 let bytes = BASE64_STANDARD.decode(text).map_err(|_| invalid_string())?;
-                put_bytes(self.number, &bytes, self.out);
+                put_bytes_field(self.number, &bytes, self.out);
             }
             Temporality => {
-                let number =
-                    TEMPORALITIES.iter().position(|word| text.ends_with(word)).ok_or_else(invalid_string)?;
+                let number = TEMPORALITY_NAMES
+                    .iter()
+                    .position(|word| text.ends_with(word))
+                    .ok_or_else(invalid_string)?;
                 return self.visit_u64(number as u64);
             }
             // Any number may be written as a string.

@@ -72,82 +72,82 @@ pub(super) struct KeyValue {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct AnyValue {
     #[prost(oneof = "AnyValueKind", tags = "1, 2, 3, 4, 5, 6, 7")]
-    pub(super) any: Option<AnyValueKind>,
+    pub(super) value: Option<AnyValueKind>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
 pub(super) enum AnyValueKind {
     #[prost(string, tag = "1")]
-    Text(String),
+    String(String),
     #[prost(bool, tag = "2")]
-    Flag(bool),
+    Bool(bool),
     #[prost(int64, tag = "3")]
     Int(i64),
     #[prost(double, tag = "4")]
     Double(f64),
     #[prost(message, tag = "5")]
-    List(List),
+    Array(ArrayValue),
     #[prost(message, tag = "6")]
-    Map(Map),
+    Kvlist(KeyValueList),
     #[prost(bytes, tag = "7")]
     Bytes(Vec<u8>),
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct List {
+pub(super) struct ArrayValue {
     #[prost(message, repeated, tag = "1")]
     pub(super) values: Vec<AnyValue>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Map {
+pub(super) struct KeyValueList {
     #[prost(message, repeated, tag = "1")]
     pub(super) values: Vec<KeyValue>,
 }
 
 /// A point of a gauge or a sum.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct NumberPoint {
+pub(super) struct NumberDataPoint {
     #[prost(fixed64, tag = "2")]
-    pub(super) start_ns: u64,
+    pub(super) start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
-    pub(super) time_ns: u64,
+    pub(super) time_unix_nano: u64,
     #[prost(double, optional, tag = "4")]
     pub(super) as_double: Option<f64>,
     #[prost(sfixed64, optional, tag = "6")]
     pub(super) as_int: Option<i64>,
     #[prost(message, repeated, tag = "5")]
-    pub(super) exemplars: Vec<Exemplar>,
+    pub(super) exemplars: Vec<OtlpExemplar>,
     #[prost(uint32, tag = "8")]
     pub(super) flags: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct HistogramPoint {
+pub(super) struct HistogramDataPoint {
     #[prost(fixed64, tag = "2")]
-    pub(super) start_ns: u64,
+    pub(super) start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
-    pub(super) time_ns: u64,
+    pub(super) time_unix_nano: u64,
     #[prost(fixed64, tag = "4")]
     pub(super) count: u64,
     #[prost(double, optional, tag = "5")]
     pub(super) sum: Option<f64>,
     #[prost(fixed64, repeated, tag = "6")]
-    pub(super) counts: Vec<u64>,
+    pub(super) bucket_counts: Vec<u64>,
     #[prost(double, repeated, tag = "7")]
-    pub(super) bounds: Vec<f64>,
+    pub(super) explicit_bounds: Vec<f64>,
     #[prost(message, repeated, tag = "8")]
-    pub(super) exemplars: Vec<Exemplar>,
+    pub(super) exemplars: Vec<OtlpExemplar>,
     #[prost(uint32, tag = "10")]
     pub(super) flags: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct ExponentialPoint {
+pub(super) struct ExponentialHistogramDataPoint {
     #[prost(fixed64, tag = "2")]
-    pub(super) start_ns: u64,
+    pub(super) start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
-    pub(super) time_ns: u64,
+    pub(super) time_unix_nano: u64,
     #[prost(fixed64, tag = "4")]
     pub(super) count: u64,
     #[prost(double, optional, tag = "5")]
@@ -157,41 +157,41 @@ pub(super) struct ExponentialPoint {
     #[prost(fixed64, tag = "7")]
     pub(super) zero_count: u64,
     #[prost(message, required, tag = "8")]
-    pub(super) positive: Buckets,
+    pub(super) positive: ExponentialBuckets,
     #[prost(message, required, tag = "9")]
-    pub(super) negative: Buckets,
+    pub(super) negative: ExponentialBuckets,
     #[prost(uint32, tag = "10")]
     pub(super) flags: u32,
     #[prost(message, repeated, tag = "11")]
-    pub(super) exemplars: Vec<Exemplar>,
+    pub(super) exemplars: Vec<OtlpExemplar>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Buckets {
+pub(super) struct ExponentialBuckets {
     #[prost(sint32, tag = "1")]
     pub(super) offset: i32,
     #[prost(uint64, repeated, tag = "2")]
-    pub(super) counts: Vec<u64>,
+    pub(super) bucket_counts: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct SummaryPoint {
+pub(super) struct SummaryDataPoint {
     #[prost(fixed64, tag = "2")]
-    pub(super) start_ns: u64,
+    pub(super) start_time_unix_nano: u64,
     #[prost(fixed64, tag = "3")]
-    pub(super) time_ns: u64,
+    pub(super) time_unix_nano: u64,
     #[prost(fixed64, tag = "4")]
     pub(super) count: u64,
     #[prost(double, tag = "5")]
     pub(super) sum: f64,
     #[prost(message, repeated, tag = "6")]
-    pub(super) quantiles: Vec<Quantile>,
+    pub(super) quantile_values: Vec<ValueAtQuantile>,
     #[prost(uint32, tag = "8")]
     pub(super) flags: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Quantile {
+pub(super) struct ValueAtQuantile {
     #[prost(double, tag = "1")]
     pub(super) quantile: f64,
     #[prost(double, tag = "2")]
@@ -199,11 +199,11 @@ pub(super) struct Quantile {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Exemplar {
+pub(super) struct OtlpExemplar {
     #[prost(message, repeated, tag = "7")]
-    pub(super) attributes: Vec<KeyValue>,
+    pub(super) filtered_attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
-    pub(super) time_ns: u64,
+    pub(super) time_unix_nano: u64,
     #[prost(double, optional, tag = "3")]
     pub(super) as_double: Option<f64>,
     #[prost(sfixed64, optional, tag = "6")]
@@ -228,11 +228,11 @@ pub(super) struct NativeHistogram {
     #[prost(uint64, required, tag = "6")]
     pub(super) zero_count: u64,
     #[prost(message, optional, tag = "8")]
-    pub(super) negative_span: Option<Span>,
+    pub(super) negative_span: Option<NativeBucketSpan>,
     #[prost(sint64, repeated, tag = "9")]
     pub(super) negative_deltas: Vec<i64>,
     #[prost(message, optional, tag = "11")]
-    pub(super) positive_span: Option<Span>,
+    pub(super) positive_span: Option<NativeBucketSpan>,
     #[prost(sint64, repeated, tag = "12")]
     pub(super) positive_deltas: Vec<i64>,
     #[prost(uint32, tag = "14")]
@@ -242,7 +242,7 @@ pub(super) struct NativeHistogram {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Span {
+pub(super) struct NativeBucketSpan {
     #[prost(sint32, tag = "1")]
     pub(super) offset: i32,
     #[prost(uint64, tag = "2")]

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::{NameTemplate, write_path, write_word};
+use topology::model::{NameTemplate, write_dotted_path, write_name_segment};
 
 /// The attributes of a resource.
-pub(super) type Resource = BTreeMap<String, String>;
+pub(super) type ResourceAttributes = BTreeMap<String, String>;
 
 #[rustfmt::skip]
-const UNITS: &[(&str, &str)] = &[
+const UNIT_NAMES: &[(&str, &str)] = &[
     ("d", "days"), ("h", "hours"), ("min", "minutes"), ("s", "seconds"), ("ms", "milliseconds"), ("us", "microseconds"),
     ("ns", "nanoseconds"), ("By", "bytes"), ("KiBy", "kibibytes"), ("MiBy", "mebibytes"), ("GiBy", "gibibytes"),
     ("TiBy", "tibibytes"), ("KBy", "kilobytes"), ("MBy", "megabytes"), ("GBy", "gigabytes"), ("TBy", "terabytes"),
@@ -16,7 +16,7 @@ const UNITS: &[(&str, &str)] = &[
     ("Hz", "hertz"), ("1", ""), ("%", "percent"),
 ];
 /// The units that may follow a slash.
-const PERIODS: &[(&str, &str)] = &[
+const PERIOD_NAMES: &[(&str, &str)] = &[
     ("s", "second"),
     ("m", "minute"),
     ("h", "hour"),
@@ -26,11 +26,11 @@ const PERIODS: &[(&str, &str)] = &[
     ("y", "year"),
 ];
 /// Replaces a missing attribute in a path, so that later components keep their positions.
-const UNKNOWN: &str = "unknown";
+const MISSING_ATTRIBUTE_VALUE: &str = "unknown";
 
 /// `http.server.duration` in `s` becomes `http_server_duration_seconds`. A `type_suffix` is added or moved to the end.
-pub(super) fn metric(name: &str, unit: &str, type_suffix: Option<&str>) -> String {
-    let mut words: Vec<_> = words(name).collect();
+pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option<&str>) -> String {
+    let mut words: Vec<_> = split_words(name).collect();
 
     let unit_suffixes = unit_words(unit);
     for suffix in &unit_suffixes {
@@ -49,31 +49,31 @@ pub(super) fn metric(name: &str, unit: &str, type_suffix: Option<&str>) -> Strin
 }
 
 /// `By/s` becomes `bytes_per_second`.
-pub(super) fn unit(unit: &str) -> String {
+pub(super) fn prometheus_unit(unit: &str) -> String {
     unit_words(unit).join("_").trim_matches('_').to_owned()
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(is_gap).filter(|word| !word.is_empty())
+fn split_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(is_word_separator).filter(|word| !word.is_empty())
 }
 
-fn is_gap(char: char) -> bool {
+fn is_word_separator(char: char) -> bool {
     !char.is_ascii_alphanumeric() && char != ':'
 }
 
 /// Returns the words for the parts before and after the slash.
 fn unit_words(unit: &str) -> [String; 2] {
     let (main_unit, period) = unit.split_once('/').unwrap_or((unit, ""));
-    let main_unit = expand_unit(main_unit.trim(), UNITS);
-    let period = expand_unit(period.trim(), PERIODS);
+    let main_unit = expand_unit(main_unit.trim(), UNIT_NAMES);
+    let period = expand_unit(period.trim(), PERIOD_NAMES);
 
-    let mut main_words = words(main_unit).collect::<Vec<_>>().join("_");
-    let period_words = words(period).collect::<Vec<_>>().join("_");
+    let mut main_words = split_words(main_unit).collect::<Vec<_>>().join("_");
+    let period_words = split_words(period).collect::<Vec<_>>().join("_");
     if !period_words.is_empty() {
         return [main_words, format!("per_{period_words}")];
     }
 
-    if !main_words.is_empty() && main_unit.ends_with(is_gap) {
+    if !main_words.is_empty() && main_unit.ends_with(is_word_separator) {
         main_words.push('_');
     }
     [main_words, String::new()]
@@ -92,7 +92,7 @@ fn expand_unit<'a>(unit: &'a str, abbreviations: &[(&str, &'a str)]) -> &'a str 
 }
 
 /// `http.route` becomes `http_route`.
-pub(super) fn label(key: &str) -> String {
+pub(super) fn prometheus_label_name(key: &str) -> String {
     let label = key.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
     match label.as_bytes() {
         [b'0'..=b'9', ..] => format!("key_{label}"),
@@ -103,11 +103,11 @@ pub(super) fn label(key: &str) -> String {
 
 /// Builds the path for a point of the metric `name`. Attributes that the template does not use are appended as
 /// `.key.value`. `host` is the default for `host.name`.
-pub(super) fn path(
+pub(super) fn graphite_path(
     template: &NameTemplate,
     name: &str,
     attributes: &[(&String, &String)],
-    resource: &Resource,
+    resource: &ResourceAttributes,
     host: &str,
 ) -> String {
     let find_attribute = |key: &str| {
@@ -120,10 +120,10 @@ pub(super) fn path(
     let host = find_attribute("host.name").unwrap_or(host);
 
     let mut path = String::new();
-    template.write(host, &mut path, |placeholder, path| match placeholder {
-        "name" => write_path(name.split('.'), path),
-        "host.name" => write_word(host, path),
-        key => write_word(find_attribute(key).unwrap_or(UNKNOWN), path),
+    template.write_name(host, &mut path, |placeholder, path| match placeholder {
+        "name" => write_dotted_path(name.split('.'), path),
+        "host.name" => write_name_segment(host, path),
+        key => write_name_segment(find_attribute(key).unwrap_or(MISSING_ATTRIBUTE_VALUE), path),
     });
 
     for &(key, value) in attributes {
@@ -132,10 +132,10 @@ pub(super) fn path(
         }
 
         // `{name}` stands for the metric name, not for an attribute with that key.
-        let is_in_template = key != "name" && template.names(key);
+        let is_in_template = key != "name" && template.has_placeholder(key);
         if !is_in_template {
             path.push('.');
-            write_path([key.as_str(), value].into_iter(), &mut path);
+            write_dotted_path([key.as_str(), value].into_iter(), &mut path);
         }
     }
     path

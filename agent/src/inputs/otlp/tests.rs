@@ -1,106 +1,113 @@
 //! Tests of the decoders. `tests/suites/interop/otlp.rs` compares the series with those of a real Prometheus.
 
-use forwarder::remote_write::protobuf::put_bytes;
-use forwarder::remote_write::{Cutter, Item};
+use forwarder::remote_write::protobuf::put_bytes_field;
+use forwarder::remote_write::{RemoteWriteChunker, RemoteWriteItem};
 use serde_json::{Value, json};
 use topology::Topology;
-use topology::model::Otlp;
+use topology::model::OtlpSettings;
 
 use super::*;
 
-const TIME: &str = "1700000000000000000";
+const TIME_UNIX_NANO: &str = "1700000000000000000";
 
-fn attribute(key: &str, value: &str) -> Value {
+fn json_attribute(key: &str, value: &str) -> Value {
     json!({ "key": key, "value": { "stringValue": value } })
 }
 
-fn request(metrics: &[Value]) -> String {
+fn json_request(metrics: &[Value]) -> String {
     let resource =
-        json!({ "attributes": [attribute("service.name", "shop"), attribute("os.type", "linux")] });
+        json!({ "attributes": [json_attribute("service.name", "shop"), json_attribute("os.type", "linux")] });
     json!({ "resourceMetrics": [{ "resource": resource, "scopeMetrics": [{ "metrics": metrics }] }] })
         .to_string()
 }
 
-fn metric(kind: &str, mut point: Value) -> Value {
-    point["timeUnixNano"] = TIME.into();
-    point["startTimeUnixNano"] = TIME.into();
+fn json_metric(kind: &str, mut point: Value) -> Value {
+    point["timeUnixNano"] = TIME_UNIX_NANO.into();
+    point["startTimeUnixNano"] = TIME_UNIX_NANO.into();
     let data = json!({ "aggregationTemporality": 2, "isMonotonic": true, "dataPoints": [point] });
     json!({ "name": "cart.wait", "unit": "s", "description": "Long. ".repeat(25), kind: data })
 }
 
-fn every_kind() -> String {
+fn request_with_every_type() -> String {
     let exemplars = json!([{ "asInt": 1, "spanId": "00000000000000ab" }]);
-    request(&[
-        metric("sum", json!({ "asInt": "7", "attributes": [attribute("http.route", "/a")] })),
-        metric(
+    json_request(&[
+        json_metric("sum", json!({ "asInt": "7", "attributes": [json_attribute("http.route", "/a")] })),
+        json_metric(
             "histogram",
             json!({ "count": 3, "sum": 1.5, "bucketCounts": [0, "3"], "explicitBounds": [0.5], "exemplars": exemplars }),
         ),
-        metric("summary", json!({ "count": 2, "quantileValues": [{ "quantile": 0.99, "value": "4e0" }] })),
-        metric(
+        json_metric(
+            "summary",
+            json!({ "count": 2, "quantileValues": [{ "quantile": 0.99, "value": "4e0" }] }),
+        ),
+        json_metric(
             "exponentialHistogram",
             json!({ "count": 1, "scale": 20, "positive": { "offset": -3, "bucketCounts": [1] } }),
         ),
     ])
 }
 
-fn names(text: &str) -> Otlp {
+fn naming_settings(text: &str) -> OtlpSettings {
     let text =
         format!("mesh: m\nagents: {{ a: {{ listen: {{ otlp: 127.0.0.1:1 }}, otlp_names: '{text}' }} }}");
     Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).agents[0].otlp.clone()
 }
 
 /// Returns each series with its value, and each rejection.
-fn translate(message: &[u8], settings: &Otlp) -> Result<Vec<String>, TranslationError> {
+fn translate(message: &[u8], settings: &OtlpSettings) -> Result<Vec<String>, TranslationError> {
     let mut lines = Vec::new();
-    let on_event = |event: Part<'_>| {
+    let on_event = |event: TranslationEvent<'_>| {
         match event {
-            Part::Resource(..) => {}
-            Part::Refused(reason, _) => lines.push(reason.as_str().to_owned()),
-            Part::Point(series) | Part::TargetInfo(series) => lines.extend(format_series(series)),
+            TranslationEvent::ResourceComplete(..) => {}
+            TranslationEvent::RejectedPoint(reason, _) => lines.push(reason.as_str().to_owned()),
+            TranslationEvent::Point(series) | TranslationEvent::TargetInfo(series) => {
+                lines.extend(format_series(series))
+            }
         }
         Ok::<_, TranslationError>(())
     };
 
-    let writer = SeriesWriter::new(settings, "10.0.0.1", forwarder::Wall(1_700_000_000_000));
-    Translation::new(writer, on_event).request(message)?;
+    let writer = SeriesWriter::new(settings, "10.0.0.1", forwarder::WallTime(1_700_000_000_000));
+    OtlpTranslator::new(writer, on_event).translate_request(message)?;
     Ok(lines)
 }
 
 /// Returns each series in `message` with its value. Checks that copying and decoding a series produce the same chunk.
 fn format_series(message: &[u8]) -> Vec<String> {
-    let mut copied_chunks = Cutter::new(&Sender::default());
-    let copied_count = Message::new(message, Version::One).unwrap().copy_while(|series, bytes_left| {
-        copied_chunks.add_verbatim(series, bytes_left);
-        true
-    });
+    let mut copied_chunks = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
+    let copied_count = RemoteWriteParser::new(message, RemoteWriteVersion::V1).unwrap().copy_verbatim_while(
+        |series, bytes_left| {
+            copied_chunks.add_verbatim(series, bytes_left);
+            true
+        },
+    );
 
-    let mut decoded_chunks = Cutter::new(&Sender::default());
+    let mut decoded_chunks = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
     let mut decoded_count = 0;
     let mut lines = Vec::new();
-    let mut items = Message::new(message, Version::One).unwrap();
-    while let Some(Item::Series(series)) = items.next_item().unwrap() {
-        let name = series.name().unwrap_or_default();
+    let mut items = RemoteWriteParser::new(message, RemoteWriteVersion::V1).unwrap();
+    while let Some(RemoteWriteItem::Series(series)) = items.next_item().unwrap() {
+        let name = series.tagged_name().unwrap_or_default();
         if decoded_count < copied_count {
-            decoded_chunks.add(&series, name.len());
+            decoded_chunks.add_series(&series, name.len());
             decoded_count += 1;
         }
 
-        let value = match series.points[0].float {
+        let value = match series.points[0].float_bits {
             Some(bits) => f64::from_bits(bits).to_string(),
             None => "native".to_owned(),
         };
         lines.push(format!("{} {value}", name.replace(";packetboat%verbatim=|1", "")));
     }
 
-    copied_chunks.close();
-    decoded_chunks.close();
-    assert_eq!(copied_chunks.take(), decoded_chunks.take());
+    copied_chunks.complete_chunk();
+    decoded_chunks.complete_chunk();
+    assert_eq!(copied_chunks.take_completed_chunks(), decoded_chunks.take_completed_chunks());
     lines
 }
 
-fn of_json(json: &str, naming: &str) -> Vec<String> {
-    translate(&json::to_protobuf(json.as_bytes()).unwrap(), &names(naming)).unwrap()
+fn translate_json(json: &str, naming: &str) -> Vec<String> {
+    translate(&json::to_protobuf(json.as_bytes()).unwrap(), &naming_settings(naming)).unwrap()
 }
 
 #[test]
@@ -118,8 +125,11 @@ fn each_kind_has_the_series_of_prometheus() {
         "target_info;job=shop;os_type=linux 1",
     ];
 
-    assert_eq!(of_json(&every_kind(), "prometheus"), expected);
-    assert_eq!(of_json(&every_kind(), "unchanged")[0], "cart.wait;http.route=/a;job=shop 7");
+    assert_eq!(translate_json(&request_with_every_type(), "prometheus"), expected);
+    assert_eq!(
+        translate_json(&request_with_every_type(), "unchanged")[0],
+        "cart.wait;http.route=/a;job=shop 7"
+    );
 }
 
 #[test]
@@ -137,28 +147,28 @@ fn a_template_creates_paths() {
     ];
 
     assert_eq!(
-        of_json(&every_kind(), "{service.name}.{host.name}.{name}"),
+        translate_json(&request_with_every_type(), "{service.name}.{host.name}.{name}"),
         suffixes.map(|suffix| format!("shop.10_0_0_1.cart.wait.{suffix}"))
     );
     assert_eq!(
-        of_json(&every_kind(), "{name}.{http.route}")[..2],
+        translate_json(&request_with_every_type(), "{name}.{http.route}")[..2],
         ["cart.wait._a 7", "cart.wait.unknown.sum 1.5"]
     );
 }
 
 #[test]
 fn an_invalid_point_does_not_affect_other_points() {
-    let valid_metric = metric("sum", json!({ "asInt": 1 }));
+    let valid_metric = json_metric("sum", json!({ "asInt": 1 }));
     let mut delta = valid_metric.clone();
     delta["sum"]["aggregationTemporality"] = "AGGREGATION_TEMPORALITY_DELTA".into();
-    let long_attribute = |bytes| [attribute("a", &"x".repeat(bytes))];
+    let long_attribute = |bytes| [json_attribute("a", &"x".repeat(bytes))];
     let many_buckets = vec![1; 200];
     let metrics = [
         delta,
-        metric("gauge", json!({ "asDouble": null })),
-        metric("exponentialHistogram", json!({ "scale": -5 })),
-        metric("gauge", json!({ "asInt": 1, "attributes": long_attribute(70_000) })),
-        metric(
+        json_metric("gauge", json!({ "asDouble": null })),
+        json_metric("exponentialHistogram", json!({ "scale": -5 })),
+        json_metric("gauge", json!({ "asInt": 1, "attributes": long_attribute(70_000) })),
+        json_metric(
             "histogram",
             json!({ "attributes": long_attribute(10_000), "bucketCounts": many_buckets, "explicitBounds": many_buckets }),
         ),
@@ -166,23 +176,26 @@ fn an_invalid_point_does_not_affect_other_points() {
     ];
 
     assert_eq!(
-        of_json(&request(&metrics), "{name}"),
+        translate_json(&json_request(&metrics), "{name}"),
         ["delta", "value", "cart.wait.count 0", "too_long", "too_long", "cart.wait 1"]
     );
-    assert_eq!(of_json(&request(&metrics), "prometheus")[2], "value");
+    assert_eq!(translate_json(&json_request(&metrics), "prometheus")[2], "value");
 }
 
 #[test]
 fn deep_nesting_is_rejected() {
     let wrap = |inner: Vec<u8>, number| {
         let mut outer = Vec::new();
-        put_bytes(number, &inner, &mut outer);
+        put_bytes_field(number, &inner, &mut outer);
         outer
     };
 
     let field_numbers = [[1, 5].repeat(3000), vec![2, 7, 1, 5]].concat();
     let metric = [wrap(b"a".into(), 1), field_numbers.into_iter().fold(Vec::new(), wrap)].concat();
-    assert_eq!(translate(&[2, 2, 1].into_iter().fold(metric, wrap), &Otlp::default()).unwrap(), ["value"]);
+    assert_eq!(
+        translate(&[2, 2, 1].into_iter().fold(metric, wrap), &OtlpSettings::default()).unwrap(),
+        ["value"]
+    );
 
     let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
     assert!(json::to_protobuf(json.as_bytes()).unwrap_err().to_string().contains("recursion limit"));
@@ -191,8 +204,8 @@ fn deep_nesting_is_rejected() {
 #[test]
 fn a_corrupt_request_gives_valid_series_or_an_error() {
     let rng = &mut fastrand::Rng::with_seed(40);
-    let naming_schemes = ["prometheus", "unchanged", "{host}.{name}"].map(names);
-    let json = every_kind().into_bytes();
+    let naming_schemes = ["prometheus", "unchanged", "{host}.{name}"].map(naming_settings);
+    let json = request_with_every_type().into_bytes();
     let protobuf = json::to_protobuf(&json).unwrap();
 
     let mut successes = 0;
@@ -218,14 +231,14 @@ fn a_corrupt_request_gives_valid_series_or_an_error() {
 
 #[test]
 fn two_series_never_share_a_path() {
-    let metrics =
-        ["<5", ">5"].map(|size| metric("sum", json!({ "asInt": 1, "attributes": [attribute("k", size)] })));
-    assert_eq!(of_json(&request(&metrics), "{name}"), ["cart.wait.k._5 1", "same_path"]);
+    let metrics = ["<5", ">5"]
+        .map(|size| json_metric("sum", json!({ "asInt": 1, "attributes": [json_attribute("k", size)] })));
+    assert_eq!(translate_json(&json_request(&metrics), "{name}"), ["cart.wait.k._5 1", "same_path"]);
 }
 
 #[test]
 fn target_info_has_no_sample_in_the_future() {
-    let future_request =
-        request(&[metric("gauge", json!({ "asInt": 1 }))]).replace(TIME, "1700007200000000000");
-    assert_eq!(of_json(&future_request, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
+    let future_request = json_request(&[json_metric("gauge", json!({ "asInt": 1 }))])
+        .replace(TIME_UNIX_NANO, "1700007200000000000");
+    assert_eq!(translate_json(&future_request, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
 }

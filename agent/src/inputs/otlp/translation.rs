@@ -1,44 +1,44 @@
 //! Iterates over the resources, metrics and points in a request, enforces size limits, and emits their series. Does no
 //! I/O and keeps no state between requests.
 
-use forwarder::remote_write::protobuf::{Fields, Malformed, Value};
-use line::Reason;
+use forwarder::remote_write::protobuf::{MalformedProtobufError, ProtobufReader, ProtobufValue};
+use line::RejectionReason;
 use prost::Message as _;
 
 use super::collisions::SampledSeries;
 use super::messages::{KeyValue, otlp_field};
-use super::names::Resource;
-use super::series::{Kind, SeriesWriter};
-use super::values::text;
+use super::names::ResourceAttributes;
+use super::series::{OtlpMetricType, SeriesWriter};
+use super::values::format_attribute_value;
 use crate::inputs::remote_write::pipeline::expected_chunk_bytes;
 
 /// The interval between `target_info` samples from the first to the last point, for at most a day. It is half the query
 /// lookback window.
-const TARGET_INFO_EVERY_MS: usize = 150_000;
-const TARGET_INFOS_MAX: usize = 576;
+const TARGET_INFO_INTERVAL_MS: usize = 150_000;
+const MAX_TARGET_INFO_SAMPLES: usize = 576;
 
 /// The maximum size of a point or a resource attribute.
-const POINT_BYTES_MAX: usize = 64 << 10;
+const MAX_POINT_BYTES: usize = 64 << 10;
 /// The maximum total size of a request's series. Each series repeats the labels of its point and resource.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
+const MAX_REQUEST_SERIES_BYTES: usize = 256 << 20;
 /// The maximum number and total size of a resource's attributes.
-const RESOURCE_KEYS_MAX: usize = 1024;
-const RESOURCE_BYTES_MAX: usize = 1 << 20;
+const MAX_RESOURCE_ATTRIBUTES: usize = 1024;
+const MAX_RESOURCE_BYTES: usize = 1 << 20;
 /// The maximum length of a metric's name, unit or description.
-const TEXT_BYTES_MAX: usize = 4096;
-/// A rejected point is charged like a small point, so that [`REQUEST_BYTES_MAX`] also bounds CPU time.
+const MAX_TEXT_BYTES: usize = 4096;
+/// A rejected point is charged like a small point, so that [`MAX_REQUEST_SERIES_BYTES`] also bounds CPU time.
 const MIN_CHARGED_BYTES: usize = 128;
 /// The memory that is reserved for decoding a point, per encoded byte.
 const DECODED_SIZE_FACTOR: usize = 64;
 
 /// The values of `aggregation_temporality`.
 const TEMPORALITY_UNSPECIFIED: u64 = 0;
-const DELTA: u64 = 1;
-const CUMULATIVE: u64 = 2;
+const TEMPORALITY_DELTA: u64 = 1;
+const TEMPORALITY_CUMULATIVE: u64 = 2;
 
 /// Returns the maximum memory needed to translate a message of `bytes` bytes.
-pub(super) fn memory_for(bytes: usize) -> usize {
-    DECODED_SIZE_FACTOR * bytes.min(POINT_BYTES_MAX) + expected_chunk_bytes(bytes)
+pub(super) fn required_memory(bytes: usize) -> usize {
+    DECODED_SIZE_FACTOR * bytes.min(MAX_POINT_BYTES) + expected_chunk_bytes(bytes)
 }
 
 /// Why an entire request was rejected.
@@ -46,46 +46,46 @@ pub(super) fn memory_for(bytes: usize) -> usize {
 pub(super) enum TranslationError {
     #[error("the request body is not an OTLP ExportMetricsServiceRequest")]
     Malformed,
-    #[error("the request expands to more than {} MiB of series; send fewer data points per request", REQUEST_BYTES_MAX >> 20)]
-    Series,
-    #[error("a resource exceeds {RESOURCE_KEYS_MAX} attributes or {} MiB", RESOURCE_BYTES_MAX >> 20)]
-    Resource,
+    #[error("the request expands to more than {} MiB of series; send fewer data points per request", MAX_REQUEST_SERIES_BYTES >> 20)]
+    OutputTooLarge,
+    #[error("a resource exceeds {MAX_RESOURCE_ATTRIBUTES} attributes or {} MiB", MAX_RESOURCE_BYTES >> 20)]
+    ResourceTooLarge,
 }
 
-impl From<Malformed> for TranslationError {
-    fn from(_: Malformed) -> Self {
+impl From<MalformedProtobufError> for TranslationError {
+    fn from(_: MalformedProtobufError) -> Self {
         Self::Malformed
     }
 }
 
 /// A result of the translation.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Part<'a> {
+pub(super) enum TranslationEvent<'a> {
     /// The series of one point.
     Point(&'a [u8]),
     /// A sample of `target_info`.
     TargetInfo(&'a [u8]),
     /// A resource whose points are complete.
-    Resource(&'a Resource, &'a SampledSeries),
+    ResourceComplete(&'a ResourceAttributes, &'a SampledSeries),
     /// A permanently rejected point, with its metric name.
-    Refused(Reason, &'a str),
+    RejectedPoint(RejectionReason, &'a str),
 }
 
-/// Translates one request, and passes each [`Part`] to a callback.
-pub(super) struct Translation<'a, F> {
-    take: F,
+/// Translates one request, and passes each [`TranslationEvent`] to a callback.
+pub(super) struct OtlpTranslator<'a, F> {
+    on_event: F,
     writer: SeriesWriter<'a>,
     /// The total size of all labels and series so far.
-    bytes: usize,
+    output_bytes: usize,
 }
 
-impl<'a, E: From<TranslationError>, F: FnMut(Part<'_>) -> Result<(), E>> Translation<'a, F> {
+impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(), E>> OtlpTranslator<'a, F> {
     pub(super) fn new(writer: SeriesWriter<'a>, on_event: F) -> Self {
-        Self { take: on_event, writer, bytes: 0 }
+        Self { on_event, writer, output_bytes: 0 }
     }
 
-    pub(super) fn request(mut self, message: &[u8]) -> Result<(), E> {
-        each(message, otlp_field::REQUEST_RESOURCE_METRICS, |resource_metrics| {
+    pub(super) fn translate_request(mut self, message: &[u8]) -> Result<(), E> {
+        visit_fields(message, otlp_field::REQUEST_RESOURCE_METRICS, |resource_metrics| {
             self.translate_resource(resource_metrics)
         })
     }
@@ -93,73 +93,79 @@ impl<'a, E: From<TranslationError>, F: FnMut(Part<'_>) -> Result<(), E>> Transla
     fn translate_resource(&mut self, resource_metrics: &[u8]) -> Result<(), E> {
         self.writer.begin_resource(read_resource(resource_metrics)?);
 
-        each(resource_metrics, otlp_field::RESOURCE_METRICS_SCOPE_METRICS, |scope_metrics| {
-            each(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| self.metric(metric))
+        visit_fields(resource_metrics, otlp_field::RESOURCE_METRICS_SCOPE_METRICS, |scope_metrics| {
+            visit_fields(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| {
+                self.translate_metric(metric)
+            })
         })?;
 
-        (self.take)(Part::Resource(&self.writer.resource, &self.writer.sampled))?;
-        self.target_info()
+        (self.on_event)(TranslationEvent::ResourceComplete(
+            &self.writer.resource,
+            &self.writer.sampled_series,
+        ))?;
+        self.emit_target_info()
     }
 
-    fn metric(&mut self, message: &[u8]) -> Result<(), E> {
-        let Some(metric) = Metric::read(message).map_err(TranslationError::from)? else { return Ok(()) };
+    fn translate_metric(&mut self, message: &[u8]) -> Result<(), E> {
+        let Some(metric) = OtlpMetric::parse(message).map_err(TranslationError::from)? else { return Ok(()) };
 
         self.writer.begin_metric(metric.kind, metric.is_delta, metric.name, metric.help, metric.unit);
-        each(metric.points, otlp_field::DATA_POINTS, |point| self.translate_point(&metric, point))
+        visit_fields(metric.points, otlp_field::DATA_POINTS, |point| self.translate_point(&metric, point))
     }
 
     /// Emits the series of `point`, or its rejection.
-    fn translate_point(&mut self, metric: &Metric<'_>, point: &[u8]) -> Result<(), E> {
-        let result = match metric.fault {
+    fn translate_point(&mut self, metric: &OtlpMetric<'_>, point: &[u8]) -> Result<(), E> {
+        let result = match metric.rejection {
             Some(reason) => Err(reason),
-            None if metric.is_delta && !self.writer.settings.passes_deltas => Err(Reason::Delta),
-            None if point.len() > POINT_BYTES_MAX => Err(Reason::TooLong),
-            None => self.writer.point(metric.kind, point),
+            None if metric.is_delta && !self.writer.settings.forwards_deltas => Err(RejectionReason::Delta),
+            None if point.len() > MAX_POINT_BYTES => Err(RejectionReason::TooLong),
+            None => self.writer.write_point(metric.kind, point),
         };
         self.charge_output()?;
 
         let event = match result {
-            Ok(()) => Part::Point(&self.writer.out),
-            Err(reason) => Part::Refused(reason, metric.name),
+            Ok(()) => TranslationEvent::Point(&self.writer.output),
+            Err(reason) => TranslationEvent::RejectedPoint(reason, metric.name),
         };
-        (self.take)(event)?;
-        self.writer.out.clear();
+        (self.on_event)(event)?;
+        self.writer.output.clear();
         Ok(())
     }
 
-    fn target_info(&mut self) -> Result<(), E> {
+    fn emit_target_info(&mut self) -> Result<(), E> {
         let Some((first_ms, last_ms)) = self.writer.begin_target_info() else { return Ok(()) };
 
-        let periodic_times_ms = (first_ms..last_ms).step_by(TARGET_INFO_EVERY_MS).take(TARGET_INFOS_MAX);
+        let periodic_times_ms =
+            (first_ms..last_ms).step_by(TARGET_INFO_INTERVAL_MS).take(MAX_TARGET_INFO_SAMPLES);
         for time_ms in periodic_times_ms.chain([last_ms]) {
             self.writer.time_ms = time_ms;
-            let _too_long = self.writer.float("", None, 1.0, Vec::new());
+            let _too_long = self.writer.write_float_series("", None, 1.0, Vec::new());
             self.charge_output()?;
 
-            (self.take)(Part::TargetInfo(&self.writer.out))?;
-            self.writer.out.clear();
+            (self.on_event)(TranslationEvent::TargetInfo(&self.writer.output))?;
+            self.writer.output.clear();
         }
         Ok(())
     }
 
     /// Counts the series that were just written against the size limit of the request.
     fn charge_output(&mut self) -> Result<(), TranslationError> {
-        let output_bytes = self.writer.out.len() + self.writer.name_bytes();
-        self.bytes += output_bytes.max(MIN_CHARGED_BYTES);
-        if self.bytes > REQUEST_BYTES_MAX {
-            return Err(TranslationError::Series);
+        let output_bytes = self.writer.output.len() + self.writer.name_bytes();
+        self.output_bytes += output_bytes.max(MIN_CHARGED_BYTES);
+        if self.output_bytes > MAX_REQUEST_SERIES_BYTES {
+            return Err(TranslationError::OutputTooLarge);
         }
         Ok(())
     }
 }
 
 /// Calls `visit` with the content of each field of `message` that has this `field_number`.
-fn each<'m, E: From<TranslationError>>(
+fn visit_fields<'m, E: From<TranslationError>>(
     message: &'m [u8],
     field_number: u64,
     mut visit: impl FnMut(&'m [u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut fields = Fields(message);
+    let mut fields = ProtobufReader(message);
     while let Some((number, value)) = fields.next().map_err(TranslationError::from)? {
         if number == field_number {
             visit(value.bytes().map_err(TranslationError::from)?)?;
@@ -170,23 +176,23 @@ fn each<'m, E: From<TranslationError>>(
 
 /// Reads a resource's attributes. Skips oversized or malformed attributes, so that a long command line, for example,
 /// does not cause the metrics to be rejected.
-fn read_resource(resource_metrics: &[u8]) -> Result<Resource, TranslationError> {
-    let mut resource = Resource::new();
+fn read_resource(resource_metrics: &[u8]) -> Result<ResourceAttributes, TranslationError> {
+    let mut resource = ResourceAttributes::new();
     let mut total_bytes = 0;
 
-    each(resource_metrics, otlp_field::RESOURCE_METRICS_RESOURCE, |message| {
-        each(message, otlp_field::RESOURCE_ATTRIBUTES, |attribute| {
-            if attribute.len() <= POINT_BYTES_MAX
+    visit_fields(resource_metrics, otlp_field::RESOURCE_METRICS_RESOURCE, |message| {
+        visit_fields(message, otlp_field::RESOURCE_ATTRIBUTES, |attribute| {
+            if attribute.len() <= MAX_POINT_BYTES
                 && let Ok(KeyValue { key, value }) = KeyValue::decode(attribute)
             {
                 total_bytes += key.len();
                 // A repeated key keeps its first value.
-                let stored_value = resource.entry(key).or_insert(text(value));
+                let stored_value = resource.entry(key).or_insert(format_attribute_value(value));
                 total_bytes += stored_value.len();
             }
 
-            if resource.len() > RESOURCE_KEYS_MAX || total_bytes > RESOURCE_BYTES_MAX {
-                return Err(TranslationError::Resource);
+            if resource.len() > MAX_RESOURCE_ATTRIBUTES || total_bytes > MAX_RESOURCE_BYTES {
+                return Err(TranslationError::ResourceTooLarge);
             }
             Ok(())
         })
@@ -196,51 +202,55 @@ fn read_resource(resource_metrics: &[u8]) -> Result<Resource, TranslationError> 
 }
 
 /// A metric whose points are not decoded yet.
-struct Metric<'m> {
+struct OtlpMetric<'m> {
     name: &'m str,
     help: &'m str,
     unit: &'m str,
-    kind: Kind,
+    kind: OtlpMetricType,
     is_delta: bool,
     /// The message that contains the points.
     points: &'m [u8],
     /// The reason for rejecting all points, if any.
-    fault: Option<Reason>,
+    rejection: Option<RejectionReason>,
 }
 
-impl<'m> Metric<'m> {
+impl<'m> OtlpMetric<'m> {
     /// Returns `None` if the metric has no points of a supported type.
-    fn read(message: &'m [u8]) -> Result<Option<Self>, Malformed> {
+    fn parse(message: &'m [u8]) -> Result<Option<Self>, MalformedProtobufError> {
         let mut raw_name: &[u8] = &[];
         let mut raw_help: &[u8] = &[];
         let mut raw_unit: &[u8] = &[];
         let mut data = None;
-        let mut fields = Fields(message);
+        let mut fields = ProtobufReader(message);
         while let Some((number, value)) = fields.next()? {
             match number {
                 otlp_field::METRIC_NAME => raw_name = value.bytes()?,
                 otlp_field::METRIC_DESCRIPTION => raw_help = value.bytes()?,
                 otlp_field::METRIC_UNIT => raw_unit = value.bytes()?,
-                otlp_field::METRIC_GAUGE => data = Some((Kind::Gauge, value.bytes()?)),
-                otlp_field::METRIC_SUM => data = Some((Kind::UpDownSum, value.bytes()?)),
-                otlp_field::METRIC_HISTOGRAM => data = Some((Kind::Histogram, value.bytes()?)),
-                otlp_field::METRIC_EXPONENTIAL_HISTOGRAM => data = Some((Kind::Exponential, value.bytes()?)),
-                otlp_field::METRIC_SUMMARY => data = Some((Kind::Summary, value.bytes()?)),
+                otlp_field::METRIC_GAUGE => data = Some((OtlpMetricType::Gauge, value.bytes()?)),
+                otlp_field::METRIC_SUM => data = Some((OtlpMetricType::UpDownSum, value.bytes()?)),
+                otlp_field::METRIC_HISTOGRAM => data = Some((OtlpMetricType::Histogram, value.bytes()?)),
+                otlp_field::METRIC_EXPONENTIAL_HISTOGRAM => {
+                    data = Some((OtlpMetricType::ExponentialHistogram, value.bytes()?))
+                }
+                otlp_field::METRIC_SUMMARY => data = Some((OtlpMetricType::Summary, value.bytes()?)),
                 _ => {}
             }
         }
         let Some((mut kind, points)) = data else { return Ok(None) };
 
-        let has_temporality = !matches!(kind, Kind::Gauge | Kind::Summary);
-        let mut temporality = if has_temporality { TEMPORALITY_UNSPECIFIED } else { CUMULATIVE };
-        let mut data_fields = Fields(points);
+        let has_temporality = !matches!(kind, OtlpMetricType::Gauge | OtlpMetricType::Summary);
+        let mut temporality = if has_temporality { TEMPORALITY_UNSPECIFIED } else { TEMPORALITY_CUMULATIVE };
+        let mut data_fields = ProtobufReader(points);
         while let Some(field) = data_fields.next()? {
             match field {
-                (otlp_field::AGGREGATION_TEMPORALITY, Value::Varint(value)) if has_temporality => {
+                (otlp_field::AGGREGATION_TEMPORALITY, ProtobufValue::Varint(value)) if has_temporality => {
                     temporality = value;
                 }
-                (otlp_field::IS_MONOTONIC, Value::Varint(1..)) if kind == Kind::UpDownSum => {
-                    kind = Kind::Counter;
+                (otlp_field::IS_MONOTONIC, ProtobufValue::Varint(1..))
+                    if kind == OtlpMetricType::UpDownSum =>
+                {
+                    kind = OtlpMetricType::Counter;
                 }
                 _ => {}
             }
@@ -253,19 +263,27 @@ impl<'m> Metric<'m> {
         // Only the description may be truncated.
         let is_truncated = name.len() != raw_name.len() || unit.len() != raw_unit.len();
         let rejection = if name.is_empty() || is_truncated {
-            Some(Reason::Name)
-        } else if !matches!(temporality, DELTA | CUMULATIVE) {
-            Some(Reason::Delta)
+            Some(RejectionReason::Name)
+        } else if !matches!(temporality, TEMPORALITY_DELTA | TEMPORALITY_CUMULATIVE) {
+            Some(RejectionReason::Delta)
         } else {
             None
         };
 
-        Ok(Some(Self { name, help, unit, kind, is_delta: temporality == DELTA, points, fault: rejection }))
+        Ok(Some(Self {
+            name,
+            help,
+            unit,
+            kind,
+            is_delta: temporality == TEMPORALITY_DELTA,
+            points,
+            rejection,
+        }))
     }
 }
 
-/// Truncates `bytes` at [`TEXT_BYTES_MAX`], or before the first invalid UTF-8.
+/// Truncates `bytes` at [`MAX_TEXT_BYTES`], or before the first invalid UTF-8.
 fn valid_text_prefix(bytes: &[u8]) -> &str {
-    let prefix = &bytes[..bytes.len().min(TEXT_BYTES_MAX)];
+    let prefix = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
     prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid())
 }

@@ -12,20 +12,20 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::Bytes;
-use forwarder::remote_write::protobuf::{put_bytes, put_nested, put_number};
+use forwarder::remote_write::protobuf::{put_bytes_field, put_message_field, put_varint_field};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::json;
 use tokio::io::{AsyncBufRead, AsyncReadExt as _};
 
-use super::{OtlpError, PATIENCE};
-use crate::clients::budget::Share;
-use crate::inputs::post::{self, GZIP_BYTES};
-use crate::inputs::remote_write::pipeline::{BODY_BYTES_MAX, RequestPipeline};
+use super::{BACKPRESSURE_TIMEOUT, OtlpError};
+use crate::clients::budget::BudgetShare;
+use crate::inputs::post::{self, GZIP_DECODER_BYTES};
+use crate::inputs::remote_write::pipeline::{MAX_BODY_BYTES, RequestPipeline};
 
-const GRPC_SERVICES: &str = "/opentelemetry.proto.collector.";
-const GRPC_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+const GRPC_SERVICE_PREFIX: &str = "/opentelemetry.proto.collector.";
+const GRPC_ESCAPED_CHARS: &AsciiSet = &CONTROLS.add(b'%');
 /// A gRPC message starts with a compression flag and a 4-byte length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -45,28 +45,28 @@ mod field {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(super) enum OtlpTransport {
     Grpc,
     Protobuf,
     Json,
 }
 
 /// Checks that a request exports metrics.
-pub(super) fn check_target(head: &Parts) -> Result<(), OtlpError> {
+pub(super) fn check_method_and_path(head: &Parts) -> Result<(), OtlpError> {
     if head.method != Method::POST {
-        return Err(OtlpError::Method);
+        return Err(OtlpError::WrongMethod);
     }
 
     let path = head.uri.path();
-    match (path, path.strip_prefix(GRPC_SERVICES)) {
+    match (path, path.strip_prefix(GRPC_SERVICE_PREFIX)) {
         ("/v1/metrics", _) | (_, Some("metrics.v1.MetricsService/Export")) => Ok(()),
-        ("/v1/traces" | "/v1/logs", _) | (_, Some(_)) => Err(OtlpError::Signal),
-        _ => Err(OtlpError::Path),
+        ("/v1/traces" | "/v1/logs", _) | (_, Some(_)) => Err(OtlpError::UnsupportedSignal),
+        _ => Err(OtlpError::WrongPath),
     }
 }
 
-impl Transport {
-    pub(super) fn of(head: &Parts) -> Option<Self> {
+impl OtlpTransport {
+    pub(super) fn from_request_head(head: &Parts) -> Option<Self> {
         let content_type = head.headers.get(header::CONTENT_TYPE)?.to_str().ok()?.split(';').next()?;
         let content_type = content_type.trim().trim_end_matches("+proto");
         [Self::Grpc, Self::Protobuf, Self::Json]
@@ -83,13 +83,13 @@ impl Transport {
     }
 
     /// Reads and decompresses the request message. Also returns its memory reservation.
-    pub(super) async fn read(
+    pub(super) async fn read_body(
         self,
         pipeline: &RequestPipeline,
         client: IpAddr,
         headers: &HeaderMap,
         body: &mut (impl AsyncBufRead + Unpin),
-    ) -> Result<(Vec<u8>, Share), OtlpError> {
+    ) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
         if self == Self::Grpc {
             return read_grpc_message(pipeline, client, headers, body).await;
         }
@@ -100,9 +100,9 @@ impl Transport {
     }
 
     /// Builds the response to send after the commit. It reports a partial success if `warning` is not empty.
-    pub(super) fn receipt(self, rejected_points: u64, warning: &str) -> Response {
+    pub(super) fn success_response(self, rejected_points: u64, warning: &str) -> Response {
         let body = match self {
-            Self::Grpc => grpc_success(&encode_protobuf_receipt(rejected_points, warning)),
+            Self::Grpc => grpc_success_body(&encode_protobuf_receipt(rejected_points, warning)),
             Self::Protobuf => encode_protobuf_receipt(rejected_points, warning).into(),
             Self::Json => encode_json_receipt(rejected_points, warning).into(),
         };
@@ -110,22 +110,22 @@ impl Transport {
     }
 
     /// Builds the response to a request that is rejected entirely.
-    pub(super) fn refusal(self, error: &OtlpError) -> Response {
+    pub(super) fn error_response(self, error: &OtlpError) -> Response {
         let status = error.status();
         let text = error.to_string();
         let body = match self {
             Self::Grpc => return grpc_error_response(status, &text),
-            Self::Protobuf => rpc_status(status, &text),
-            Self::Json => json!({ "code": grpc_code(status), "message": text }).to_string().into(),
+            Self::Protobuf => encode_rpc_status(status, &text),
+            Self::Json => json!({ "code": grpc_status_code(status), "message": text }).to_string().into(),
         };
 
-        let mut response = post::refusal(status, &text);
+        let mut response = post::error_response(status, &text);
         *response.body_mut() = body.into();
 
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.content_type()));
         if let Some(retry_delay) = headers.get_mut(header::RETRY_AFTER) {
-            *retry_delay = PATIENCE.as_secs().into();
+            *retry_delay = BACKPRESSURE_TIMEOUT.as_secs().into();
         }
         response
     }
@@ -136,10 +136,10 @@ async fn read_grpc_message(
     client: IpAddr,
     headers: &HeaderMap,
     body: &mut (impl AsyncBufRead + Unpin),
-) -> Result<(Vec<u8>, Share), OtlpError> {
-    let framing_error = || OtlpError::Damaged("expected exactly one gRPC message".to_owned());
+) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
+    let framing_error = || OtlpError::MalformedBody("expected exactly one gRPC message".to_owned());
 
-    let (prefix, _) = pipeline.read_whole(client, &mut body.take(GRPC_PREFIX_BYTES as u64)).await?;
+    let (prefix, _) = pipeline.read_body(client, &mut body.take(GRPC_PREFIX_BYTES as u64)).await?;
     let Ok([compression_flag, length @ ..]) = <[u8; GRPC_PREFIX_BYTES]>::try_from(prefix) else {
         return Err(framing_error());
     };
@@ -165,30 +165,30 @@ async fn read_message(
     declared_length: u64,
     encoding: Option<&HeaderValue>,
     body: &mut (impl AsyncBufRead + Unpin),
-) -> Result<(Vec<u8>, Share), OtlpError> {
-    if declared_length > BODY_BYTES_MAX as u64 {
+) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
+    if declared_length > MAX_BODY_BYTES as u64 {
         return Err(OtlpError::TooLarge);
     }
 
     let encoding = encoding.map(|value| value.as_bytes().to_ascii_lowercase());
     match encoding.as_deref() {
-        None | Some(b"" | b"identity") => Ok(pipeline.read_whole(client, body).await?),
+        None | Some(b"" | b"identity") => Ok(pipeline.read_body(client, body).await?),
         Some(b"gzip") => {
-            let _memory = pipeline.memory(client, GZIP_BYTES).await?;
+            let _memory = pipeline.reserve_memory(client, GZIP_DECODER_BYTES).await?;
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
-            Ok(pipeline.read_whole(client, &mut decoder).await?)
+            Ok(pipeline.read_body(client, &mut decoder).await?)
         }
-        Some(_) => Err(OtlpError::Encoding),
+        Some(_) => Err(OtlpError::UnsupportedEncoding),
     }
 }
 
 fn encode_protobuf_receipt(rejected_points: u64, warning: &str) -> Vec<u8> {
     let mut message = Vec::new();
     if !warning.is_empty() {
-        put_nested(field::RESPONSE_PARTIAL_SUCCESS, &mut message, |out| {
-            put_number(field::PARTIAL_SUCCESS_REJECTED_DATA_POINTS, rejected_points, out);
-            put_bytes(field::PARTIAL_SUCCESS_ERROR_MESSAGE, warning.as_bytes(), out);
+        put_message_field(field::RESPONSE_PARTIAL_SUCCESS, &mut message, |out| {
+            put_varint_field(field::PARTIAL_SUCCESS_REJECTED_DATA_POINTS, rejected_points, out);
+            put_bytes_field(field::PARTIAL_SUCCESS_ERROR_MESSAGE, warning.as_bytes(), out);
         });
     }
     message
@@ -204,7 +204,7 @@ fn encode_json_receipt(rejected_points: u64, warning: &str) -> String {
     json!({ "partialSuccess": partial_success }).to_string()
 }
 
-fn grpc_success(message: &[u8]) -> Body {
+fn grpc_success_body(message: &[u8]) -> Body {
     let compression_flag = [0];
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
     let data = Bytes::from([&compression_flag[..], &length, message].concat());
@@ -219,22 +219,22 @@ fn grpc_success(message: &[u8]) -> Body {
 /// Builds a gRPC response without a message, whose status is in the headers.
 fn grpc_error_response(status: StatusCode, text: &str) -> Response {
     let headers = [
-        ("content-type", Transport::Grpc.content_type().to_owned()),
+        ("content-type", OtlpTransport::Grpc.content_type().to_owned()),
         ("grpc-accept-encoding", "gzip".to_owned()),
-        ("grpc-status", grpc_code(status).to_string()),
-        ("grpc-message", utf8_percent_encode(text, GRPC_ESCAPED).to_string()),
-        ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(rpc_status(status, text))),
+        ("grpc-status", grpc_status_code(status).to_string()),
+        ("grpc-message", utf8_percent_encode(text, GRPC_ESCAPED_CHARS).to_string()),
+        ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(encode_rpc_status(status, text))),
     ];
     if status != StatusCode::SERVICE_UNAVAILABLE {
         return (headers, Body::empty()).into_response();
     }
 
     // The Python SDK reads the retry delay only from this header.
-    let retry_header = [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(retry_info()))];
+    let retry_header = [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(encode_retry_info()))];
     (headers, retry_header, Body::empty()).into_response()
 }
 
-fn grpc_code(status: StatusCode) -> u64 {
+fn grpc_status_code(status: StatusCode) -> u64 {
     match status {
         StatusCode::BAD_REQUEST => 3,          // INVALID_ARGUMENT
         StatusCode::FORBIDDEN => 7,            // PERMISSION_DENIED
@@ -246,24 +246,24 @@ fn grpc_code(status: StatusCode) -> u64 {
 }
 
 /// Encodes a `google.rpc.Status`, including the retry delay if the error is retryable.
-fn rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
+fn encode_rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
     let mut message = Vec::new();
-    put_number(field::STATUS_CODE, grpc_code(status), &mut message);
-    put_bytes(field::STATUS_MESSAGE, text.as_bytes(), &mut message);
+    put_varint_field(field::STATUS_CODE, grpc_status_code(status), &mut message);
+    put_bytes_field(field::STATUS_MESSAGE, text.as_bytes(), &mut message);
 
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        put_nested(field::STATUS_DETAILS, &mut message, |detail| {
-            put_bytes(field::ANY_TYPE_URL, b"type.googleapis.com/google.rpc.RetryInfo", detail);
-            put_bytes(field::ANY_VALUE, &retry_info(), detail);
+        put_message_field(field::STATUS_DETAILS, &mut message, |detail| {
+            put_bytes_field(field::ANY_TYPE_URL, b"type.googleapis.com/google.rpc.RetryInfo", detail);
+            put_bytes_field(field::ANY_VALUE, &encode_retry_info(), detail);
         });
     }
     message
 }
 
-fn retry_info() -> Vec<u8> {
+fn encode_retry_info() -> Vec<u8> {
     let mut info = Vec::new();
-    put_nested(field::RETRY_INFO_RETRY_DELAY, &mut info, |delay| {
-        put_number(field::DURATION_SECONDS, PATIENCE.as_secs(), delay);
+    put_message_field(field::RETRY_INFO_RETRY_DELAY, &mut info, |delay| {
+        put_varint_field(field::DURATION_SECONDS, BACKPRESSURE_TIMEOUT.as_secs(), delay);
     });
     info
 }

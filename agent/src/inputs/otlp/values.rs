@@ -5,22 +5,25 @@ use std::ops::Range;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
+use forwarder::remote_write::protobuf::{
+    put_bytes_field, put_fixed64_field, put_message_field, put_varint_field,
+};
 
 use super::messages::{
-    AnyValue, AnyValueKind, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span, prometheus_field,
+    AnyValue, AnyValueKind, ExponentialBuckets, ExponentialHistogramDataPoint, NativeBucketSpan,
+    NativeHistogram, OtlpExemplar, prometheus_field,
 };
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
 /// The bit pattern of the Prometheus staleness marker.
-pub(super) const STALE: u64 = 0x7ff0_0000_0000_0002;
+pub(super) const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 /// Prometheus drops an exemplar whose labels exceed this many characters.
-const EXEMPLAR_CHARS_MAX: usize = 128;
+const MAX_EXEMPLAR_LABEL_CHARS: usize = 128;
 /// The reset hint of a native histogram whose counts may fall.
-const GAUGE: u32 = 3;
+const RESET_HINT_GAUGE: u32 = 3;
 /// The scales that a native histogram may have.
-const SCALE_MIN: i32 = -4;
-const SCALE_MAX: i32 = 8;
+const MIN_HISTOGRAM_SCALE: i32 = -4;
+const MAX_HISTOGRAM_SCALE: i32 = 8;
 /// A bucket index has 32 bits, so a larger shift would merge no more buckets.
 const MAX_BUCKET_SHIFT: i32 = 32;
 /// The width of a native histogram's zero bucket.
@@ -29,23 +32,25 @@ const ZERO_THRESHOLD: f64 = 1e-128;
 const PLAIN_FLOAT_RANGE: Range<f64> = 1e-6..1e21;
 
 /// Formats an attribute value. Lists and maps become JSON.
-pub(super) fn text(value: AnyValue) -> String {
-    match value.any {
+pub(super) fn format_attribute_value(value: AnyValue) -> String {
+    match value.value {
         None => String::new(),
-        Some(AnyValueKind::Text(text)) => text,
-        Some(AnyValueKind::Flag(flag)) => flag.to_string(),
+        Some(AnyValueKind::String(text)) => text,
+        Some(AnyValueKind::Bool(flag)) => flag.to_string(),
         Some(AnyValueKind::Int(number)) => number.to_string(),
         Some(AnyValueKind::Double(number)) => format_float(number),
         Some(AnyValueKind::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
-        Some(AnyValueKind::List(list)) => {
-            let items: Vec<_> = list.values.into_iter().map(json).collect();
+        Some(AnyValueKind::Array(list)) => {
+            let items: Vec<_> = list.values.into_iter().map(format_as_json).collect();
             format!("[{}]", items.join(","))
         }
-        Some(AnyValueKind::Map(map)) => {
+        Some(AnyValueKind::Kvlist(map)) => {
             let entries: BTreeMap<_, _> =
                 map.values.into_iter().map(|entry| (entry.key, entry.value)).collect();
-            let pairs: Vec<_> =
-                entries.into_iter().map(|(key, value)| format!("{}:{}", quoted(key), json(value))).collect();
+            let pairs: Vec<_> = entries
+                .into_iter()
+                .map(|(key, value)| format!("{}:{}", quote_json_string(key), format_as_json(value)))
+                .collect();
             format!("{{{}}}", pairs.join(","))
         }
     }
@@ -59,23 +64,25 @@ fn format_float(number: f64) -> String {
     format!("{number:e}").replace('e', "e+").replace("+-", "-").replace("inf", "Infinity")
 }
 
-fn json(value: AnyValue) -> String {
-    match value.any {
+fn format_as_json(value: AnyValue) -> String {
+    match value.value {
         None => "null".to_owned(),
-        Some(AnyValueKind::Text(_) | AnyValueKind::Bytes(_)) => quoted(text(value)),
-        Some(_) => text(value),
+        Some(AnyValueKind::String(_) | AnyValueKind::Bytes(_)) => {
+            quote_json_string(format_attribute_value(value))
+        }
+        Some(_) => format_attribute_value(value),
     }
 }
 
-fn quoted(text: String) -> String {
+fn quote_json_string(text: String) -> String {
     serde_json::Value::String(text).to_string()
 }
 
 /// Appends a label of a series or an exemplar. Its value is the concatenation of `value_parts`.
 pub(super) fn put_label(name: &str, value_parts: [&str; 2], out: &mut Vec<u8>) {
-    put_nested(prometheus_field::LABELS, out, |out| {
-        put_bytes(prometheus_field::LABEL_NAME, name.as_bytes(), out);
-        put_nested(prometheus_field::LABEL_VALUE, out, |out| {
+    put_message_field(prometheus_field::LABELS, out, |out| {
+        put_bytes_field(prometheus_field::LABEL_NAME, name.as_bytes(), out);
+        put_message_field(prometheus_field::LABEL_VALUE, out, |out| {
             for part in &value_parts {
                 out.extend_from_slice(part.as_bytes());
             }
@@ -83,7 +90,7 @@ pub(super) fn put_label(name: &str, value_parts: [&str; 2], out: &mut Vec<u8>) {
     });
 }
 
-impl Exemplar {
+impl OtlpExemplar {
     pub(super) fn value(&self) -> f64 {
         match (self.as_double, self.as_int) {
             (Some(float), _) => float,
@@ -93,7 +100,7 @@ impl Exemplar {
     }
 
     /// Appends the exemplar to its series. Its attributes are kept only if all of them fit.
-    pub(super) fn put(self, out: &mut Vec<u8>) {
+    pub(super) fn append_to_series(self, out: &mut Vec<u8>) {
         let value = self.value();
 
         let mut id_labels = BTreeMap::new();
@@ -104,22 +111,25 @@ impl Exemplar {
             }
         }
 
-        let mut labels: BTreeMap<_, _> =
-            self.attributes.into_iter().map(|attribute| (attribute.key, text(attribute.value))).collect();
+        let mut labels: BTreeMap<_, _> = self
+            .filtered_attributes
+            .into_iter()
+            .map(|attribute| (attribute.key, format_attribute_value(attribute.value)))
+            .collect();
         labels.extend(id_labels.clone());
 
         let total_chars: usize =
             labels.iter().map(|(name, text)| name.chars().count() + text.chars().count()).sum();
-        if total_chars > EXEMPLAR_CHARS_MAX {
+        if total_chars > MAX_EXEMPLAR_LABEL_CHARS {
             labels = id_labels;
         }
 
-        put_nested(prometheus_field::SERIES_EXEMPLARS, out, |out| {
+        put_message_field(prometheus_field::SERIES_EXEMPLARS, out, |out| {
             for (name, text) in labels {
                 put_label(&name, [&text, ""], out);
             }
-            put_fixed64(prometheus_field::EXEMPLAR_VALUE, value.to_bits(), out);
-            put_number(prometheus_field::EXEMPLAR_TIMESTAMP, self.time_ns / NS_PER_MS, out);
+            put_fixed64_field(prometheus_field::EXEMPLAR_VALUE, value.to_bits(), out);
+            put_varint_field(prometheus_field::EXEMPLAR_TIMESTAMP, self.time_unix_nano / NS_PER_MS, out);
         });
     }
 }
@@ -131,19 +141,23 @@ fn to_hex(bytes: &[u8]) -> String {
 
 /// Converts a point to a native histogram, merging buckets that are too narrow. Returns `None` if the buckets are wider
 /// than Prometheus allows.
-pub(super) fn native(point: &ExponentialPoint, is_stale: bool, is_delta: bool) -> Option<NativeHistogram> {
-    if point.scale < SCALE_MIN {
+pub(super) fn to_native_histogram(
+    point: &ExponentialHistogramDataPoint,
+    is_stale: bool,
+    is_delta: bool,
+) -> Option<NativeHistogram> {
+    if point.scale < MIN_HISTOGRAM_SCALE {
         return None;
     }
 
-    let schema = point.scale.min(SCALE_MAX);
+    let schema = point.scale.min(MAX_HISTOGRAM_SCALE);
     let shift = (point.scale - schema).min(MAX_BUCKET_SHIFT);
-    let (positive_span, positive_deltas) = span(&point.positive, shift);
-    let (negative_span, negative_deltas) = span(&point.negative, shift);
+    let (positive_span, positive_deltas) = merge_buckets(&point.positive, shift);
+    let (negative_span, negative_deltas) = merge_buckets(&point.negative, shift);
 
     Some(NativeHistogram {
-        count: if is_stale { STALE } else { point.count },
-        sum: if is_stale { f64::from_bits(STALE) } else { point.sum.unwrap_or_default() },
+        count: if is_stale { STALE_MARKER_BITS } else { point.count },
+        sum: if is_stale { f64::from_bits(STALE_MARKER_BITS) } else { point.sum.unwrap_or_default() },
         schema,
         zero_threshold: ZERO_THRESHOLD,
         zero_count: point.zero_count,
@@ -151,15 +165,15 @@ pub(super) fn native(point: &ExponentialPoint, is_stale: bool, is_delta: bool) -
         negative_deltas,
         positive_span,
         positive_deltas,
-        reset_hint: if is_delta { GAUGE } else { 0 },
-        time_ms: point.time_ns / NS_PER_MS,
+        reset_hint: if is_delta { RESET_HINT_GAUGE } else { 0 },
+        time_ms: point.time_unix_nano / NS_PER_MS,
     })
 }
 
 /// Merges groups of 2 ^ `shift` buckets. Returns their span and the delta-encoded counts.
-fn span(buckets: &Buckets, shift: i32) -> (Option<Span>, Vec<i64>) {
+fn merge_buckets(buckets: &ExponentialBuckets, shift: i32) -> (Option<NativeBucketSpan>, Vec<i64>) {
     let merged_indexes = (i64::from(buckets.offset)..).map(|index| index >> shift);
-    let indexed_counts: Vec<_> = merged_indexes.zip(&buckets.counts).collect();
+    let indexed_counts: Vec<_> = merged_indexes.zip(&buckets.bucket_counts).collect();
     let Some(&(first_index, _)) = indexed_counts.first() else { return (None, Vec::new()) };
 
     let mut deltas = Vec::new();
@@ -172,5 +186,5 @@ fn span(buckets: &Buckets, shift: i32) -> (Option<Span>, Vec<i64>) {
 
     // OpenTelemetry indexes a bucket by its lower bound, Prometheus by its upper bound.
     let offset = i32::try_from(first_index + 1).unwrap_or(i32::MAX);
-    (Some(Span { offset, length: deltas.len() as u64 }), deltas)
+    (Some(NativeBucketSpan { offset, length: deltas.len() as u64 }), deltas)
 }

@@ -11,63 +11,68 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
 use foldhash::quality::RandomState;
-use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, TENANT_HEADERS};
-use line::{Checked, Input};
+use forwarder::remote_write::{
+    MAX_TENANT_BYTES, RemoteWriteItem, RemoteWriteParseError, RemoteWriteParser, RemoteWriteSenderInfo,
+    TENANT_HEADERS,
+};
+use line::{InputKind, ValidatedLines};
 use parking_lot::Mutex;
-use spool::Sealed;
+use spool::SealedBatch;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::repeats::Repeats;
-use crate::clients::Clients;
-use crate::clients::budget::{Budget, Share};
-use crate::clients::network::with_a_share;
-use crate::ingest::intake::{Intake, Routing};
-use crate::ingest::requests::{Sorter, Taken};
-use crate::inputs::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
+use super::dedup::RequestDedupCache;
+use crate::clients::ClientLimiter;
+use crate::clients::budget::{BudgetShare, ResourceBudget};
+use crate::clients::network::quota_network;
+use crate::ingest::intake::{Intake, RoutingGuard};
+use crate::ingest::requests::{RequestRouter, RequestStats};
+use crate::inputs::post::{
+    self, HttpClientIdentity, HttpInputBackend, PostError, PostRequest, PostSummary, READ_CHUNK_BYTES,
+};
 
 /// The maximum body size, both before and after decompression. vmagent sends up to 8 MiB.
-pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 16 << 20;
 /// The size of each memory budget: one for compressed bodies and one for messages. A client may use a quarter of each.
-const MEMORY_BYTES: usize = 128 << 20;
+const MEMORY_BUDGET_BYTES: usize = 128 << 20;
 /// The timeout for reading a whole body, which holds memory until it is complete.
-const BODY_TIME: Duration = Duration::from_secs(120);
+const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Up to this many bytes per request also stay uncompressed, for a link that sends them immediately. They use the
 /// memory reserved for the message.
-const PLAIN_BYTES_MAX: usize = 512 << 10;
+const MAX_UNCOMPRESSED_BYTES: usize = 512 << 10;
 
 /// Everything that the requests of one listener share. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RequestPipeline {
-    input: Input,
-    backend: watch::Receiver<Backend>,
-    clients: Clients,
+    input: InputKind,
+    backend: watch::Receiver<HttpInputBackend>,
+    clients: ClientLimiter,
     /// How long a request waits for the rate limiter, memory or spool space.
-    patience: Duration,
+    backpressure_timeout: Duration,
     /// Lock order: a request may wait for message memory while it holds body memory, but never the reverse.
-    bodies: Budget,
-    messages: Budget,
+    body_memory: ResourceBudget,
+    message_memory: ResourceBudget,
     hasher: RandomState,
-    repeats: Arc<Mutex<Repeats>>,
+    recent_requests: Arc<Mutex<RequestDedupCache>>,
 }
 
 /// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PipelineError {
-    #[error("the tenant ID exceeds {TENANT_BYTES_MAX} bytes")]
-    Tenant,
-    #[error("the request exceeds {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
+    #[error("the tenant ID exceeds {MAX_TENANT_BYTES} bytes")]
+    TenantTooLong,
+    #[error("the request exceeds {} MiB; lower `max_samples_per_send`", MAX_BODY_BYTES >> 20)]
     TooLarge,
     #[error("too many concurrent large requests; try again later")]
     NoMemory,
     #[error("the sender exceeds the agent's `limits.lines_per_second`; try again later")]
-    TooFast,
-    #[error("the request body was not received within {} s; send it again", BODY_TIME.as_secs())]
-    Slow,
+    RateLimited,
+    #[error("the request body was not received within {} s; send it again", BODY_TIMEOUT.as_secs())]
+    BodyTimeout,
     #[error(transparent)]
-    Message(#[from] MessageError),
+    Message(#[from] RemoteWriteParseError),
     #[error(transparent)]
     Post(#[from] PostError),
 }
@@ -75,7 +80,7 @@ pub(crate) enum PipelineError {
 impl PipelineError {
     /// Whether the status should report the sender. Senders drop rejected samples, which otherwise shows only in their
     /// own logs.
-    pub(crate) fn is_trouble(&self) -> bool {
+    pub(crate) fn is_reportable(&self) -> bool {
         match self {
             // Failed logins are recorded during authentication.
             Self::Post(PostError::Denied(_)) => false,
@@ -86,12 +91,14 @@ impl PipelineError {
 
     pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Self::TooLarge | Self::Message(MessageError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::Tenant | Self::Message(_) => StatusCode::BAD_REQUEST,
+            Self::TooLarge | Self::Message(RemoteWriteParseError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::TenantTooLong | Self::Message(_) => StatusCode::BAD_REQUEST,
             Self::NoMemory
-            | Self::TooFast
-            | Self::Slow
-            | Self::Post(PostError::Body(_) | PostError::Silent) => StatusCode::SERVICE_UNAVAILABLE,
+            | Self::RateLimited
+            | Self::BodyTimeout
+            | Self::Post(PostError::TruncatedBody(_) | PostError::BodyTimeout) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::Post(error) => match error.status() {
                 StatusCode::TOO_MANY_REQUESTS => StatusCode::SERVICE_UNAVAILABLE,
                 status => status,
@@ -102,30 +109,30 @@ impl PipelineError {
 
 impl RequestPipeline {
     pub(crate) fn new(
-        input: Input,
-        backend: watch::Receiver<Backend>,
-        clients: Clients,
+        input: InputKind,
+        backend: watch::Receiver<HttpInputBackend>,
+        clients: ClientLimiter,
         max_wait: Duration,
     ) -> Self {
         Self {
             input,
             backend,
             clients,
-            patience: max_wait,
-            bodies: Budget::new(MEMORY_BYTES),
-            messages: Budget::new(MEMORY_BYTES),
+            backpressure_timeout: max_wait,
+            body_memory: ResourceBudget::new(MEMORY_BUDGET_BYTES),
+            message_memory: ResourceBudget::new(MEMORY_BUDGET_BYTES),
             hasher: RandomState::default(),
-            repeats: Arc::default(),
+            recent_requests: Arc::default(),
         }
     }
 
-    pub(crate) fn backend(&self) -> Backend {
+    pub(crate) fn backend(&self) -> HttpInputBackend {
         self.backend.borrow().clone()
     }
 
     /// Records a rejection for this client, to be shown by `packetboat status`.
-    pub(crate) fn note_trouble(&self, client: IpAddr, reason: &str) {
-        self.backend.borrow().intake.troubled_clients().session_refused(client, reason);
+    pub(crate) fn record_rejection(&self, client: IpAddr, reason: &str) {
+        self.backend.borrow().intake.client_errors().on_session_error(client, reason);
     }
 
     pub(crate) fn hash(&self, value: impl Hash) -> u64 {
@@ -134,18 +141,18 @@ impl RequestPipeline {
 
     /// Admits a request. This is the only place where the rate limit delays it, because a sender that timed out midway
     /// would resend some samples.
-    pub(crate) async fn open(
+    pub(crate) async fn admit(
         &self,
-        client: HttpClient,
+        client: HttpClientIdentity,
         queue: &str,
         headers: &HeaderMap,
     ) -> Result<PostRequest, PipelineError> {
         let request =
-            PostRequest::open(&self.backend, &self.clients, client, self.input, queue, headers).await?;
+            PostRequest::admit(&self.backend, &self.clients, client, self.input, queue, headers).await?;
 
-        if let Some(throttled_until) = request.permit.client_due() {
-            if throttled_until > Instant::now() + self.patience {
-                return Err(PipelineError::TooFast);
+        if let Some(throttled_until) = request.permit.client_throttled_until() {
+            if throttled_until > Instant::now() + self.backpressure_timeout {
+                return Err(PipelineError::RateLimited);
             }
             sleep_until(throttled_until).await;
         }
@@ -153,190 +160,194 @@ impl RequestPipeline {
     }
 
     /// Reads a whole body. Also returns its memory reservation.
-    pub(crate) async fn read_whole(
+    pub(crate) async fn read_body(
         &self,
         client: IpAddr,
         body: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(Vec<u8>, Share), PipelineError> {
-        let mut memory = self.bodies.share(with_a_share(client));
+    ) -> Result<(Vec<u8>, BudgetShare), PipelineError> {
+        let mut memory = self.body_memory.empty_share(quota_network(client));
         let mut buffer = Vec::new();
-        let deadline = Instant::now() + BODY_TIME;
+        let deadline = Instant::now() + BODY_TIMEOUT;
 
         loop {
             // Grow the buffer here, so that the reservation always covers its capacity.
-            if buffer.capacity() - buffer.len() < READ_BYTES {
-                let capacity = (2 * buffer.len()).min(BODY_BYTES_MAX) + READ_BYTES;
-                if !memory.resize(capacity) {
+            if buffer.capacity() - buffer.len() < READ_CHUNK_BYTES {
+                let capacity = (2 * buffer.len()).min(MAX_BODY_BYTES) + READ_CHUNK_BYTES;
+                if !memory.try_resize(capacity) {
                     return Err(PipelineError::NoMemory);
                 }
                 buffer.reserve_exact(capacity - buffer.len());
             }
 
-            let is_end = post::read_some(body, &mut buffer).await?;
+            let is_end = post::read_body_chunk(body, &mut buffer).await?;
             if is_end {
                 return Ok((buffer, memory));
             }
-            if buffer.len() > BODY_BYTES_MAX {
+            if buffer.len() > MAX_BODY_BYTES {
                 return Err(PipelineError::TooLarge);
             }
             if Instant::now() > deadline {
-                return Err(PipelineError::Slow);
+                return Err(PipelineError::BodyTimeout);
             }
         }
     }
 
     /// Reserves memory for processing a message, waiting if necessary.
-    pub(crate) async fn memory(&self, client: IpAddr, bytes: usize) -> Result<Share, PipelineError> {
-        timeout(self.patience, self.messages.wait_for(with_a_share(client), bytes))
+    pub(crate) async fn reserve_memory(
+        &self,
+        client: IpAddr,
+        bytes: usize,
+    ) -> Result<BudgetShare, PipelineError> {
+        timeout(self.backpressure_timeout, self.message_memory.wait_for_share(quota_network(client), bytes))
             .await
             .map_err(|_| PipelineError::NoMemory)
     }
 
     /// Waits for free space in the spool, then acquires the routing lock.
-    pub(crate) async fn routing<'a>(
+    pub(crate) async fn acquire_routing<'a>(
         &self,
         request: &mut PostRequest,
         intake: &'a Intake,
-    ) -> Result<Routing<'a>, PipelineError> {
-        request.room(self.patience).await?;
-        Ok(intake.routing(&request.queue).await.map_err(PostError::from)?)
+    ) -> Result<RoutingGuard<'a>, PipelineError> {
+        request.wait_for_capacity(self.backpressure_timeout).await?;
+        Ok(intake.lock_routing(&request.queue).await.map_err(PostError::from)?)
     }
 
     /// Commits a request, unless an earlier one had the same `hash`.
     pub(crate) async fn commit(
         &self,
         request: &mut PostRequest,
-        routing: Routing<'_>,
+        routing: RoutingGuard<'_>,
         hash: u64,
-        sealed_request: Cut,
+        sealed_request: SealedRequest,
     ) -> Result<(), PipelineError> {
-        let Cut { pieces: chunks, taken: mut stats, _memory } = sealed_request;
+        let SealedRequest { chunks, mut stats, _memory } = sealed_request;
         let samples = stats.floats + stats.histograms;
 
         // Do not deduplicate metadata-only requests: databases expire metadata unless it is resent periodically.
-        let earlier_commit = self.repeats.lock().find(hash, Instant::now());
+        let earlier_commit = self.recent_requests.lock().find_commit(hash, Instant::now());
         if let Some(earlier_commit) = earlier_commit
             && samples > 0
-            && earlier_commit.committed().await.is_ok()
+            && earlier_commit.expedite_and_wait().await.is_ok()
         {
-            tracing::debug!(peer = %request.from.peer, "skipping a duplicate of a committed request");
+            tracing::debug!(peer = %request.sender.peer, "skipping a duplicate of a committed request");
             return Ok(());
         }
 
-        request.count(samples + stats.refused.refused_count());
-        let pending = request.intake.accept_request(routing, &request.from, chunks, &mut stats).await;
-        self.repeats.lock().note(hash, pending.clone(), Instant::now());
+        request.charge_rate_limit(samples + stats.rejections.rejected_count());
+        let pending = request.intake.accept_remote_write(routing, &request.sender, chunks, &mut stats).await;
+        self.recent_requests.lock().record_commit(hash, pending.clone(), Instant::now());
 
-        pending.committed().await.map_err(PostError::from)?;
+        pending.expedite_and_wait().await.map_err(PostError::from)?;
         Ok(())
     }
 }
 
 /// Validates the series in a request, and splits them into compressed chunks.
-pub(crate) struct Cutting<'a> {
-    post: &'a PostRequest,
-    sorter: Sorter<'a>,
-    pieces: Vec<Sealed>,
+pub(crate) struct RequestSealer<'a> {
+    request: &'a PostRequest,
+    router: RequestRouter<'a>,
+    chunks: Vec<SealedBatch>,
     /// The remaining allowance for uncompressed chunks, in bytes.
-    plain_bytes: usize,
-    memory: Share,
+    uncompressed_allowance: usize,
+    memory: BudgetShare,
     /// The part of `memory` that is left for further chunks.
     spare_bytes: usize,
 }
 
 /// A request that is ready to commit.
-pub(crate) struct Cut {
-    pieces: Vec<Sealed>,
-    pub(crate) taken: Taken,
-    _memory: Share,
+pub(crate) struct SealedRequest {
+    chunks: Vec<SealedBatch>,
+    pub(crate) stats: RequestStats,
+    _memory: BudgetShare,
 }
 
-impl<'a> Cutting<'a> {
+impl<'a> RequestSealer<'a> {
     /// `memory` includes [`expected_chunk_bytes`] for the chunks, and grows if they need more.
     pub(crate) fn new(
         request: &'a PostRequest,
-        routing: &'a Routing<'_>,
-        sender: Sender,
-        memory: Share,
+        routing: &'a RoutingGuard<'_>,
+        sender: RemoteWriteSenderInfo,
+        memory: BudgetShare,
         message_bytes: usize,
     ) -> Self {
         let router = routing
-            .sorter(request.permissions(), sender)
-            .counted_in(request.intake.cardinality(), &request.from);
+            .request_router(request.permissions(), sender)
+            .with_cardinality_tracking(request.intake.cardinality(), &request.sender);
         Self {
-            post: request,
-            sorter: router,
-            pieces: Vec::new(),
-            plain_bytes: PLAIN_BYTES_MAX.min(message_bytes),
+            request,
+            router,
+            chunks: Vec::new(),
+            uncompressed_allowance: MAX_UNCOMPRESSED_BYTES.min(message_bytes),
             memory,
             spare_bytes: expected_chunk_bytes(message_bytes),
         }
     }
 
-    pub(crate) fn add(&mut self, item: Item<'_>) -> Result<(), PipelineError> {
-        self.sorter.add(item);
-        self.seal(false)
+    pub(crate) fn add_item(&mut self, item: RemoteWriteItem<'_>) -> Result<(), PipelineError> {
+        self.router.add_item(item);
+        self.seal_chunks(false)
     }
 
     /// Adds all items in `message`. After each series with a rejected sample, calls `on_rejection` with the number of
     /// unread bytes.
-    pub(crate) fn add_all(
+    pub(crate) fn add_message(
         &mut self,
-        mut message: Message<'_>,
+        mut message: RemoteWriteParser<'_>,
         mut on_rejection: impl FnMut(usize),
     ) -> Result<(), PipelineError> {
         loop {
             // The copy fast path does not decode names, so use it only once there is an example name.
-            if !self.sorter.taken.example.is_empty() {
-                self.sorter.copy_from(&mut message);
+            if !self.router.stats.example_name.is_empty() {
+                self.router.copy_undecoded_series(&mut message);
             }
 
-            let Some(item) = message.next_item()? else { return self.seal(false) };
-            let rejected_before = self.refused().refused_count();
-            self.add(item)?;
-            if self.refused().refused_count() > rejected_before {
-                on_rejection(message.bytes_left());
+            let Some(item) = message.next_item()? else { return self.seal_chunks(false) };
+            let rejected_before = self.rejections_mut().rejected_count();
+            self.add_item(item)?;
+            if self.rejections_mut().rejected_count() > rejected_before {
+                on_rejection(message.remaining_bytes());
             }
         }
     }
 
     /// Returns the samples rejected so far.
-    pub(crate) fn refused(&mut self) -> &mut Checked {
-        &mut self.sorter.taken.refused
+    pub(crate) fn rejections_mut(&mut self) -> &mut ValidatedLines {
+        &mut self.router.stats.rejections
     }
 
-    pub(crate) fn finish(mut self) -> Result<Cut, PipelineError> {
-        self.seal(true)?;
-        Ok(Cut { pieces: self.pieces, taken: self.sorter.taken, _memory: self.memory })
+    pub(crate) fn finish(mut self) -> Result<SealedRequest, PipelineError> {
+        self.seal_chunks(true)?;
+        Ok(SealedRequest { chunks: self.chunks, stats: self.router.stats, _memory: self.memory })
     }
 
     /// Compresses the chunks that are full, or all of them at the end of the request.
-    fn seal(&mut self, is_end: bool) -> Result<(), PipelineError> {
-        let PostRequest { intake, from: sender, .. } = self.post;
-        for chunk in self.sorter.pieces(is_end) {
-            intake.taps().copy(sender, &chunk.piece.content);
-            let mut batch = intake.seal(chunk, sender.input);
-            batch.keep_plain_within(&mut self.plain_bytes);
+    fn seal_chunks(&mut self, is_end: bool) -> Result<(), PipelineError> {
+        let PostRequest { intake, sender, .. } = self.request;
+        for chunk in self.router.take_chunks(is_end) {
+            intake.taps().copy_to_all(sender, &chunk.chunk.content);
+            let mut batch = intake.seal_chunk(chunk, sender.input);
+            batch.keep_uncompressed_if_fits(&mut self.uncompressed_allowance);
 
             let missing_bytes = batch.body_bytes().saturating_sub(self.spare_bytes);
-            if !self.memory.resize(self.memory.amount() + missing_bytes) {
+            if !self.memory.try_resize(self.memory.amount() + missing_bytes) {
                 return Err(PipelineError::NoMemory);
             }
             self.spare_bytes = self.spare_bytes.saturating_sub(batch.body_bytes());
 
-            self.pieces.push(batch);
+            self.chunks.push(batch);
         }
         Ok(())
     }
 }
 
-impl Cut {
+impl SealedRequest {
     /// Summarizes the rejected samples on one line, because senders log only the first line. Returns an empty string if
     /// there are none.
-    pub(crate) fn refusals(&self) -> String {
-        let mut summary = Posted::default();
-        summary.note(&self.taken.refused);
-        summary.refusals().trim_end().replace(":\n", ": ").replace('\n', "; ")
+    pub(crate) fn describe_rejections(&self) -> String {
+        let mut summary = PostSummary::default();
+        summary.record_lines(&self.stats.rejections);
+        summary.describe_rejections().trim_end().replace(":\n", ": ").replace('\n', "; ")
     }
 }
 
@@ -345,22 +356,22 @@ pub(crate) fn expected_chunk_bytes(message_bytes: usize) -> usize {
     message_bytes / 4
 }
 
-/// See [`Sender::tenant`].
-pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
+/// See [`RemoteWriteSenderInfo::tenant`].
+pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
     let header_value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
     let mut tenant = Vec::from(TENANT_HEADERS.map(header_value));
     while tenant.last().is_some_and(Vec::is_empty) {
         tenant.pop();
     }
 
-    if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
-        return Err(PipelineError::Tenant);
+    if tenant.iter().any(|value| value.len() > MAX_TENANT_BYTES) {
+        return Err(PipelineError::TenantTooLong);
     }
     Ok(tenant)
 }
 
 /// Runs `work` on a message. If the message `is_large`, other tasks move to another thread meanwhile.
-pub(crate) fn at_length<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
+pub(crate) fn block_in_place_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
     if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(work)
     } else {

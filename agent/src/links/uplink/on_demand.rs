@@ -7,22 +7,22 @@ use spool::{LinkIndex, SpoolHandle};
 use tokio::time::sleep;
 
 /// How often a link checks whether it still has a backlog.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The backlog connection is closed after this many consecutive checks find no backlog.
-const IDLE_POLLS_MAX: u32 = 10;
+const MAX_IDLE_POLLS: u32 = 10;
 /// After this many consecutive failures, the next hop is assumed to allow only one connection.
-const REFUSED_MAX: u32 = 3;
+const MAX_CONNECT_FAILURES: u32 = 3;
 
 /// An upstream that is connected only while it is needed.
-pub(crate) struct WhileNeeded<C> {
+pub(crate) struct OnDemandUplink<C> {
     /// The upstream.
     pub uplink: C,
     /// Decides when the connection is needed.
-    pub needed: BacklogNeeds,
+    pub demand: BacklogConnectionDemand,
 }
 
 /// Decides when a link needs a backlog connection in addition to its connection for fresh batches.
-pub(crate) struct BacklogNeeds {
+pub(crate) struct BacklogConnectionDemand {
     spool: SpoolHandle,
     /// The index of the backlog in the spool.
     backlog: LinkIndex,
@@ -31,51 +31,51 @@ pub(crate) struct BacklogNeeds {
     /// recovered.
     link: LinkWatch,
     /// The number of consecutive attempts that failed while the first connection was up.
-    refused: u32,
+    connect_failures: u32,
 }
 
-impl BacklogNeeds {
+impl BacklogConnectionDemand {
     /// `backlog` is the index of the backlog in `spool`. `link` watches the first connection.
     pub(crate) fn new(spool: SpoolHandle, backlog: LinkIndex, link: LinkWatch) -> Self {
-        Self { spool, backlog, link, refused: 0 }
+        Self { spool, backlog, link, connect_failures: 0 }
     }
 
     /// Records the result of a connection attempt. If the next hop accepts only the first connection, that connection
     /// also carries the backlog.
-    fn dialled(&mut self, is_connected: bool) {
+    fn on_connect_attempt(&mut self, is_connected: bool) {
         if is_connected || !self.link.has_session() {
-            self.refused = 0;
+            self.connect_failures = 0;
         } else {
-            self.refused += 1;
+            self.connect_failures += 1;
         }
 
-        if self.refused == REFUSED_MAX {
+        if self.connect_failures == MAX_CONNECT_FAILURES {
             tracing::debug!(
                 link = self.link.name(),
-                failures = self.refused,
+                failures = self.connect_failures,
                 "cannot open a backlog connection; sending the backlog over the first connection"
             );
         }
-        let is_single_connection = self.refused >= REFUSED_MAX;
-        self.spool.strand_backlog(self.backlog, is_single_connection);
+        let is_single_connection = self.connect_failures >= MAX_CONNECT_FAILURES;
+        self.spool.set_backlog_disconnected(self.backlog, is_single_connection);
     }
 
     /// Completes once there is a backlog and the first connection is up.
-    async fn begin(&self) {
+    async fn wait_for_backlog(&self) {
         loop {
-            self.link.session().await;
+            self.link.wait_for_session().await;
             if self.spool.has_backlog(self.backlog) {
                 return;
             }
-            self.spool.backlog_noticed(self.backlog).await;
+            self.spool.wait_for_backlog(self.backlog).await;
         }
     }
 
     /// Completes once the backlog has been empty for a while.
-    async fn end(&self) {
+    async fn wait_for_idle(&self) {
         let mut idle_polls = 0;
-        while idle_polls < IDLE_POLLS_MAX {
-            sleep(POLL_INTERVAL).await;
+        while idle_polls < MAX_IDLE_POLLS {
+            sleep(BACKLOG_POLL_INTERVAL).await;
             if self.spool.has_backlog(self.backlog) {
                 idle_polls = 0;
             } else {
@@ -85,29 +85,29 @@ impl BacklogNeeds {
     }
 }
 
-impl<C: Connect + Sync> Connect for WhileNeeded<C> {
+impl<C: Connect + Sync> Connect for OnDemandUplink<C> {
     type Session = C::Session;
     type Error = C::Error;
 
     async fn connect(&mut self) -> Result<C::Session, C::Error> {
-        self.needed.begin().await;
+        self.demand.wait_for_backlog().await;
         let result = self.uplink.connect().await;
-        self.needed.dialled(result.is_ok());
+        self.demand.on_connect_attempt(result.is_ok());
         result
     }
 
-    fn stopped_confirming(&mut self) {
-        self.uplink.stopped_confirming();
+    fn on_stopped_confirming(&mut self) {
+        self.uplink.on_stopped_confirming();
     }
 
-    fn worked(&mut self) {
-        self.uplink.worked();
+    fn on_delivery(&mut self) {
+        self.uplink.on_delivery();
     }
 
-    async fn better(&mut self) {
+    async fn wait_for_preferred_endpoint(&mut self) {
         tokio::select! {
-            () = self.uplink.better() => {}
-            () = self.needed.end() => {}
+            () = self.uplink.wait_for_preferred_endpoint() => {}
+            () = self.demand.wait_for_idle() => {}
         }
     }
 }

@@ -2,7 +2,7 @@
 //! broker has lost. `delivery/watermark/reconcile.rs` has the overview.
 
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{Overdue, RecordLookup};
+use crate::delivery::watermark::{OverdueMessages, RecordLookup};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
@@ -10,14 +10,14 @@ impl WatermarkUpdater {
         let feed = lookup.feed.clone();
 
         // Without this node's own records, messages that it has processed would look overdue.
-        if self.load_records(lookup).await.is_none() {
+        if self.load_processed_seqs(lookup).await.is_none() {
             return;
         }
-        let Some(overdue) = self.watermark_tracker.overdue(&feed, self.clock.now()) else { return };
+        let Some(overdue) = self.watermark_tracker.detect_overdue(&feed, self.clock.now()) else { return };
 
         // I30: the watermark may pass lost messages only once they are listed.
         if overdue.is_lost {
-            let is_recorded = self.list(&feed.sender, &overdue).await;
+            let is_recorded = self.record_broker_loss(&feed.sender, &overdue).await;
             if !is_recorded {
                 return;
             }
@@ -30,23 +30,25 @@ impl WatermarkUpdater {
             outcome,
             "giving up on overdue messages"
         );
-        self.watermark_tracker.redeem(&feed, &overdue.send_seqs, self.clock.now());
+        self.watermark_tracker.mark_processed(&feed, &overdue.send_seqs, self.clock.now());
     }
 
     /// Reports to the tracker which messages of the `lookup` this node has processed. Returns `None` on a spool error.
-    pub(super) async fn load_records(&self, lookup: RecordLookup) -> Option<()> {
+    pub(super) async fn load_processed_seqs(&self, lookup: RecordLookup) -> Option<()> {
         let RecordLookup { feed, send_seqs, max_ranges } = lookup;
         let sender = feed.sender.clone();
-        let processed_seqs = self.read(move |spool| spool.redeemed(&sender, &send_seqs, max_ranges)).await?;
+        let processed_seqs =
+            self.read_spool(move |spool| spool.processed_send_seqs(&sender, &send_seqs, max_ranges)).await?;
 
-        self.watermark_tracker.redeem(&feed, &processed_seqs, self.clock.now());
+        self.watermark_tracker.mark_processed(&feed, &processed_seqs, self.clock.now());
         Some(())
     }
 
     /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.
-    async fn list(&self, sender: &str, overdue: &Overdue) -> bool {
+    async fn record_broker_loss(&self, sender: &str, overdue: &OverdueMessages) -> bool {
         let now = self.clock.now();
-        let result = self.spool.lose_at_broker(sender.into(), overdue.lines, overdue.accepted_at, now).await;
+        let result =
+            self.spool.record_broker_loss(sender.into(), overdue.lines, overdue.accepted_at, now).await;
         result.unwrap_or(false)
     }
 }

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Connect;
-use forwarder::stomp::{Connection, HandshakeError};
+use forwarder::stomp::{StompClientConnection, StompHandshakeError};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
-use topology::model::reply_queue;
+use topology::model::reply_queue_name;
 
-use crate::simulation::links::log_in;
-use crate::simulation::network::World;
+use crate::simulation::links::open_stomp_session;
+use crate::simulation::network::SimulatedNetwork;
 
 const DATA_QUEUE: &str = "/queue/graphite";
 
 /// The settings and current faults of the broker.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Behaviour {
+pub(super) struct BrokerBehaviour {
     pub(super) has_priorities: bool,
     /// Whether unacknowledged messages return to the back of the queue, as in RabbitMQ 3 quorum queues.
     pub(super) requeues_at_back: bool,
@@ -32,21 +32,21 @@ pub(super) struct Behaviour {
     pub(super) stolen_percent: u8,
     pub(super) lost_replies_percent: u8,
     /// The nodes that may not use the reply queues.
-    pub(super) forbidden: BTreeSet<String>,
+    pub(super) forbidden_nodes: BTreeSet<String>,
     /// The agent for whose reply queue there are no receipts, as in RabbitMQ 4.4 if the queue does not exist.
     pub(super) without_reply_queue: Option<&'static str>,
 }
 
 #[derive(Default)]
-pub(super) struct Broker {
-    pub(super) behaviour: Behaviour,
+pub(super) struct SimulatedBroker {
+    pub(super) behaviour: BrokerBehaviour,
     /// The nodes that cannot connect.
-    unreachable: BTreeSet<String>,
-    queues: BTreeMap<String, VecDeque<Frame>>,
+    unreachable_nodes: BTreeSet<String>,
+    queues: BTreeMap<String, VecDeque<BrokerFrame>>,
     sessions: BTreeMap<u64, BrokerSession>,
     /// In the order of their next turn.
-    subscriptions: VecDeque<Subscription>,
-    last_id: u64,
+    subscriptions: VecDeque<SimulatedSubscription>,
+    last_message_id: u64,
 }
 
 #[derive(Clone)]
@@ -66,13 +66,13 @@ impl BrokerSession {
     }
 }
 
-struct Subscription {
-    session: u64,
-    request: Frame,
-    unacked: BTreeMap<u64, Frame>,
+struct SimulatedSubscription {
+    session_id: u64,
+    request: BrokerFrame,
+    unacked: BTreeMap<u64, BrokerFrame>,
 }
 
-impl Subscription {
+impl SimulatedSubscription {
     /// Whether the subscription can receive another message from `queue`.
     fn has_credit_for(&self, queue: &str) -> bool {
         if self.request.header("destination") != queue {
@@ -85,20 +85,25 @@ impl Subscription {
 }
 
 /// A frame from a client. Its header values stay escaped.
-struct Frame {
+struct BrokerFrame {
     command: String,
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
-    at: Instant,
+    received_at: Instant,
 }
 
-impl Frame {
+impl BrokerFrame {
     /// Returns `None` once the connection has ended. A heartbeat is a frame with an empty command.
     async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<Self> {
         let mut lines = reader.lines();
         let command = lines.next_line().await.ok()??;
         if command.is_empty() {
-            return Some(Self { command, headers: BTreeMap::new(), body: Vec::new(), at: Instant::now() });
+            return Some(Self {
+                command,
+                headers: BTreeMap::new(),
+                body: Vec::new(),
+                received_at: Instant::now(),
+            });
         }
 
         let mut headers = BTreeMap::new();
@@ -114,14 +119,14 @@ impl Frame {
         let terminator = reader.read_u8().await.ok()?;
         assert_eq!(terminator, 0);
 
-        Some(Self { command, headers, body, at: Instant::now() })
+        Some(Self { command, headers, body, received_at: Instant::now() })
     }
 
     fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    fn as_message(&self, id: u64, subscription: &str) -> Vec<u8> {
+    fn encode_as_message(&self, id: u64, subscription: &str) -> Vec<u8> {
         let headers: String =
             self.headers.iter().flat_map(|(name, value)| [name, ":", value, "\n"]).collect();
         let head = format!("MESSAGE\nmessage-id:{id}\nack:{id}\nsubscription:{subscription}\n{headers}\n");
@@ -129,7 +134,7 @@ impl Frame {
     }
 }
 
-impl Broker {
+impl SimulatedBroker {
     /// The number of metrics that are waiting for a subscriber.
     pub(super) fn queued_lines(&self) -> usize {
         let Some(queue) = self.queues.get(DATA_QUEUE) else { return 0 };
@@ -145,36 +150,39 @@ impl Broker {
     pub(super) fn forge_reply(&mut self, agent: &str, json: &str) {
         let body = zstd::bulk::compress(json.as_bytes(), 1).unwrap();
         let headers = BTreeMap::from([
-            ("destination".to_owned(), reply_queue("sim", agent)),
+            ("destination".to_owned(), reply_queue_name("sim", agent)),
             ("content-length".to_owned(), body.len().to_string()),
         ]);
 
-        self.publish(Frame { command: "SEND".to_owned(), headers, body, at: Instant::now() }, true);
+        self.publish(
+            BrokerFrame { command: "SEND".to_owned(), headers, body, received_at: Instant::now() },
+            true,
+        );
         self.dispatch();
     }
 
-    /// Closes the sessions of `node`, and rejects new ones until [`Self::restore`].
-    pub(super) fn cut(&mut self, node: &str) {
-        self.unreachable.insert(node.to_owned());
+    /// Closes the sessions of `node`, and rejects new ones until [`Self::restore_connectivity`].
+    pub(super) fn disconnect_node(&mut self, node: &str) {
+        self.unreachable_nodes.insert(node.to_owned());
 
         let session_ids: Vec<u64> =
             self.sessions.iter().filter(|(_, session)| session.node == node).map(|(&id, _)| id).collect();
         for session_id in session_ids {
-            self.close(session_id);
+            self.close_session(session_id);
         }
     }
 
-    pub(super) fn restore(&mut self) {
-        self.unreachable.clear();
+    pub(super) fn restore_connectivity(&mut self) {
+        self.unreachable_nodes.clear();
     }
 
-    fn close(&mut self, session_id: u64) {
+    fn close_session(&mut self, session_id: u64) {
         self.sessions.remove(&session_id);
-        self.unsubscribe(|subscription| subscription.session == session_id);
+        self.unsubscribe(|subscription| subscription.session_id == session_id);
     }
 
     /// Removes the matching subscriptions, and requeues their unacknowledged messages.
-    fn unsubscribe(&mut self, should_remove: impl Fn(&Subscription) -> bool) {
+    fn unsubscribe(&mut self, should_remove: impl Fn(&SimulatedSubscription) -> bool) {
         let mut unacked_messages = BTreeMap::new();
         for subscription in std::mem::take(&mut self.subscriptions) {
             if should_remove(&subscription) {
@@ -196,13 +204,13 @@ impl Broker {
         self.dispatch();
     }
 
-    fn handle(&mut self, session_id: u64, mut frame: Frame) {
+    fn handle_frame(&mut self, session_id: u64, mut frame: BrokerFrame) {
         let Some(session) = self.sessions.get(&session_id).cloned() else { return };
         let receipt = frame.headers.remove("receipt");
 
         let destination = frame.header("destination");
         let is_reply = destination.contains(".acks.");
-        let is_forbidden = is_reply && self.behaviour.forbidden.contains(&session.node);
+        let is_forbidden = is_reply && self.behaviour.forbidden_nodes.contains(&session.node);
         let is_queue_missing =
             self.behaviour.without_reply_queue.is_some_and(|agent| destination.ends_with(agent));
 
@@ -211,13 +219,14 @@ impl Broker {
             "CONNECT" => session.respond("CONNECTED\nversion:1.2\nserver:simulated"),
             "SEND" if is_queue_missing => return,
             "SEND" => self.publish(frame, is_reply),
-            "SUBSCRIBE" => self.subscriptions.push_back(Subscription {
-                session: session_id,
+            "SUBSCRIBE" => self.subscriptions.push_back(SimulatedSubscription {
+                session_id,
                 request: frame,
                 unacked: BTreeMap::new(),
             }),
             "UNSUBSCRIBE" => self.unsubscribe(|subscription| {
-                subscription.session == session_id && subscription.request.header("id") == frame.header("id")
+                subscription.session_id == session_id
+                    && subscription.request.header("id") == frame.header("id")
             }),
             "ACK" => {
                 let message_id: u64 = frame.header("id").parse().unwrap();
@@ -234,7 +243,7 @@ impl Broker {
         self.dispatch();
     }
 
-    fn publish(&mut self, message: Frame, is_reply: bool) {
+    fn publish(&mut self, message: BrokerFrame, is_reply: bool) {
         let behaviour = &self.behaviour;
         let loss_percent = if is_reply { behaviour.lost_replies_percent } else { behaviour.stolen_percent };
         if fastrand::u8(..100) < loss_percent {
@@ -257,7 +266,7 @@ impl Broker {
     fn dispatch(&mut self) {
         for (name, queue) in &mut self.queues {
             if let Some(ttl) = self.behaviour.ttl {
-                while queue.front().is_some_and(|message| message.at.elapsed() > ttl) {
+                while queue.front().is_some_and(|message| message.received_at.elapsed() > ttl) {
                     queue.pop_front();
                 }
             }
@@ -268,11 +277,12 @@ impl Broker {
                 let Some(message) = queue.pop_front() else { break };
                 let mut subscription = self.subscriptions.remove(index).unwrap();
 
-                self.last_id += 1;
-                let frame = message.as_message(self.last_id, subscription.request.header("id"));
-                self.sessions[&subscription.session].send_frame(frame);
+                self.last_message_id += 1;
+                let frame =
+                    message.encode_as_message(self.last_message_id, subscription.request.header("id"));
+                self.sessions[&subscription.session_id].send_frame(frame);
 
-                subscription.unacked.insert(self.last_id, message);
+                subscription.unacked.insert(self.last_message_id, message);
                 self.subscriptions.push_back(subscription);
             }
         }
@@ -281,27 +291,27 @@ impl Broker {
 
 /// Opens the sessions of `node`, with the latency of `path`.
 #[derive(Clone)]
-pub(super) struct Dialler {
-    pub(super) broker: Arc<Mutex<Broker>>,
-    pub(super) path: World,
+pub(super) struct SimulatedBrokerConnector {
+    pub(super) broker: Arc<Mutex<SimulatedBroker>>,
+    pub(super) path: SimulatedNetwork,
     pub(super) node: String,
 }
 
-impl Dialler {
-    async fn serve(self, stream: DuplexStream) {
+impl SimulatedBrokerConnector {
+    async fn serve_session(self, stream: DuplexStream) {
         let (reader, mut writer) = tokio::io::split(stream);
         let (outgoing, mut frames) = mpsc::channel(1_000_000);
         let mut reader = BufReader::new(reader);
 
         let session_id = fastrand::u64(..);
-        if self.broker.lock().unreachable.contains(&self.node) {
+        if self.broker.lock().unreachable_nodes.contains(&self.node) {
             return;
         }
         self.broker.lock().sessions.insert(session_id, BrokerSession { node: self.node, outgoing });
 
         let read_loop = async {
-            while let Some(frame) = Frame::read(&mut reader).await {
-                self.broker.lock().handle(session_id, frame);
+            while let Some(frame) = BrokerFrame::read(&mut reader).await {
+                self.broker.lock().handle_frame(session_id, frame);
             }
         };
         let write_loop = async {
@@ -315,17 +325,17 @@ impl Dialler {
             () = read_loop => {}
         }
 
-        self.broker.lock().close(session_id);
+        self.broker.lock().close_session(session_id);
     }
 }
 
-impl Connect for Dialler {
-    type Session = Connection<DuplexStream>;
-    type Error = HandshakeError;
+impl Connect for SimulatedBrokerConnector {
+    type Session = StompClientConnection<DuplexStream>;
+    type Error = StompHandshakeError;
 
-    async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        let [client_stream, server_stream] = self.path.pipe();
-        spawn_local(self.clone().serve(server_stream));
-        log_in(client_stream, &self.node).await
+    async fn connect(&mut self) -> Result<Self::Session, StompHandshakeError> {
+        let [client_stream, server_stream] = self.path.open_stream_pair();
+        spawn_local(self.clone().serve_session(server_stream));
+        open_stomp_session(client_stream, &self.node).await
     }
 }

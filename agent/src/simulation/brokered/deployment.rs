@@ -6,30 +6,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use forwarder::{Clock, Period, Wall};
+use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::{Mutex, MutexGuard};
-use spool::{DropReason, LinkReport, Loss, RawBatch, ReadConsistency, Spool};
+use spool::{DropReason, LinkReport, LossEntry, RawBatch, ReadConsistency, Spool};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};
 use topology::Topology;
 use topology::model::Mesh;
 
-use super::broker::{Behaviour, Broker, Dialler};
-use super::node::{Host, Node};
+use super::broker::{BrokerBehaviour, SimulatedBroker, SimulatedBrokerConnector};
+use super::node::{SimulatedHost, SimulatedNode};
 use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
-use crate::delivery::watermark::{Saved, Unverified, WatermarkTracker};
-use crate::simulation::graphite::{Ledger, incompressible_sample, sample};
-use crate::simulation::mesh::BEGIN_MS;
-use crate::simulation::network::{FIRST_PORT, World};
+use crate::delivery::watermark::{UnverifiedRange, WatermarkSnapshot, WatermarkTracker};
+use crate::simulation::graphite::{GraphiteReadLedger, incompressible_sample, site_sample};
+use crate::simulation::mesh::START_TIME_MS;
+use crate::simulation::network::{FIRST_PORT, SimulatedNetwork};
 use crate::simulation::scenario::Scenario;
 use crate::simulation::{SECOND, create_spool_dir};
 
 pub(super) const SITES: [&str; 2] = ["us", "asia"];
 pub(super) const CONSUMERS: [&str; 2] = ["c1", "c2"];
 pub(super) const NODES: [&str; 4] = ["c1", "c2", "us", "asia"];
-pub(super) const LARGE_SPOOL: u64 = 32 << 20;
+pub(super) const LARGE_SPOOL_BYTES: u64 = 32 << 20;
 /// Space for about 30,000 lines with random names.
-pub(super) const SMALL_SPOOL: u64 = 1 << 20;
+pub(super) const SMALL_SPOOL_BYTES: u64 = 1 << 20;
 const MAX_BATCH_LINES: usize = 1000;
 /// The one-way latency between a consumer and the broker.
 const LAN_LATENCY: Duration = Duration::from_millis(1);
@@ -39,68 +39,75 @@ const WATERMARK_UPDATE_INTERVAL_SECONDS: u32 = 10;
 const WATERMARK_SAVE_INTERVAL_SECONDS: u32 = 60;
 
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
+pub(super) struct DeploymentSettings {
     pub(super) has_acks: bool,
     /// Whether the consumers can query each other.
-    pub(super) consumers_meet: bool,
+    pub(super) can_query_competitors: bool,
     /// Extra topology keys for the links.
-    pub(super) keys: &'static str,
+    pub(super) link_keys: &'static str,
     /// The lines per second that each site accepts, and that Graphite reads.
     pub(super) site_rate: usize,
     pub(super) graphite_rate: u32,
     /// The `max_size` of each site's spool.
     pub(super) spool_bytes: u64,
-    pub(super) broker: Behaviour,
+    pub(super) broker: BrokerBehaviour,
 }
 
 /// A batch that a site has accepted, and that Graphite has not read completely.
 #[derive(Debug, PartialEq)]
 struct UnreadBatch {
     site: &'static str,
-    accepted_at: Wall,
+    accepted_at: WallTime,
     line_numbers: Range<usize>,
 }
 
-pub(super) struct Deployment {
+pub(super) struct SimulatedDeployment {
     /// Changes apply to each node when it starts or reloads.
-    pub(super) settings: Settings,
-    pub(super) graphite: World,
-    broker: Arc<Mutex<Broker>>,
-    hosts: BTreeMap<&'static str, Host>,
-    running: BTreeMap<&'static str, Node>,
-    unread: VecDeque<UnreadBatch>,
-    accepted: usize,
+    pub(super) settings: DeploymentSettings,
+    pub(super) graphite: SimulatedNetwork,
+    broker: Arc<Mutex<SimulatedBroker>>,
+    hosts: BTreeMap<&'static str, SimulatedHost>,
+    running_nodes: BTreeMap<&'static str, SimulatedNode>,
+    unread_batches: VecDeque<UnreadBatch>,
+    accepted_lines: usize,
     /// The sites whose spools have been full while they were accepting metrics.
-    overflowed: BTreeSet<&'static str>,
+    overflowed_sites: BTreeSet<&'static str>,
     now_ms: Arc<AtomicI64>,
-    began: Instant,
-    seconds: u32,
+    started_at: Instant,
+    elapsed_seconds: u32,
     has_always_had_acks: bool,
     _dir: TempDir,
 }
 
-impl Deployment {
-    pub(super) fn start(settings: Settings) -> Self {
+impl SimulatedDeployment {
+    pub(super) fn start(settings: DeploymentSettings) -> Self {
         let dir = create_spool_dir();
-        let now_ms = Arc::new(AtomicI64::new(BEGIN_MS));
-        let graphite = World::start(&Scenario { rate: settings.graphite_rate, ..Scenario::default() });
-        let lan = World::start(&Scenario { delay: LAN_LATENCY, ..Scenario::default() });
-        let wan = World::start(&Scenario { delay: WAN_LATENCY, ..Scenario::default() });
+        let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
+        let graphite = SimulatedNetwork::start(&Scenario {
+            graphite_rate: settings.graphite_rate,
+            ..Scenario::default()
+        });
+        let lan = SimulatedNetwork::start(&Scenario { latency: LAN_LATENCY, ..Scenario::default() });
+        let wan = SimulatedNetwork::start(&Scenario { latency: WAN_LATENCY, ..Scenario::default() });
 
-        let broker = Arc::new(Mutex::new(Broker::default()));
+        let broker = Arc::new(Mutex::new(SimulatedBroker::default()));
         broker.lock().behaviour = settings.broker.clone();
 
         let mut hosts = BTreeMap::new();
         for name in NODES {
             let is_site = SITES.contains(&name);
             let path = if is_site { wan.clone() } else { lan.clone() };
-            let host = Host {
-                dialler: Dialler { broker: Arc::clone(&broker), path, node: name.to_owned() },
+            let host = SimulatedHost {
+                connector: SimulatedBrokerConnector {
+                    broker: Arc::clone(&broker),
+                    path,
+                    node: name.to_owned(),
+                },
                 graphite: graphite.clone(),
                 clock: Clock::manual(Arc::clone(&now_ms)),
                 dir: dir.path().join(name),
-                spool_bytes: if is_site { settings.spool_bytes } else { LARGE_SPOOL },
-                saved: Saved::default(),
+                spool_bytes: if is_site { settings.spool_bytes } else { LARGE_SPOOL_BYTES },
+                watermark_snapshot: WatermarkSnapshot::default(),
                 replay_state: ReplayState::default(),
             };
             hosts.insert(name, host);
@@ -112,13 +119,13 @@ impl Deployment {
             graphite,
             broker,
             hosts,
-            running: BTreeMap::new(),
-            unread: VecDeque::new(),
-            accepted: 0,
-            overflowed: BTreeSet::new(),
+            running_nodes: BTreeMap::new(),
+            unread_batches: VecDeque::new(),
+            accepted_lines: 0,
+            overflowed_sites: BTreeSet::new(),
             now_ms,
-            began: Instant::now(),
-            seconds: 0,
+            started_at: Instant::now(),
+            elapsed_seconds: 0,
             _dir: dir,
         };
         deployment.start_nodes();
@@ -126,7 +133,7 @@ impl Deployment {
     }
 
     fn topology(&self) -> Mesh {
-        let Settings { has_acks, keys, .. } = self.settings;
+        let DeploymentSettings { has_acks, link_keys: keys, .. } = self.settings;
         let acks = if has_acks { "end-to-end" } else { "broker" };
         let agents =
             SITES.map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}")).join(", ");
@@ -140,92 +147,95 @@ impl Deployment {
         Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
     }
 
-    pub(super) fn broker(&self) -> MutexGuard<'_, Broker> {
+    pub(super) fn broker(&self) -> MutexGuard<'_, SimulatedBroker> {
         self.broker.lock()
     }
 
-    pub(super) fn now(&self) -> Wall {
-        Wall(self.now_ms.load(Ordering::Relaxed))
+    pub(super) fn now(&self) -> WallTime {
+        WallTime(self.now_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn node(&self, name: &str) -> &Node {
-        &self.running[name]
+    pub(super) fn node(&self, name: &str) -> &SimulatedNode {
+        &self.running_nodes[name]
     }
 
     /// Starts the nodes that are not running.
     pub(super) fn start_nodes(&mut self) {
         let mesh = self.topology();
         for (name, host) in &self.hosts {
-            self.running.entry(name).or_insert_with(|| Node::start(host.clone(), &mesh));
+            self.running_nodes.entry(name).or_insert_with(|| SimulatedNode::start(host.clone(), &mesh));
         }
     }
 
-    pub(super) async fn kill(&mut self, name: &str) {
-        if let Some(node) = self.running.remove(name) {
+    pub(super) async fn kill_node(&mut self, name: &str) {
+        if let Some(node) = self.running_nodes.remove(name) {
             self.hosts.get_mut(name).unwrap().replay_state = node.delivery.replays.state();
             node.kill().await;
         }
     }
 
-    pub(super) async fn stop(&mut self, name: &str) {
-        let Some(node) = self.running.get_mut(name) else { return };
+    pub(super) async fn stop_node(&mut self, name: &str) {
+        let Some(node) = self.running_nodes.get_mut(name) else { return };
         node.stop_jobs().await;
 
-        node.updater.load_last_records().await;
-        self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
-        self.exchange_records();
+        node.updater.load_records_for_handover().await;
+        self.hosts.get_mut(name).unwrap().watermark_snapshot = node.delivery.watermarks.snapshot_for_file();
+        self.query_competitors();
 
-        self.kill(name).await;
+        self.kill_node(name).await;
         self.hosts.get_mut(name).unwrap().replay_state.has_stopped_cleanly = true;
     }
 
     /// Deletes the directory of a node that is not running.
-    pub(super) fn wipe(&mut self, name: &str) {
+    pub(super) fn wipe_node(&mut self, name: &str) {
         let host = self.hosts.get_mut(name).unwrap();
         std::fs::remove_dir_all(&host.dir).ok();
-        host.saved = Saved::default();
+        host.watermark_snapshot = WatermarkSnapshot::default();
         host.replay_state = ReplayState::default();
     }
 
-    pub(super) async fn reload(&mut self, name: &str) {
+    pub(super) async fn reload_node(&mut self, name: &str) {
         let mesh = self.topology();
-        if let Some(node) = self.running.get_mut(name) {
+        if let Some(node) = self.running_nodes.get_mut(name) {
             node.reload(&mesh).await;
         }
     }
 
     /// Commits `lines` at a site, as far as it accepts them.
-    pub(super) async fn accept(&mut self, site: usize, lines: usize) {
-        let Some(node) = self.running.get(SITES[site]) else { return };
+    pub(super) async fn accept_lines(&mut self, site: usize, lines: usize) {
+        let Some(node) = self.running_nodes.get(SITES[site]) else { return };
         if node.is_draining {
             return;
         }
 
         let spool = &node.spool;
-        let is_small = self.settings.spool_bytes == SMALL_SPOOL;
-        let format_line = if is_small { incompressible_sample } else { sample };
+        let is_small = self.settings.spool_bytes == SMALL_SPOOL_BYTES;
+        let format_line = if is_small { incompressible_sample } else { site_sample };
         let now = self.now();
 
-        let end = self.accepted + lines;
-        while self.accepted < end && !spool.full().all() {
-            let line_numbers = self.accepted..end.min(self.accepted + MAX_BATCH_LINES);
+        let end = self.accepted_lines + lines;
+        while self.accepted_lines < end && !spool.full_queues().are_all_full() {
+            let line_numbers = self.accepted_lines..end.min(self.accepted_lines + MAX_BATCH_LINES);
             let text: String = line_numbers.clone().map(|number| format_line(site, number)).collect();
             let batch = RawBatch {
                 raw: text.into_bytes(),
                 lines: line_numbers.len().try_into().unwrap(),
-                accepted_at: Period::at(now),
+                accepted_at: TimeRange::from_instant(now),
                 ..RawBatch::default()
             };
-            self.accepted = line_numbers.end;
-            self.unread.push_back(UnreadBatch { site: SITES[site], accepted_at: now, line_numbers });
+            self.accepted_lines = line_numbers.end;
+            self.unread_batches.push_back(UnreadBatch { site: SITES[site], accepted_at: now, line_numbers });
 
             spool.write(batch.seal(0)).await.unwrap();
 
             if is_small {
-                let report = spool.read_at(ReadConsistency::Recent, |spool| spool.report()).await.unwrap();
+                let report = spool
+                    .read_with_consistency(ReadConsistency::Recent, |spool| spool.report())
+                    .await
+                    .unwrap();
                 // An eviction may already have freed a batch or two.
-                if report.free_bytes() < SMALL_SPOOL / 16 {
-                    self.overflowed.insert(SITES[site]);
+                if report.free_bytes() < SMALL_SPOOL_BYTES / 16 {
+                    self.overflowed_sites.insert(SITES[site]);
                 }
             }
         }
@@ -233,7 +243,7 @@ impl Deployment {
 
     /// Starts or cancels the drain of a site.
     pub(super) fn set_draining(&mut self, site: &str, is_draining: bool) {
-        if let Some(node) = self.running.get_mut(site) {
+        if let Some(node) = self.running_nodes.get_mut(site) {
             node.is_draining = is_draining;
             node.spool.set_draining(is_draining);
         }
@@ -241,14 +251,14 @@ impl Deployment {
 
     /// Whether a spool has been full, so that it may have evicted unacknowledged batches.
     pub(super) fn has_overflowed(&self) -> bool {
-        !self.overflowed.is_empty()
+        !self.overflowed_sites.is_empty()
     }
 
     /// Checks that each site counts all that Graphite has not read as undelivered, and evicts only on overflow (I31).
     async fn check_undelivered(&self) {
         for site in SITES {
-            let Some(node) = self.running.get(site) else { continue };
-            let read = |spool: &mut Spool| Ok((spool.report()?, spool.unverified()?));
+            let Some(node) = self.running_nodes.get(site) else { continue };
+            let read = |spool: &mut Spool| Ok((spool.report()?, spool.unverified_metrics()?));
             let (report, unverified) = node.spool.read(read).await.unwrap();
             let link = &report.links[0];
 
@@ -256,17 +266,18 @@ impl Deployment {
             let unverified_lines: i64 = unverified.iter().map(|range| range.lines).sum();
             let evicted_lines = link.evicted_lines + lost_lines + unverified_lines;
             assert!(
-                evicted_lines == 0 || self.overflowed.contains(site),
+                evicted_lines == 0 || self.overflowed_sites.contains(site),
                 "{site} evicted without overflow: {report:?}"
             );
 
             let numbers = self
-                .unread
+                .unread_batches
                 .iter()
                 .filter(|batch| batch.site == site)
                 .flat_map(|batch| batch.line_numbers.clone());
-            let unread_lines =
-                self.graphite.ledger(|ledger| numbers.filter(|&number| !ledger.has(number)).count());
+            let unread_lines = self
+                .graphite
+                .with_ledger(|ledger| numbers.filter(|&number| !ledger.contains_line(number)).count());
             let undelivered_lines = link.backlog.lines + link.unacknowledged.lines + evicted_lines;
             assert!(
                 unread_lines <= usize::try_from(undelivered_lines).unwrap(),
@@ -276,21 +287,21 @@ impl Deployment {
     }
 
     /// Lets time pass, with the usual traffic.
-    pub(super) async fn run(&mut self, seconds: u32) {
+    pub(super) async fn run_for_seconds(&mut self, seconds: u32) {
         for _ in 0..seconds {
             for site in 0..SITES.len() {
-                self.accept(site, self.settings.site_rate).await;
+                self.accept_lines(site, self.settings.site_rate).await;
             }
 
             self.advance_to_next_second().await;
             self.forget_read_batches();
             tracing::debug!(
-                unread = self.unread(),
+                unread = self.unread_lines(),
                 queued = self.broker().queued_lines(),
                 duplicates = self.duplicates()
             );
 
-            if self.seconds % WATERMARK_UPDATE_INTERVAL_SECONDS == 1 {
+            if self.elapsed_seconds % WATERMARK_UPDATE_INTERVAL_SECONDS == 1 {
                 self.update_watermarks().await;
                 self.check_watermarks().await;
                 if self.has_always_had_acks {
@@ -301,53 +312,58 @@ impl Deployment {
     }
 
     async fn advance_to_next_second(&mut self) {
-        let elapsed = SECOND * u32::try_from(self.began.elapsed().as_secs() + 1).unwrap();
-        sleep_until(self.began + elapsed).await;
-        self.now_ms.store((Wall(BEGIN_MS) + elapsed).0, Ordering::Relaxed);
-        self.seconds += 1;
+        let elapsed = SECOND * u32::try_from(self.started_at.elapsed().as_secs() + 1).unwrap();
+        sleep_until(self.started_at + elapsed).await;
+        self.now_ms.store((WallTime(START_TIME_MS) + elapsed).0, Ordering::Relaxed);
+        self.elapsed_seconds += 1;
 
-        for node in self.running.values() {
+        for node in self.running_nodes.values() {
             node.spool.tick().await.unwrap();
         }
     }
 
     fn forget_read_batches(&mut self) {
-        self.graphite.ledger(|ledger| {
-            self.unread.retain(|batch| batch.line_numbers.clone().any(|number| !ledger.has(number)));
+        self.graphite.with_ledger(|ledger| {
+            self.unread_batches
+                .retain(|batch| batch.line_numbers.clone().any(|number| !ledger.contains_line(number)));
         });
     }
 
     /// Stops expecting the batches that `site` accepted during `period`.
-    fn forget_batches(&mut self, site: &str, period: RangeInclusive<Wall>) {
-        self.unread.retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
+    fn forget_batches(&mut self, site: &str, period: RangeInclusive<WallTime>) {
+        self.unread_batches.retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
     }
 
-    fn consumers(&self) -> impl Iterator<Item = &WatermarkTracker> {
-        CONSUMERS.iter().filter_map(|name| self.running.get(name)).map(|node| &node.delivery.watermarks)
+    fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
+        CONSUMERS.iter().filter_map(|name| self.running_nodes.get(name)).map(|node| &node.delivery.watermarks)
     }
 
     /// Lets each running consumer query its competitor.
-    fn exchange_records(&self) {
-        for tracker in self.consumers() {
+    fn query_competitors(&self) {
+        for tracker in self.consumer_trackers() {
             let competitor_name = tracker.plan().competitors[0].name.clone();
-            match self.running.get(&*competitor_name) {
-                Some(competitor) if self.settings.consumers_meet => {
-                    tracker.learn(competitor.delivery.watermarks.for_competitors(), self.now());
-                    tracker.set_unasked(Default::default());
+            match self.running_nodes.get(&*competitor_name) {
+                Some(competitor) if self.settings.can_query_competitors => {
+                    tracker.merge_snapshot(
+                        competitor.delivery.watermarks.snapshot_for_competitors(),
+                        self.now(),
+                    );
+                    tracker.set_query_errors(Default::default());
                 }
-                _ => tracker.set_unasked([(competitor_name, "no route".to_owned())].into()),
+                _ => tracker.set_query_errors([(competitor_name, "no route".to_owned())].into()),
             }
         }
     }
 
     async fn update_watermarks(&mut self) {
         for name in NODES {
-            self.exchange_records();
+            self.query_competitors();
 
-            let Some(node) = self.running.get_mut(name) else { continue };
-            node.updater.round().await;
-            if self.seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
-                self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
+            let Some(node) = self.running_nodes.get_mut(name) else { continue };
+            node.updater.update().await;
+            if self.elapsed_seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
+                self.hosts.get_mut(name).unwrap().watermark_snapshot =
+                    node.delivery.watermarks.snapshot_for_file();
             }
         }
     }
@@ -357,14 +373,14 @@ impl Deployment {
         for loss in self.losses().await {
             self.forget_batches(&loss.site.unwrap(), loss.accepted_first_ms..=loss.accepted_last_ms);
         }
-        for range in self.unverified() {
+        for range in self.unverified_ranges() {
             self.forget_batches(&range.node, range.first_ms..=range.last_ms);
         }
 
-        for watermark in self.consumers().flat_map(|tracker| tracker.shown(self.now())) {
+        for watermark in self.consumer_trackers().flat_map(|tracker| tracker.views(self.now())) {
             let Some(complete_until) = watermark.until_ms else { continue };
             let skipped_batch = self
-                .unread
+                .unread_batches
                 .iter()
                 .find(|batch| batch.site == watermark.origin && batch.accepted_at < complete_until);
             assert_eq!(skipped_batch, None, "the watermark is early: {watermark:?}");
@@ -372,96 +388,100 @@ impl Deployment {
     }
 
     /// Runs until the watermarks of all running consumers have passed the present, for at most `seconds`.
-    pub(super) async fn catch_up(&mut self, seconds: u32) {
+    pub(super) async fn wait_for_watermarks(&mut self, seconds: u32) {
         let started_at = self.now();
         loop {
             let late_watermark = self
-                .consumers()
-                .flat_map(|tracker| tracker.shown(self.now()))
+                .consumer_trackers()
+                .flat_map(|tracker| tracker.views(self.now()))
                 .find(|watermark| watermark.until_ms.is_none_or(|time| time <= started_at));
             let Some(late_watermark) = late_watermark else { return };
 
             assert!(
                 self.now().since(started_at) < SECOND * seconds,
                 "{late_watermark:?} with {} unread: {:?}",
-                self.unread(),
-                self.links().await
+                self.unread_lines(),
+                self.link_reports().await
             );
-            self.run(1).await;
+            self.run_for_seconds(1).await;
         }
     }
 
     /// The age of the oldest unread batch that was accepted at `since` or later.
-    pub(super) fn lag(&self, since: Wall) -> Duration {
-        match self.unread.iter().find(|batch| batch.accepted_at >= since) {
+    pub(super) fn delivery_lag(&self, since: WallTime) -> Duration {
+        match self.unread_batches.iter().find(|batch| batch.accepted_at >= since) {
             Some(batch) => self.now().since(batch.accepted_at),
             None => Duration::ZERO,
         }
     }
 
-    pub(super) fn unread(&self) -> usize {
-        self.accepted - self.graphite.ledger(|ledger| ledger.distinct)
+    pub(super) fn unread_lines(&self) -> usize {
+        self.accepted_lines - self.graphite.with_ledger(|ledger| ledger.distinct_lines)
     }
 
-    pub(super) fn accepted(&self) -> usize {
-        self.accepted
+    pub(super) fn accepted_lines(&self) -> usize {
+        self.accepted_lines
     }
 
     /// The lines that Graphite has read and then lost with its cache.
     pub(super) fn lost_in_graphite(&self) -> usize {
-        self.graphite.ledger(|ledger| ledger.lost.len())
+        self.graphite.with_ledger(|ledger| ledger.lost_lines.len())
     }
 
     pub(super) fn restarts(&self) -> Vec<DatabaseRestart> {
-        self.running.values().flat_map(|node| node.delivery.replays.state().restarts).collect()
+        self.running_nodes.values().flat_map(|node| node.delivery.replays.state().restarts).collect()
     }
 
     /// Runs until no replay is pending, for at most `seconds`. Returns whether all restarts are listed as replayed.
-    pub(super) async fn finish_replays(&mut self, seconds: u32) -> bool {
+    pub(super) async fn wait_for_replays(&mut self, seconds: u32) -> bool {
         let deadline = self.now() + SECOND * seconds;
         while self.restarts().iter().any(|restart| restart.state.is_pending()) {
             assert!(self.now() < deadline, "{:?}", self.restarts());
-            self.run(1).await;
+            self.run_for_seconds(1).await;
         }
 
         self.restarts().iter().all(|restart| restart.state == RestartState::Replayed)
     }
 
     pub(super) fn duplicates(&self) -> usize {
-        self.graphite.ledger(Ledger::duplicates)
+        self.graphite.with_ledger(GraphiteReadLedger::duplicates)
     }
 
-    pub(super) async fn links(&self) -> Vec<LinkReport> {
+    pub(super) async fn link_reports(&self) -> Vec<LinkReport> {
         let mut links = Vec::new();
-        for node in self.running.values() {
+        for node in self.running_nodes.values() {
             links.extend(node.spool.report().await.unwrap().links);
         }
         links
     }
 
-    pub(super) async fn resent(&self) -> i64 {
-        self.links().await.iter().map(|link| link.resent.lines).sum()
+    pub(super) async fn resent_lines(&self) -> i64 {
+        self.link_reports().await.iter().map(|link| link.resent.lines).sum()
     }
 
-    pub(super) async fn losses(&self) -> Vec<Loss> {
+    pub(super) async fn losses(&self) -> Vec<LossEntry> {
         let mut losses = Vec::new();
-        for node in self.running.values() {
-            losses.extend(node.spool.inspect(|spool| spool.losses(Wall::MIN).unwrap()).await.unwrap());
+        for node in self.running_nodes.values() {
+            losses.extend(
+                node.spool.run_on_thread(|spool| spool.losses(WallTime::MIN).unwrap()).await.unwrap(),
+            );
         }
         losses
     }
 
-    pub(super) fn unverified(&self) -> Vec<Unverified> {
-        Unverified::merged(self.running.values().flat_map(|node| node.delivery.watermarks.unverified()))
+    pub(super) fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
+        UnverifiedRange::sort_and_dedup(
+            self.running_nodes.values().flat_map(|node| node.delivery.watermarks.unverified_ranges()),
+        )
     }
 
     /// Stops the traffic, and checks that within `seconds` Graphite has everything and the sites retain nothing.
-    pub(super) async fn finish(&mut self, seconds: u32) {
+    pub(super) async fn drain_and_verify(&mut self, seconds: u32) {
         self.settings.site_rate = 0;
-        self.catch_up(seconds).await;
+        self.wait_for_watermarks(seconds).await;
 
-        assert_eq!((self.unread(), self.losses().await, self.unverified()), (0, vec![], vec![]));
-        for link in self.links().await {
+        assert_eq!((self.unread_lines(), self.losses().await, self.unverified_ranges()), (0, vec![], vec![]));
+        for link in self.link_reports().await {
             assert_eq!(
                 (link.backlog.batches, link.unacknowledged.batches, link.unacknowledged_lines()),
                 (0, 0, 0)
@@ -469,17 +489,17 @@ impl Deployment {
         }
     }
 
-    /// Like [`Self::finish`], if the broker may have lost evicted batches. The sites must report each missing line.
-    pub(super) async fn finish_after_overflow(&mut self, seconds: u32) {
+    /// Like [`Self::drain_and_verify`], if the broker may have lost evicted batches. The sites must report each missing line.
+    pub(super) async fn drain_and_verify_losses(&mut self, seconds: u32) {
         self.settings.site_rate = 0;
-        self.catch_up(seconds).await;
+        self.wait_for_watermarks(seconds).await;
 
         let lost_lines: i64 = self.losses().await.iter().map(|loss| loss.lines).sum();
-        let unverified_lines: u64 = self.unverified().iter().filter_map(|range| range.metrics).sum();
+        let unverified_lines: u64 = self.unverified_ranges().iter().filter_map(|range| range.metrics).sum();
         assert!(
-            self.unread() as u64 <= lost_lines.unsigned_abs() + unverified_lines,
+            self.unread_lines() as u64 <= lost_lines.unsigned_abs() + unverified_lines,
             "{} unread",
-            self.unread()
+            self.unread_lines()
         );
     }
 }

@@ -4,60 +4,60 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use forwarder::wire::NewsFeed;
-use forwarder::{Clock, Epoch, LinkWatch, Pace};
+use forwarder::wire::SenderStatusFeed;
+use forwarder::{Clock, Epoch, LinkPacer, LinkWatch};
 use spool::{LinkIndex, Spool, SpoolConfig, SpoolHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Mesh, reply_queue};
+use topology::model::{Consumer, Mesh, reply_queue_name};
 
-use super::broker::Dialler;
+use super::broker::SimulatedBrokerConnector;
 use crate::delivery::DeliveryState;
-use crate::delivery::acks::receiver::Receiver;
+use crate::delivery::acks::receiver::AckReceiver;
 use crate::delivery::acks::source::AckedLink;
 use crate::delivery::replay::state::ReplayState;
-use crate::delivery::watermark::Saved;
+use crate::delivery::watermark::WatermarkSnapshot;
 use crate::ingest::intake::Intake;
-use crate::ingest::route::Router;
+use crate::ingest::route::LineRouter;
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::consume::Consuming;
-use crate::metrics::Metrics;
-use crate::node::setup::Setup;
+use crate::links::consume::ConsumerTask;
+use crate::metrics::NodeMetrics;
+use crate::node::setup::NodeSetup;
 use crate::node::watermark_updater::WatermarkUpdater;
-use crate::peers::Neighbours;
-use crate::simulation::links::{consume, push};
-use crate::simulation::network::World;
+use crate::peers::PeerTracker;
+use crate::simulation::links::{run_consumer, run_link};
+use crate::simulation::network::SimulatedNetwork;
 
 /// The part of a node that outlives its process.
 #[derive(Clone)]
-pub(super) struct Host {
-    pub(super) dialler: Dialler,
-    pub(super) graphite: World,
+pub(super) struct SimulatedHost {
+    pub(super) connector: SimulatedBrokerConnector,
+    pub(super) graphite: SimulatedNetwork,
     pub(super) clock: Clock,
     pub(super) dir: PathBuf,
     pub(super) spool_bytes: u64,
     /// The content of its watermark file.
-    pub(super) saved: Saved,
+    pub(super) watermark_snapshot: WatermarkSnapshot,
     pub(super) replay_state: ReplayState,
 }
 
-pub(super) struct Node {
-    host: Host,
+pub(super) struct SimulatedNode {
+    host: SimulatedHost,
     pub(super) spool: SpoolHandle,
     pub(super) delivery: DeliveryState,
     pub(super) updater: WatermarkUpdater,
     pub(super) is_draining: bool,
     intake: Intake,
-    background: JoinSet<()>,
+    background_tasks: JoinSet<()>,
     jobs: JoinSet<()>,
     stop: CancellationToken,
 }
 
-fn setup(mesh: &Mesh, host: &Host) -> Setup {
-    let name = &host.dialler.node;
-    let mut setup = match Setup::of_agent(mesh, name) {
+fn node_setup(mesh: &Mesh, host: &SimulatedHost) -> NodeSetup {
+    let name = &host.connector.node;
+    let mut setup = match NodeSetup::for_agent(mesh, name) {
         Ok(setup) => setup,
-        Err(_) => Setup::of_consumer(mesh, name, host.dir.clone()).unwrap(),
+        Err(_) => NodeSetup::for_consumer(mesh, name, host.dir.clone()).unwrap(),
     };
 
     setup.spool =
@@ -65,27 +65,27 @@ fn setup(mesh: &Mesh, host: &Host) -> Setup {
     setup
 }
 
-impl Node {
-    pub(super) fn start(host: Host, mesh: &Mesh) -> Self {
-        let Host { clock, saved: watermark_snapshot, replay_state, .. } = host.clone();
-        let metrics = Arc::new(Metrics::new().unwrap());
+impl SimulatedNode {
+    pub(super) fn start(host: SimulatedHost, mesh: &Mesh) -> Self {
+        let SimulatedHost { clock, watermark_snapshot, replay_state, .. } = host.clone();
+        let metrics = Arc::new(NodeMetrics::new().unwrap());
 
         let epoch = Epoch(fastrand::u128(..).to_be_bytes());
-        let spool = Spool::open_with_epoch(setup(mesh, &host).spool, clock.now(), epoch).unwrap();
+        let spool = Spool::open_with_epoch(node_setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
 
         let delivery = DeliveryState::default();
         let mut background = JoinSet::new();
-        background.spawn_local(async { thread.run_here().await.unwrap() });
+        background.spawn_local(async { thread.run_as_task().await.unwrap() });
         background.spawn_local(delivery.replays.clone().run(spool.clone(), clock.clone()));
 
         let mut node = Self {
             host,
             updater: WatermarkUpdater::new(&delivery, spool.clone(), clock.clone()),
-            intake: Intake::new(Router::new(&[Vec::new()]), spool.clone(), metrics, clock.clone(), None),
+            intake: Intake::new(LineRouter::new(&[Vec::new()]), spool.clone(), metrics, clock.clone(), None),
             spool,
             delivery,
-            background,
+            background_tasks: background,
             is_draining: false,
             jobs: JoinSet::new(),
             stop: CancellationToken::new(),
@@ -98,12 +98,12 @@ impl Node {
     }
 
     fn start_jobs(&mut self, mesh: &Mesh) {
-        let name = &self.host.dialler.node;
-        let acked_brokers = mesh.view(name).acknowledged;
-        let setup = setup(mesh, &self.host);
-        self.delivery.watermarks.follow(setup.watermarks);
-        self.delivery.replays.reconfigure(setup.replays);
-        self.delivery.acks.follow(&acked_brokers);
+        let name = &self.host.connector.node;
+        let acked_brokers = mesh.view_for_node(name).end_to_end_backlogs;
+        let setup = node_setup(mesh, &self.host);
+        self.delivery.watermarks.reconfigure(setup.watermark_plan);
+        self.delivery.replays.reconfigure(setup.replay_plan);
+        self.delivery.acks.reconfigure(&acked_brokers);
 
         let observer = self.intake.metrics().link_observer("eu", "node");
         let watch = LinkWatch::new(name, self.host.clock.clone(), observer);
@@ -127,31 +127,31 @@ impl Node {
     }
 
     fn start_consumer(&mut self, mesh: &Mesh, consumer: Consumer, watch: LinkWatch) {
-        let task = Consuming {
-            neighbours: Neighbours::none(),
+        let task = ConsumerTask {
+            peers: PeerTracker::empty(),
             mesh: mesh.name.clone(),
             consumer,
             intake: self.intake.clone(),
             delivery: self.delivery.clone(),
-            written: Default::default(),
+            written_batches: Default::default(),
             clock: self.host.clock.clone(),
         };
 
-        let connector = self.host.dialler.clone();
+        let connector = self.host.connector.clone();
         let graphite = self.host.graphite.clone();
-        self.jobs.spawn_local(consume(task, connector, graphite, watch, self.stop.clone()));
+        self.jobs.spawn_local(run_consumer(task, connector, graphite, watch, self.stop.clone()));
     }
 
     fn start_reply_receiver(&mut self, mesh: &Mesh, link: &AckedLink) {
-        let connector = self.host.dialler.clone();
-        let receiver = Receiver {
+        let connector = self.host.connector.clone();
+        let receiver = AckReceiver {
             replays: self.delivery.replays.clone(),
             watermark_tracker: self.delivery.watermarks.clone(),
             clock: self.host.clock.clone(),
             acks: self.delivery.acks.clone(),
             spool: self.spool.clone(),
             broker: link.broker.clone(),
-            queue: reply_queue(&mesh.name, &connector.node),
+            queue: reply_queue_name(&mesh.name, &connector.node),
             send_headers: Vec::new(),
         };
 
@@ -160,16 +160,21 @@ impl Node {
     }
 
     fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<AckedLink>, watch: LinkWatch) {
-        let connector = self.host.dialler.clone();
+        let connector = self.host.connector.clone();
         let link = mesh.agent(&connector.node).unwrap().forward[0].clone();
         let sender = BacklogSender {
             mesh: mesh.name.clone(),
             destination: mesh.queue.clone(),
-            pace: Pace::new(None),
-            news: NewsFeed::none(),
-            watermarks: self.delivery.watermarks.watermarks_of(&link.name),
+            pacer: LinkPacer::new(None),
+            sender_status: SenderStatusFeed::empty(),
+            watermarks: self.delivery.watermarks.subscribe(&link.name),
             network: Arc::new(self.host.graphite.clone()),
-            observer: self.delivery.replays.observer(&link.name, None, &self.host.clock, || ()),
+            restart_observer: self.delivery.replays.new_restart_observer(
+                &link.name,
+                None,
+                &self.host.clock,
+                || (),
+            ),
             node: connector.node.clone(),
             link,
             spool: self.spool.clone(),
@@ -179,8 +184,8 @@ impl Node {
             watch,
         };
 
-        self.delivery.replays.set_pace(&sender.link.name, sender.pace.clone());
-        self.jobs.spawn_local(push(sender, connector, self.stop.clone()));
+        self.delivery.replays.set_pacer(&sender.link.name, sender.pacer.clone());
+        self.jobs.spawn_local(run_link(sender, connector, self.stop.clone()));
     }
 
     /// Stops the links gracefully.
@@ -192,7 +197,7 @@ impl Node {
 
     pub(super) async fn reload(&mut self, mesh: &Mesh) {
         self.stop_jobs().await;
-        let config = setup(mesh, &self.host).spool;
+        let config = node_setup(mesh, &self.host).spool;
         self.spool = self.spool.reconfigure(config, Vec::new()).await.unwrap().unwrap();
         self.start_jobs(mesh);
     }
@@ -201,6 +206,6 @@ impl Node {
     pub(super) async fn kill(mut self) {
         assert!(self.jobs.try_join_next().is_none(), "a job has ended by itself");
         self.jobs.shutdown().await;
-        self.background.shutdown().await;
+        self.background_tasks.shutdown().await;
     }
 }

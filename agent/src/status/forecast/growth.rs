@@ -6,36 +6,36 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use forwarder::Steady;
+use forwarder::SteadyTime;
 
-const WINDOW_MIN: Duration = Duration::from_secs(60);
-const WINDOW_MAX: Duration = Duration::from_secs(30 * 60);
+const MIN_REGRESSION_WINDOW: Duration = Duration::from_secs(60);
+const MAX_REGRESSION_WINDOW: Duration = Duration::from_secs(30 * 60);
 /// This covers the longest common sending interval.
-const RECENT: Duration = Duration::from_secs(6 * 60);
+const RECENT_WINDOW: Duration = Duration::from_secs(6 * 60);
 /// Bursts alone keep the recent rate below this multiple of the average. A higher rate is a real change.
 const BURST_FACTOR: f64 = 2.5;
 
 /// The recent sizes of a spool, oldest first.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Growth(VecDeque<Size>);
+pub(super) struct GrowthEstimator(VecDeque<SpoolSizeSample>);
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Size {
-    pub(super) at: Steady,
+pub(super) struct SpoolSizeSample {
+    pub(super) sampled_at: SteadyTime,
     pub(super) bytes: u64,
     pub(super) undelivered_lines: i64,
 }
 
-impl Growth {
+impl GrowthEstimator {
     /// Adds the current `size`, and drops the sizes from before the backlog began.
-    pub(super) fn record(&mut self, size: Size, backlog_age: Duration) {
-        let window = WINDOW_MAX.min(backlog_age.saturating_add(WINDOW_MIN));
-        self.0.retain(|sample| (size.at - window..size.at).contains(&sample.at));
+    pub(super) fn record(&mut self, size: SpoolSizeSample, backlog_age: Duration) {
+        let window = MAX_REGRESSION_WINDOW.min(backlog_age.saturating_add(MIN_REGRESSION_WINDOW));
+        self.0.retain(|sample| (size.sampled_at - window..size.sampled_at).contains(&sample.sampled_at));
         self.0.push_back(size);
     }
 
     /// Shifts the earlier sizes, so that the step from the last one to `size` does not count as growth.
-    pub(super) fn ignore_step_to(&mut self, size: Size) {
+    pub(super) fn ignore_step_to(&mut self, size: SpoolSizeSample) {
         let Some(&last) = self.0.back() else { return };
         for sample in &mut self.0 {
             sample.bytes += size.bytes.saturating_sub(last.bytes);
@@ -46,7 +46,8 @@ impl Growth {
     /// Zero or less if the spool does not grow.
     pub(super) fn bytes_per_second(&self) -> f64 {
         let Some(last) = self.0.back() else { return 0.0 };
-        let first_recent = self.0.partition_point(|size| last.at.since(size.at) > RECENT);
+        let first_recent =
+            self.0.partition_point(|size| last.sampled_at.since(size.sampled_at) > RECENT_WINDOW);
 
         let is_draining = last.undelivered_lines < self.0[first_recent].undelivered_lines;
         if is_draining {
@@ -62,7 +63,7 @@ impl Growth {
     fn slope(&self, first: usize) -> f64 {
         let start = self.0[first];
         let points = self.0.range(first..).map(|size| {
-            let seconds = size.at.since(start.at).as_secs_f64();
+            let seconds = size.sampled_at.since(start.sampled_at).as_secs_f64();
             let bytes = size.bytes as f64 - start.bytes as f64;
             (seconds, bytes)
         });
@@ -79,9 +80,12 @@ impl Growth {
 mod tests {
     use super::*;
 
-    fn rate_after(growth: &mut Growth, second: u64, bytes: u64, lines: u64) -> f64 {
-        let size =
-            Size { at: Steady(second.cast_signed() * 1000), bytes, undelivered_lines: lines.cast_signed() };
+    fn record_and_estimate_rate(growth: &mut GrowthEstimator, second: u64, bytes: u64, lines: u64) -> f64 {
+        let size = SpoolSizeSample {
+            sampled_at: SteadyTime(second.cast_signed() * 1000),
+            bytes,
+            undelivered_lines: lines.cast_signed(),
+        };
         growth.record(size, Duration::from_secs(second));
         growth.bytes_per_second()
     }
@@ -91,11 +95,11 @@ mod tests {
     #[ignore = "slow; tests/run includes it"]
     fn bursts_do_not_make_the_rate_swing() {
         for interval in [60, 120, 300] {
-            let mut growth = Growth::default();
+            let mut growth = GrowthEstimator::default();
             for second in 0..3000 {
                 let lines = 60_000 * (second / interval + 1);
                 let uncompacted = if second % interval < 12 { 8 * 60_000 } else { 0 };
-                let rate = rate_after(&mut growth, second, 2 * lines + uncompacted, lines);
+                let rate = record_and_estimate_rate(&mut growth, second, 2 * lines + uncompacted, lines);
 
                 let ratio = rate * interval as f64 / 120_000.0;
                 assert!(
@@ -109,12 +113,12 @@ mod tests {
     #[test]
     fn a_surge_and_a_drain_show_within_minutes() {
         let rate_at_end = |later_size: fn(u64) -> u64| {
-            let mut growth = Growth::default();
+            let mut growth = GrowthEstimator::default();
             for second in 0..1800 {
-                rate_after(&mut growth, second, second, second);
+                record_and_estimate_rate(&mut growth, second, second, second);
             }
             for second in 0..360 {
-                rate_after(&mut growth, 1800 + second, later_size(second), later_size(second));
+                record_and_estimate_rate(&mut growth, 1800 + second, later_size(second), later_size(second));
             }
             growth.bytes_per_second()
         };

@@ -5,41 +5,49 @@ use std::time::Duration;
 use forwarder::LinkState;
 use spool::LinkReport;
 
-use super::{Problem, Severity, Subject, Tense, age, foreign, metrics, some_of};
-use crate::delivery::acks::{AckRefusal, Direction, reply};
-use crate::status::Status;
+use super::{
+    ImpactPhase, Problem, ProblemSubject, Severity, format_age, format_metric_count, format_name_list,
+    replace_backticks,
+};
+use crate::delivery::acks::{ReplyDirection, ReplyQueueRejection, reply};
+use crate::status::NodeStatus;
 
 /// An acknowledgement is overdue after this long.
-const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+const ACK_OVERDUE_THRESHOLD: Duration = Duration::from_secs(60);
 /// How long a resend is shown.
-const RESEND_SHOWN: Duration = Duration::from_secs(3600);
+const RESEND_DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// Metrics keep going missing if a resend was lost within this time.
-const REPEATED_WITHIN: Duration = Duration::from_secs(5 * 60);
+const RECURRING_LOSS_WINDOW: Duration = Duration::from_secs(5 * 60);
 
-pub(super) fn all(status: &Status) -> Vec<Problem> {
-    let mut problems: Vec<_> = status.acks.refusals.iter().map(refused).collect();
+pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<Problem> {
+    let mut problems: Vec<_> = status.acks.refusals.iter().map(ack_rejection_problem).collect();
     for link in &status.spool.links {
-        problems.extend(overdue(status, link));
-        problems.extend(resends(status, link));
+        problems.extend(diagnose_overdue_acks(status, link));
+        problems.extend(diagnose_resends(status, link));
     }
     problems
 }
 
-fn refused(rejection: &AckRefusal) -> Problem {
-    let AckRefusal { broker, direction, error } = rejection;
+fn ack_rejection_problem(rejection: &ReplyQueueRejection) -> Problem {
+    let ReplyQueueRejection { broker, direction, error } = rejection;
     let text = match direction {
-        Direction::Send => "cannot send acknowledgements; metrics are still delivered",
-        Direction::Receive => {
+        ReplyDirection::Send => "cannot send acknowledgements; metrics are still delivered",
+        ReplyDirection::Receive => {
             "cannot receive acknowledgements; metrics are still sent, but not resent if lost"
         }
     };
 
-    let remedy = format!("{}. {}", foreign(error), reply::remedy(error));
-    Problem::new(Severity::Warning, Subject::Other(format!("broker {broker}")), text.to_owned(), remedy)
+    let remedy = format!("{}. {}", replace_backticks(error), reply::remedy_for_rejection(error));
+    Problem::new(
+        Severity::Warning,
+        ProblemSubject::Other(format!("broker {broker}")),
+        text.to_owned(),
+        remedy,
+    )
 }
 
 /// Names the readers of `link` that send no replies, with the possible causes.
-fn silent_readers(status: &Status, link: &LinkReport) -> Option<String> {
+fn silent_readers_remedy(status: &NodeStatus, link: &LinkReport) -> Option<String> {
     let readers = status.acks.silent_readers.get(&link.name)?;
     if readers.is_empty() {
         return None;
@@ -48,17 +56,17 @@ fn silent_readers(status: &Status, link: &LinkReport) -> Option<String> {
     Some(format!(
         "no acknowledgements are arriving from {}. Run `packetboat status` there: a consumer must be running, use the \
          same broker cluster, have version 0.3.0 or later, and have this agent in its topology",
-        some_of(readers.iter().map(String::as_str))
+        format_name_list(readers.iter().map(String::as_str))
     ))
 }
 
-pub(super) fn overdue(status: &Status, report: &LinkReport) -> Option<Problem> {
+pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     let link = status.links.iter().find(|link| link.name == report.name && link.state == LinkState::Up)?;
     let since = report.unacknowledged_since_ms?;
 
     // Only the time since the link came up counts.
     let waiting_since = since.max(link.since_ms);
-    if status.now_ms.since(waiting_since) < OVERDUE_AFTER {
+    if status.now_ms.since(waiting_since) < ACK_OVERDUE_THRESHOLD {
         return None;
     }
 
@@ -67,50 +75,52 @@ pub(super) fn overdue(status: &Status, report: &LinkReport) -> Option<Problem> {
         .acks
         .refusals
         .iter()
-        .filter(|rejection| rejection.direction == Direction::Receive)
+        .filter(|rejection| rejection.direction == ReplyDirection::Receive)
         .any(|rejection| link.next_hops.iter().any(|next_hop| next_hop.name == rejection.broker));
     if is_explained {
         return None;
     }
 
-    let count = metrics(report.unacknowledged_lines());
-    let mut text = format!("{count} at the broker unacknowledged, oldest {}", age(status, since));
+    let count = format_metric_count(report.unacknowledged_lines());
+    let mut text = format!("{count} at the broker unacknowledged, oldest {}", format_age(status, since));
     if report.backlog.lines != 0 {
-        text += &format!("; {} waiting", metrics(report.backlog.lines));
+        text += &format!("; {} waiting", format_metric_count(report.backlog.lines));
     }
 
-    let remedy = silent_readers(status, report).unwrap_or_else(|| {
+    let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         "the consumers are running, but have not written them yet. Run `packetboat status` there".to_owned()
     });
-    Some(Problem::new(Severity::Warning, subject(report), text, remedy).since(since))
+    Some(Problem::new(Severity::Warning, link_subject(report), text, remedy).with_start_time(since))
 }
 
-fn resends(status: &Status, link: &LinkReport) -> Option<Problem> {
+fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
     let resent_at = link.resent.last_ms?;
-    if status.now_ms.since(resent_at) >= RESEND_SHOWN {
+    if status.now_ms.since(resent_at) >= RESEND_DISPLAY_DURATION {
         return None;
     }
 
-    let count = metrics(link.resent.lines);
+    let count = format_metric_count(link.resent.lines);
     let is_recurring =
-        link.resent.lost_again_ms.is_some_and(|lost_at| status.now_ms.since(lost_at) < REPEATED_WITHIN);
+        link.resent.lost_again_ms.is_some_and(|lost_at| status.now_ms.since(lost_at) < RECURRING_LOSS_WINDOW);
     if is_recurring {
         let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
-        let remedy = silent_readers(status, link).unwrap_or_else(|| {
+        let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {
             "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat 0.3.0 or \
              later. If other programs must read it, set 'acks: broker'"
                 .to_owned()
         });
-        return Some(Problem::new(Severity::Warning, subject(link), text, remedy));
+        return Some(Problem::new(Severity::Warning, link_subject(link), text, remedy));
     }
 
-    let text =
-        format!("resent {count} that left the broker unacknowledged, last {} ago", age(status, resent_at));
+    let text = format!(
+        "resent {count} that left the broker unacknowledged, last {} ago",
+        format_age(status, resent_at)
+    );
     let remedy =
         "no action is needed if the queue was purged, or if the broker or a consumer failed".to_owned();
-    Some(Problem::new(Severity::Info, subject(link), text, remedy).with_phase(Tense::Past))
+    Some(Problem::new(Severity::Info, link_subject(link), text, remedy).with_phase(ImpactPhase::Past))
 }
 
-fn subject(link: &LinkReport) -> Subject {
-    Subject::Link(link.name.clone())
+fn link_subject(link: &LinkReport) -> ProblemSubject {
+    ProblemSubject::Link(link.name.clone())
 }

@@ -3,42 +3,46 @@
 use std::time::Duration;
 
 use forwarder::humanize::ShellWord;
-use forwarder::{LinkState, Wall};
+use forwarder::{LinkState, WallTime};
 
-use super::{Problem, Severity, Subject, age, links, metrics};
-use crate::status::{LinkShown, Status};
+use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, links};
+use crate::status::{LinkView, NodeStatus};
 
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(4 * 3600);
+const WARNING_DELAY: Duration = Duration::from_secs(4 * 3600);
 
-pub(super) fn all(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_drain_and_pauses(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(since) = status.draining_since_ms {
-        problems.push(drain(status, since));
+        problems.push(drain_problem(status, since));
     }
 
     for link in &status.links {
         if link.state == LinkState::Paused {
-            problems.push(pause(status, link));
+            problems.push(pause_problem(status, link));
         }
     }
     problems
 }
 
-fn drain(status: &Status, since: Wall) -> Problem {
+fn drain_problem(status: &NodeStatus, since: WallTime) -> Problem {
     let progress = match (status.spool.unsent_lines(), status.spool.unacknowledged_lines()) {
         (0, 0) => "backlog empty, safe to shut down".to_owned(),
-        (0, lines) => format!("{} at the broker still unacknowledged", metrics(lines)),
-        (lines, _) => format!("{} still to send", metrics(lines)),
+        (0, lines) => format!("{} at the broker still unacknowledged", format_metric_count(lines)),
+        (lines, _) => format!("{} still to send", format_metric_count(lines)),
     };
-    let text = format!("not accepting metrics for {}; {progress}", age(status, since));
+    let text = format!("not accepting metrics for {}; {progress}", format_age(status, since));
 
-    let dir = ShellWord::path(&status.spool_dir);
+    let dir = ShellWord::from_path(&status.spool_dir);
     let remedy = format!("to accept metrics again, run `packetboat drain --cancel --dir {dir}`");
-    problem(status, Subject::Other("drain".to_owned()), text, since, remedy)
+    admin_command_problem(status, ProblemSubject::Other("drain".to_owned()), text, since, remedy)
 }
 
-fn pause(status: &Status, link: &LinkShown) -> Problem {
-    let text = format!("paused for {}{}", age(status, link.since_ms), links::waits(status, link));
+fn pause_problem(status: &NodeStatus, link: &LinkView) -> Problem {
+    let text = format!(
+        "paused for {}{}",
+        format_age(status, link.since_ms),
+        links::format_backlog_suffix(status, link)
+    );
 
     // Pausing a whole link also pauses its sub-link for each additional queue.
     let parent_link = status
@@ -48,20 +52,27 @@ fn pause(status: &Status, link: &LinkShown) -> Problem {
         .find(|other| link.name.starts_with(&format!("{}:", other.name)));
     let link_to_resume = parent_link.unwrap_or(link);
 
-    let name = ShellWord::of(&link_to_resume.name);
-    let dir = ShellWord::path(&status.spool_dir);
+    let name = ShellWord::new(&link_to_resume.name);
+    let dir = ShellWord::from_path(&status.spool_dir);
     let remedy = format!("to continue, run `packetboat resume {name} --dir {dir}`");
-    let mut problem = problem(status, Subject::Link(link.name.clone()), text, link.since_ms, remedy);
+    let mut problem =
+        admin_command_problem(status, ProblemSubject::Link(link.name.clone()), text, link.since_ms, remedy);
 
     // The pause prevents the drain from finishing.
-    if status.draining_since_ms.is_some() && links::waiting(status, link) > 0 {
+    if status.draining_since_ms.is_some() && links::backlog_lines(status, link) > 0 {
         problem.severity = Severity::Warning;
     }
     problem
 }
 
-fn problem(status: &Status, subject: Subject, text: String, since: Wall, remedy: String) -> Problem {
-    let seems_forgotten = status.now_ms.since(since) >= FORGOTTEN_AFTER;
+fn admin_command_problem(
+    status: &NodeStatus,
+    subject: ProblemSubject,
+    text: String,
+    since: WallTime,
+    remedy: String,
+) -> Problem {
+    let seems_forgotten = status.now_ms.since(since) >= WARNING_DELAY;
     let severity = if seems_forgotten { Severity::Warning } else { Severity::Info };
-    Problem::new(severity, subject, text, remedy).since(since)
+    Problem::new(severity, subject, text, remedy).with_start_time(since)
 }

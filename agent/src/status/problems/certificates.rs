@@ -3,30 +3,30 @@
 use std::path::Path;
 use std::time::Duration;
 
-use forwarder::dial::EXPIRY_WARNED;
-use forwarder::{LinkState, Rounded};
+use forwarder::connect::EXPIRY_WARNING_PERIOD;
+use forwarder::{LinkState, RoundedDuration};
 
-use super::{NAMED_MAX, Problem, Severity, Subject, Tense};
-use crate::metrics::CertificateShown;
+use super::{ImpactPhase, MAX_LISTED_NAMES, Problem, ProblemSubject, Severity};
+use crate::metrics::CertificateView;
 use crate::status::next_hop::NextHopCertificate;
-use crate::status::{LinkShown, Status};
+use crate::status::{LinkView, NodeStatus};
 
-const DAY_SECONDS: i64 = 24 * 3600;
-const EXPIRY_CRITICAL_SECONDS: i64 = 2 * DAY_SECONDS;
-const WARNED_SECONDS: i64 = EXPIRY_WARNED.as_secs().cast_signed();
+const SECONDS_PER_DAY: i64 = 24 * 3600;
+const EXPIRY_CRITICAL_SECONDS: i64 = 2 * SECONDS_PER_DAY;
+const EXPIRY_WARNING_SECONDS: i64 = EXPIRY_WARNING_PERIOD.as_secs().cast_signed();
 
 /// Adds the certificate problems to `problems`.
-pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
+pub(super) fn add_certificate_problems(status: &NodeStatus, problems: &mut Vec<Problem>) {
     for certificate in &status.certificates {
-        let Some(mut problem) = expiring(certificate, status) else { continue };
+        let Some(mut problem) = diagnose_local_certificate(certificate, status) else { continue };
 
         if certificate.has_expired() {
-            let effects = take_effects(&certificate.file, status, problems);
-            for Problem { subject, text, .. } in effects.iter().take(NAMED_MAX) {
+            let effects = take_problems_caused_by(&certificate.file, status, problems);
+            for Problem { subject, text, .. } in effects.iter().take(MAX_LISTED_NAMES) {
                 problem.text += &format!("; {subject}: {text}");
             }
-            if effects.len() > NAMED_MAX {
-                let more = effects.len() - NAMED_MAX;
+            if effects.len() > MAX_LISTED_NAMES {
+                let more = effects.len() - MAX_LISTED_NAMES;
                 problem.text += &format!("; {more} more affected");
             }
 
@@ -36,59 +36,59 @@ pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
     }
 
     for certificate in &status.next_hop_certificates {
-        problems.extend(of_next_hop(certificate, status));
+        problems.extend(diagnose_next_hop_certificate(certificate, status));
     }
 }
 
 /// Removes and returns the problems of links that present the certificate in `file`, and of nodes and clients that
 /// reject it.
-fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec<Problem> {
-    let is_rejected = status.troubled_clients.iter().any(|client| client.reason.contains(file));
+fn take_problems_caused_by(file: &str, status: &NodeStatus, problems: &mut Vec<Problem>) -> Vec<Problem> {
+    let is_rejected = status.client_errors.iter().any(|client| client.reason.contains(file));
 
-    let is_effect = |problem: &mut Problem| match (&problem.subject, problem.tense) {
-        (Subject::Link(name), Tense::Present) => status.links.iter().any(|link| {
+    let is_effect = |problem: &mut Problem| match (&problem.subject, problem.phase) {
+        (ProblemSubject::Link(name), ImpactPhase::Present) => status.links.iter().any(|link| {
             link.name == *name && link.state == LinkState::Down && presents_certificate(link, file)
         }),
-        (Subject::Client(_), _) => problem.remedy.contains(file),
+        (ProblemSubject::Client(_), _) => problem.remedy.contains(file),
         // Peer silence is critical, whereas clock skew is a warning.
-        (Subject::Node(_), _) => is_rejected && problem.severity == Severity::Critical,
+        (ProblemSubject::Node(_), _) => is_rejected && problem.severity == Severity::Critical,
         _ => false,
     };
     problems.extract_if(.., is_effect).collect()
 }
 
-fn presents_certificate(link: &LinkShown, file: &str) -> bool {
-    link.next_hops.iter().any(|next_hop| next_hop.certificate.as_deref() == Some(Path::new(file)))
+fn presents_certificate(link: &LinkView, file: &str) -> bool {
+    link.next_hops.iter().any(|next_hop| next_hop.client_certificate_file.as_deref() == Some(Path::new(file)))
 }
 
 /// A certificate of this node that cannot be reloaded, expires soon, or has expired.
-fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
-    let subject = Subject::Other(format!("certificate {}", certificate.file));
-    let phase = if certificate.has_expired() { Tense::Present } else { Tense::Future };
+fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus) -> Option<Problem> {
+    let subject = ProblemSubject::Other(format!("certificate {}", certificate.file));
+    let phase = if certificate.has_expired() { ImpactPhase::Present } else { ImpactPhase::Future };
 
     if certificate.is_stale {
         let text = "changed on disk but cannot be loaded".to_owned();
-        let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.unit);
+        let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.systemd_unit);
         return Some(Problem::new(Severity::Warning, subject, text, remedy).with_phase(phase));
     }
 
     let seconds_left = certificate.expiry_seconds?;
     let severity = if seconds_left < EXPIRY_CRITICAL_SECONDS {
         Severity::Critical
-    } else if seconds_left < WARNED_SECONDS {
+    } else if seconds_left < EXPIRY_WARNING_SECONDS {
         Severity::Warning
     } else {
         return None;
     };
 
     let remedy = "replace the certificate; no restart is needed".to_owned();
-    Some(Problem::new(severity, subject, expiry(seconds_left), remedy).with_phase(phase))
+    Some(Problem::new(severity, subject, format_expiry(seconds_left), remedy).with_phase(phase))
 }
 
-fn of_next_hop(certificate: &NextHopCertificate, status: &Status) -> Option<Problem> {
+fn diagnose_next_hop_certificate(certificate: &NextHopCertificate, status: &NodeStatus) -> Option<Problem> {
     let address = &certificate.address;
     let seconds_left = certificate.expiry_seconds;
-    if seconds_left >= WARNED_SECONDS {
+    if seconds_left >= EXPIRY_WARNING_SECONDS {
         return None;
     }
 
@@ -103,13 +103,16 @@ fn of_next_hop(certificate: &NextHopCertificate, status: &Status) -> Option<Prob
         return None;
     }
 
-    let subject = Subject::Other(format!("certificate of {address}"));
+    let subject = ProblemSubject::Other(format!("certificate of {address}"));
     let remedy =
         "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
-    Some(Problem::new(Severity::Warning, subject, expiry(seconds_left), remedy).with_phase(Tense::Future))
+    Some(
+        Problem::new(Severity::Warning, subject, format_expiry(seconds_left), remedy)
+            .with_phase(ImpactPhase::Future),
+    )
 }
 
-fn expiry(seconds_left: i64) -> String {
-    let time = Rounded(Duration::from_secs(seconds_left.unsigned_abs()));
+fn format_expiry(seconds_left: i64) -> String {
+    let time = RoundedDuration(Duration::from_secs(seconds_left.unsigned_abs()));
     if seconds_left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") }
 }

@@ -3,38 +3,38 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use forwarder::humanize::{ShellWord, grouped};
-use line::{Input, Reason};
+use forwarder::humanize::{ShellWord, format_thousands};
+use line::{InputKind, RejectionReason};
 
-use super::{Problem, Severity, Subject, age, foreign, some_of};
-use crate::clients::troubled_clients::{Trouble, TroubledClient};
-use crate::status::Status;
-use crate::status::inputs::InputShown;
+use super::{Problem, ProblemSubject, Severity, format_age, format_name_list, replace_backticks};
+use crate::clients::client_errors::{ClientErrorKind, ClientErrorView};
+use crate::status::NodeStatus;
+use crate::status::inputs::InputView;
 
 /// The rejection reason for an invalid passcode. Do not change it: it appears in `/status.json`, and released nodes
 /// give a survey no other way to identify this error.
-const WRONG_LOGIN: &str = "wrong login or passcode";
+const WRONG_LOGIN_REASON: &str = "wrong login or passcode";
 
 /// The error by which clients are grouped. The groups are listed in the order of these fields.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientErrorKey<'a> {
     reason: &'a str,
-    kind: Trouble,
+    kind: ClientErrorKind,
     hint: Option<&'a str>,
 }
 
 /// Clients that send invalid lines or whose sessions fail, grouped by error.
-pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
-    let mut groups: BTreeMap<_, Vec<&TroubledClient>> = BTreeMap::new();
-    for client in status.troubled_clients.iter().chain(&status.otlp_collisions) {
+pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<Problem> {
+    let mut groups: BTreeMap<_, Vec<&ClientErrorView>> = BTreeMap::new();
+    for client in status.client_errors.iter().chain(&status.otlp_collisions) {
         // A client at its cardinality limit is reported separately.
-        if client.reason == Reason::TooManySeries.as_str() {
+        if client.reason == RejectionReason::TooManySeries.as_str() {
             continue;
         }
 
         let error = ClientErrorKey {
-            reason: fault(&client.reason),
-            kind: client.trouble,
+            reason: root_cause(&client.reason),
+            kind: client.kind,
             hint: client.hint.as_deref(),
         };
         groups.entry(error).or_default().push(client);
@@ -44,103 +44,110 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
 }
 
 fn client_group_problem(
-    status: &Status,
+    status: &NodeStatus,
     error: ClientErrorKey<'_>,
-    mut clients: Vec<&TroubledClient>,
+    mut clients: Vec<&ClientErrorView>,
 ) -> Problem {
     clients.sort_by_key(|client| Reverse(client.count));
-    let names = some_of(clients.iter().map(|client| client.client.as_str()));
+    let names = format_name_list(clients.iter().map(|client| client.client.as_str()));
     let subject = match error.kind {
-        Trouble::Polls => Subject::Other(format!("polled {names}")),
-        Trouble::Samples => Subject::Link(names),
-        Trouble::Lines | Trouble::Sessions | Trouble::Collisions => Subject::Client(names),
+        ClientErrorKind::Polls => ProblemSubject::Other(format!("polled {names}")),
+        ClientErrorKind::Samples => ProblemSubject::Link(names),
+        ClientErrorKind::Lines | ClientErrorKind::Sessions | ClientErrorKind::Collisions => {
+            ProblemSubject::Client(names)
+        }
     };
 
-    let mut count = grouped(clients.iter().map(|client| client.count).sum());
+    let mut count = format_thousands(clients.iter().map(|client| client.count).sum());
     if clients.len() > 1 {
         count = format!("a total of {count}");
     }
     let (text, remedy) = client_text_and_remedy(status, error, &count);
 
     let start = clients.iter().map(|client| client.first_ms).min();
-    let mut problem = Problem::new(Severity::Warning, subject, text, remedy).since(start);
+    let mut problem = Problem::new(Severity::Warning, subject, text, remedy).with_start_time(start);
 
     // Listeners record their errors only as text. This text is our own, so no other version depends on it.
-    problem.is_tls_failure = error.kind == Trouble::Sessions
+    problem.is_tls_failure = error.kind == ClientErrorKind::Sessions
         && error.reason.contains("certificate")
         && error.reason.contains("expired");
     problem
 }
 
-fn client_text_and_remedy(status: &Status, error: ClientErrorKey<'_>, count: &str) -> (String, String) {
+fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count: &str) -> (String, String) {
     let ClientErrorKey { reason, kind, hint } = error;
-    let dir = ShellWord::path(&status.spool_dir);
+    let dir = ShellWord::from_path(&status.spool_dir);
 
     match kind {
-        Trouble::Lines => (
+        ClientErrorKind::Lines => (
             format!("sending invalid lines: {count} rejected, reason {reason}"),
             format!(
                 "inspect them with `packetboat spool dead-letters --dir {dir}`; {}",
                 hint.map_or("fix the sender".to_owned(), |hint| format!("latest line: {hint}"))
             ),
         ),
-        Trouble::Samples => (
+        ClientErrorKind::Samples => (
             format!("carbon cannot store some metrics: {count}, reason {reason}"),
             format!(
                 "inspect them with `packetboat spool dead-letters --dir {dir}`{}",
                 hint.map(|hint| format!("; {hint}")).unwrap_or_default()
             ),
         ),
-        Trouble::Sessions if reason == WRONG_LOGIN && !status.locked_out_users.is_empty() => (
+        ClientErrorKind::Sessions if reason == WRONG_LOGIN_REASON && !status.locked_out_users.is_empty() => (
             format!("cannot log in: {count} attempts"),
             format!(
                 "it may be logging in as {}: fix that user's `passcode_hash_file` first",
-                locked_out(status)
+                format_locked_out_users(status)
             ),
         ),
-        Trouble::Sessions if reason == WRONG_LOGIN => (
+        ClientErrorKind::Sessions if reason == WRONG_LOGIN_REASON => (
             format!("cannot log in: {count} attempts"),
             format!(
                 "{reason}: give the client the current passcode, or hash the one it uses with `packetboat passcode`"
             ),
         ),
-        Trouble::Sessions => (format!("sessions failing: {count} rejected"), foreign(reason)),
-        Trouble::Collisions => (
-            format!("OTLP resources that differ in {} write the same series", foreign(reason)),
+        ClientErrorKind::Sessions => {
+            (format!("sessions failing: {count} rejected"), replace_backticks(reason))
+        }
+        ClientErrorKind::Collisions => (
+            format!("OTLP resources that differ in {} write the same series", replace_backticks(reason)),
             format!(
                 "add {} to `otlp_promote_resource_attributes`, or give each resource its own service.instance.id",
-                foreign(reason)
+                replace_backticks(reason)
             ),
         ),
-        Trouble::Polls => (format!("metrics missing: {count} polls failed"), foreign(reason)),
+        ClientErrorKind::Polls => {
+            (format!("metrics missing: {count} polls failed"), replace_backticks(reason))
+        }
     }
 }
 
 /// Users whose `passcode_hash_file` is unusable. Becomes critical once a login attempt fails.
-pub(super) fn locked_out_users(status: &Status) -> Option<Problem> {
+pub(super) fn diagnose_locked_out_users(status: &NodeStatus) -> Option<Problem> {
     let first_user = status.locked_out_users.first()?;
 
-    let has_failed_login = status.troubled_clients.iter().any(|client| fault(&client.reason) == WRONG_LOGIN);
+    let has_failed_login =
+        status.client_errors.iter().any(|client| root_cause(&client.reason) == WRONG_LOGIN_REASON);
     let severity = if has_failed_login { Severity::Critical } else { Severity::Warning };
 
-    let subject = Subject::Other(format!("user {}", locked_out(status)));
+    let subject = ProblemSubject::Other(format!("user {}", format_locked_out_users(status)));
     let text = "cannot log in because its passcode_hash_file is unusable".to_owned();
     let remedy = format!("{} {}; no restart is needed", first_user.file, first_user.fault);
     Some(Problem::new(severity, subject, text, remedy))
 }
 
-fn locked_out(status: &Status) -> String {
-    some_of(status.locked_out_users.iter().map(|user| &*user.login))
+fn format_locked_out_users(status: &NodeStatus) -> String {
+    format_name_list(status.locked_out_users.iter().map(|user| &*user.login))
 }
 
 /// Maps a rejection reason to its root cause. Login throttling results from repeated failed logins.
-fn fault(reason: &str) -> &str {
-    if reason.starts_with("too many logins from this address") { WRONG_LOGIN } else { reason }
+fn root_cause(reason: &str) -> &str {
+    if reason.starts_with("too many logins from this address") { WRONG_LOGIN_REASON } else { reason }
 }
 
 /// Inputs that received metrics steadily and have stopped. Not reported while the spool is full or the agent is
 /// draining.
-pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_quiet_inputs(status: &NodeStatus) -> Vec<Problem> {
     if status.spool.is_full || status.draining_since_ms.is_some() {
         return Vec::new();
     }
@@ -153,44 +160,49 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
         .collect()
 }
 
-fn quiet_input_problem(status: &Status, input: &InputShown) -> Option<Problem> {
-    let kind = Input::ALL.into_iter().find(|kind| kind.as_str() == input.name)?;
+fn quiet_input_problem(status: &NodeStatus, input: &InputView) -> Option<Problem> {
+    let kind = InputKind::ALL.into_iter().find(|kind| kind.as_str() == input.name)?;
     let mut remedy = match kind {
-        Input::Stomp | Input::Graphite | Input::Post | Input::RemoteWrite | Input::Otlp | Input::Pickle => {
+        InputKind::Stomp
+        | InputKind::Graphite
+        | InputKind::Post
+        | InputKind::RemoteWrite
+        | InputKind::Otlp
+        | InputKind::Pickle => {
             format!(
                 "check that the producers are running and can reach `listen.{}`; `ss -tn` lists connections",
                 input.name
             )
         }
-        Input::Unix => {
+        InputKind::Unix => {
             "check that the producers are running and have permission to open the `listen.unix` socket"
                 .to_owned()
         }
-        Input::Udp => {
+        InputKind::Udp => {
             "check that the producers are running; `tcpdump -n udp` shows incoming packets".to_owned()
         }
-        Input::Queue => {
+        InputKind::Queue => {
             "check the agents that send to the queue: run `packetboat status` on their hosts".to_owned()
         }
         // Link and peer problems cover the other inputs in more detail.
         _ => return None,
     };
-    if kind != Input::Queue {
+    if kind != InputKind::Queue {
         remedy += ". If they stopped on purpose, list them in `expected_senders.stopped`";
     }
 
     let stopped_clients: Vec<_> = status
-        .odd_producers
+        .anomalous_producers
         .iter()
         .filter(|producer| producer.ahead_seconds.is_none() && producer.input == input.name)
         .map(|producer| producer.client.as_str())
         .collect();
 
-    let mut text = format!("no metrics for {}", age(status, input.last_ms));
+    let mut text = format!("no metrics for {}", format_age(status, input.last_ms));
     if !stopped_clients.is_empty() {
-        text += &format!("; {} stopped sending", some_of(stopped_clients.into_iter()));
+        text += &format!("; {} stopped sending", format_name_list(stopped_clients.into_iter()));
     }
 
-    let subject = Subject::Other(format!("input {}", input.name));
-    Some(Problem::new(Severity::Warning, subject, text, remedy).since(input.last_ms))
+    let subject = ProblemSubject::Other(format!("input {}", input.name));
+    Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(input.last_ms))
 }

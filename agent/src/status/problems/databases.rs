@@ -3,36 +3,36 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, grouped};
-use forwarder::sink::prometheus::SampleFault;
-use spool::{LinkReport, Refusal};
+use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::sink::prometheus::SampleError;
+use spool::{LinkReport, RejectionSummary};
 
-use super::spool::HOUR_SECONDS;
-use super::{Problem, Severity, Subject, metrics, some_of};
-use crate::status::losses::{day, range};
+use super::spool::SECONDS_PER_HOUR;
+use super::{Problem, ProblemSubject, Severity, format_metric_count, format_name_list};
+use crate::status::losses::{format_date, format_time_range};
 use crate::status::next_hop::NextHopKind;
-use crate::status::{LinkShown, Status};
+use crate::status::{LinkView, NodeStatus};
 
 /// Skipped samples are reported as a problem for this long.
-const LEFT_OUT_SHOWN: Duration = Duration::from_secs(10 * 60);
+const SKIP_DISPLAY_DURATION: Duration = Duration::from_secs(10 * 60);
 /// The margin of a suggested out-of-order window. The samples keep ageing until the operator acts.
 const WINDOW_MARGIN_HOURS: u64 = 2;
 
-pub(super) fn databases(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     for link in status.spool.links.iter().filter(|link| link.is_configured) {
-        problems.extend(refused(status, link));
+        problems.extend(diagnose_rejected_samples(status, link));
     }
     for link in &status.links {
-        problems.extend(left_out(status, link));
+        problems.extend(diagnose_skipped_samples(status, link));
     }
     problems
 }
 
 /// One problem for each reason.
-fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
-    let mut by_reason = BTreeMap::<_, Vec<&Refusal>>::new();
-    for rejection in &link.refused {
+fn diagnose_rejected_samples(status: &NodeStatus, link: &LinkReport) -> Vec<Problem> {
+    let mut by_reason = BTreeMap::<_, Vec<&RejectionSummary>>::new();
+    for rejection in &link.rejections {
         by_reason.entry(rejection.reason.as_str()).or_default().push(rejection);
     }
 
@@ -44,63 +44,63 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
 
 /// `None` if this release does not recognize `reason`.
 fn rejected_samples_problem(
-    status: &Status,
+    status: &NodeStatus,
     link: &LinkReport,
     reason: &str,
-    rejections: &[&Refusal],
+    rejections: &[&RejectionSummary],
 ) -> Option<Problem> {
     let error = reason.parse().ok()?;
     let earliest = rejections.iter().map(|rejection| rejection.first_ms).min()?;
     let latest = rejections.iter().map(|rejection| rejection.last_ms).max()?;
 
-    let count = metrics(rejections.iter().map(|rejection| rejection.lines).sum());
-    let sites = some_of(rejections.iter().map(|rejection| rejection.site.as_str()));
-    let period = range(earliest, latest, &day(status.now_ms));
+    let count = format_metric_count(rejections.iter().map(|rejection| rejection.lines).sum());
+    let sites = format_name_list(rejections.iter().map(|rejection| rejection.site.as_str()));
+    let period = format_time_range(earliest, latest, &format_date(status.now_ms));
     let text = format!(
         "the database rejected {count} from {sites} for {period} UTC, reason {reason}; they are set aside"
     );
 
-    let dir = ShellWord::path(&status.spool_dir);
-    let name = ShellWord::of(&link.name);
+    let dir = ShellWord::from_path(&status.spool_dir);
+    let name = ShellWord::new(&link.name);
     let remedy = format!(
         "{}. The metrics are retried automatically; to delete them, run `packetboat spool discard --dir \
          {dir} --link {name}`",
-        advice(error, status.now_ms.since(earliest))
+        rejected_samples_advice(error, status.now_ms.since(earliest))
     );
 
-    Some(Problem::new(Severity::Warning, Subject::Link(link.name.clone()), text, remedy))
+    Some(Problem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy))
 }
 
 /// The remedy for samples rejected with `error`. `age` is the age of the oldest sample.
-fn advice(error: SampleFault, age: Duration) -> String {
+fn rejected_samples_advice(error: SampleError, age: Duration) -> String {
     let text = match error {
-        SampleFault::TooOld => return out_of_order_window_advice(age),
-        SampleFault::OutOfOrder => {
+        SampleError::TooOld => return out_of_order_window_advice(age),
+        SampleError::OutOfOrder => {
             let alternative =
                 ". If two senders share a series, give each an `instance` or a `service.instance.id` instead";
             return out_of_order_window_advice(age) + alternative;
         }
-        SampleFault::SeriesLimit => "raise the database's series limit",
-        SampleFault::Histograms => "start Prometheus with `--enable-feature=native-histograms`",
-        SampleFault::NoTenant => {
+        SampleError::SeriesLimit => "raise the database's series limit",
+        SampleError::Histograms => "start Prometheus with `--enable-feature=native-histograms`",
+        SampleError::NoTenant => {
             "the database requires a tenant, but these metrics have none: set `headers: { X-Scope-OrgID: NAME }` \
              on the link, which applies to all its metrics"
         }
-        SampleFault::Tenant => {
+        SampleError::Tenant => {
             "the database rejects the tenant: fix the tenant's permissions or limits (the response is in the log)"
         }
-        SampleFault::Labels => "raise the database's label limits (the response is in the log)",
-        SampleFault::TooLarge => "raise the request size limit of the database or its proxy",
-        SampleFault::InFuture => "the timestamps are in the future: fix the sender's clock",
-        SampleFault::Duplicate => {
+        SampleError::Labels => "raise the database's label limits (the response is in the log)",
+        SampleError::TooLarge => "raise the request size limit of the database or its proxy",
+        SampleError::InFuture => "the timestamps are in the future: fix the sender's clock",
+        SampleError::Duplicate => {
             "the database already has different values for these timestamps: check for two senders writing \
              the same series"
         }
-        SampleFault::Unknown => "check the log for the response from the database or its proxy",
+        SampleError::Unknown => "check the log for the response from the database or its proxy",
     };
 
     match error {
-        SampleFault::InFuture | SampleFault::Duplicate => text.to_owned(),
+        SampleError::InFuture | SampleError::Duplicate => text.to_owned(),
         _ => {
             format!(
                 "{text}; the database also needs an `out_of_order_time_window`, because newer samples arrive first"
@@ -111,7 +111,7 @@ fn advice(error: SampleFault, age: Duration) -> String {
 
 /// Suggests an out-of-order window that admits samples of this `age`.
 fn out_of_order_window_advice(age: Duration) -> String {
-    let hours = age.as_secs() / HOUR_SECONDS + WINDOW_MARGIN_HOURS;
+    let hours = age.as_secs() / SECONDS_PER_HOUR + WINDOW_MARGIN_HOURS;
     let days = hours / 24;
     let window = if days < 2 { format!("{hours}h") } else { format!("{}d", days + 1) };
 
@@ -122,9 +122,9 @@ fn out_of_order_window_advice(age: Duration) -> String {
 }
 
 /// A link that has recently skipped samples because they cannot be written as lines.
-fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
-    let skipped_at = link.left_out_ms?;
-    if status.now_ms.since(skipped_at) >= LEFT_OUT_SHOWN {
+fn diagnose_skipped_samples(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+    let skipped_at = link.last_skipped_ms?;
+    if status.now_ms.since(skipped_at) >= SKIP_DISPLAY_DURATION {
         return None;
     }
 
@@ -143,8 +143,8 @@ fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
         ),
     };
 
-    let count = grouped(link.left_out_metrics);
-    let subject = Subject::Link(link.name.clone());
+    let count = format_thousands(link.skipped_metrics);
+    let subject = ProblemSubject::Link(link.name.clone());
     let text =
         format!("supports only lines; skipped {count} native histograms or samples with very long labels");
     Some(Problem::new(severity, subject, text, remedy.to_owned()))

@@ -2,27 +2,29 @@
 
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::WallTime;
 use forwarder::humanize::ShellWord;
 
-use super::spool::LOSS_SHOWN;
-use super::{Problem, Severity, Subject, Tense, age, foreign, some_of};
+use super::spool::LOSS_DISPLAY_DURATION;
+use super::{
+    ImpactPhase, Problem, ProblemSubject, Severity, format_age, format_name_list, replace_backticks,
+};
 use crate::delivery::replay::state::{DatabaseRestart, RestartState};
-use crate::status::Status;
-use crate::status::carbon::{CACHED_FOR, CarbonDrops, CounterGap, STALE_AFTER};
-use crate::status::losses::{day, minute, range};
+use crate::status::NodeStatus;
+use crate::status::carbon::{CarbonDrops, CounterGap, MAX_TIME_IN_CACHE, STALE_COUNTER_THRESHOLD};
+use crate::status::losses::{format_date, format_date_time, format_time_range};
 
 /// A replay that is pending for this long needs attention.
-const REPLAY_OVERDUE: Duration = Duration::from_secs(15 * 60);
+const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 /// Restarts that span this long without a replay are a crash loop, rather than one slow shutdown.
-const CRASH_LOOP_AFTER: Duration = Duration::from_secs(120);
+const CRASH_LOOP_THRESHOLD: Duration = Duration::from_secs(120);
 
-pub(super) fn all(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
-    for problem in status.database_restarts.iter().filter_map(|entry| restart(status, entry)) {
+    for problem in status.database_restarts.iter().filter_map(|entry| diagnose_restart(status, entry)) {
         // `packetboat outages` lists the earlier restarts.
         let is_superseded =
-            problems.iter().any(|newer| newer.subject == problem.subject && newer.tense == problem.tense);
+            problems.iter().any(|newer| newer.subject == problem.subject && newer.phase == problem.phase);
         if !is_superseded {
             problems.push(problem);
         }
@@ -35,36 +37,38 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
         for entry in &counters.drops {
             // The counts of the earliest drops may be in the gap.
             let replay_from = match gap {
-                Some(gap) => entry.first_ms.min(gap.first_ms - CACHED_FOR),
+                Some(gap) => entry.first_ms.min(gap.first_ms - MAX_TIME_IN_CACHE),
                 None => entry.first_ms,
             };
-            problems.push(drops(status, entry, replay_from));
+            problems.push(carbon_drops_problem(status, entry, replay_from));
         }
 
         if let Some(gap) = gap
             && counters.drops.is_empty()
         {
-            problems.push(past_gap(status, &counters.address, gap));
+            problems.push(counter_gap_problem(status, &counters.address, gap));
         }
 
         if let Some(error) = &counters.error
             && !is_down
         {
-            problems.push(missing_counters(status, &counters.address, error));
+            problems.push(missing_counters_problem(status, &counters.address, error));
         }
     }
     problems
 }
 
-fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
-    let subject = Subject::Other(format!("Graphite {}", restart.server));
+fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Problem> {
+    let subject = ProblemSubject::Other(format!("Graphite {}", restart.server));
     let cause = format!(
         "may have lost its cache {} ago, because {}",
-        age(status, restart.last_ms),
+        format_age(status, restart.last_ms),
         restart.evidence.describe()
     );
-    let deliveries =
-        format!("the deliveries of {} UTC", range(restart.first_ms, restart.last_ms, &day(status.now_ms)));
+    let deliveries = format!(
+        "the deliveries of {} UTC",
+        format_time_range(restart.first_ms, restart.last_ms, &format_date(status.now_ms))
+    );
 
     let problem = match restart.state {
         RestartState::Waiting => {
@@ -74,7 +78,7 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
                 return None;
             }
 
-            let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_AFTER;
+            let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_THRESHOLD;
             let (severity, remedy) = if is_looping {
                 (
                     Severity::Warning,
@@ -94,9 +98,9 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
                 .iter()
                 .filter(|source| source.state.is_pending())
                 .map(|source| source.agent.as_str());
-            let text = format!("{cause}; replaying {deliveries} from {}", some_of(pending_agents));
+            let text = format!("{cause}; replaying {deliveries} from {}", format_name_list(pending_agents));
 
-            let is_overdue = status.now_ms.since(replay.started_ms) >= REPLAY_OVERDUE;
+            let is_overdue = status.now_ms.since(replay.started_ms) >= REPLAY_OVERDUE_THRESHOLD;
             let (severity, remedy) = if is_overdue {
                 (Severity::Warning, "run `packetboat status` on these agents")
             } else {
@@ -105,58 +109,59 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
             Problem::new(severity, subject, text, remedy.to_owned())
         }
         RestartState::Unverified => {
-            let is_recent =
-                restart.ended_ms.is_some_and(|ended_at| status.now_ms.since(ended_at) < LOSS_SHOWN);
+            let is_recent = restart
+                .ended_ms
+                .is_some_and(|ended_at| status.now_ms.since(ended_at) < LOSS_DISPLAY_DURATION);
             if !restart.expects_replay || !is_recent {
                 return None;
             }
 
             let text = format!("{cause}; {deliveries} are unverified");
-            let reason = foreign(restart.reason.as_deref().unwrap_or_default());
-            let command = replay_command(status, restart.first_ms);
+            let reason = replace_backticks(restart.reason.as_deref().unwrap_or_default());
+            let command = format_replay_command(status, restart.first_ms);
             let remedy = format!(
                 "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
             );
-            Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
+            Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
         }
         RestartState::Replayed => return None,
     };
 
-    Some(problem.since(restart.detected_ms))
+    Some(problem.with_start_time(restart.detected_ms))
 }
 
-fn drops(status: &Status, drops: &CarbonDrops, replay_from: Wall) -> Problem {
-    let instances = some_of(drops.instances.iter().map(String::as_str));
-    let subject = Subject::Other(format!("carbon {}", foreign(&instances)));
-    let remedy = format!("{}. Then run {}", drops.remedy, replay_command(status, replay_from));
+fn carbon_drops_problem(status: &NodeStatus, drops: &CarbonDrops, replay_from: WallTime) -> Problem {
+    let instances = format_name_list(drops.instances.iter().map(String::as_str));
+    let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
+    let remedy = format!("{}. Then run {}", drops.remedy, format_replay_command(status, replay_from));
 
-    if status.now_ms.since(drops.last_ms) < STALE_AFTER {
+    if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
-        return Problem::new(Severity::Critical, subject, text, remedy).with_phase(Tense::Losing);
+        return Problem::new(Severity::Critical, subject, text, remedy).with_phase(ImpactPhase::Losing);
     }
 
     let text = format!(
         "dropped delivered metrics until {} ago, according to {}",
-        age(status, drops.last_ms),
+        format_age(status, drops.last_ms),
         drops.counter
     );
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
 }
 
-fn missing_counters(status: &Status, address: &str, error: &str) -> Problem {
+fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> Problem {
     let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
     let remedy = format!(
         "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to \
          LOCAL_DATA_DIR, and carbon's MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have \
          a gap, run `packetboat replay --dir {} --from 3h`",
-        foreign(error),
-        ShellWord::path(&status.spool_dir)
+        replace_backticks(error),
+        ShellWord::from_path(&status.spool_dir)
     );
-    Problem::new(Severity::Warning, Subject::Other(format!("graphite-web {address}")), text, remedy)
+    Problem::new(Severity::Warning, ProblemSubject::Other(format!("graphite-web {address}")), text, remedy)
 }
 
 /// Whether `gap` is too long to be explained by the outages of the links.
-fn has_delivered_during(status: &Status, gap: CounterGap) -> bool {
+fn has_delivered_during(status: &NodeStatus, gap: CounterGap) -> bool {
     let mut downtime = Duration::ZERO;
     for outage in status.outages.iter().map(|view| &view.outage).filter(|outage| outage.state == "down") {
         let start = outage.began_ms.max(gap.first_ms);
@@ -164,24 +169,26 @@ fn has_delivered_during(status: &Status, gap: CounterGap) -> bool {
         downtime += end.since(start);
     }
 
-    gap.last_ms.since(gap.first_ms) >= downtime + STALE_AFTER
+    gap.last_ms.since(gap.first_ms) >= downtime + STALE_COUNTER_THRESHOLD
 }
 
-fn past_gap(status: &Status, address: &str, gap: CounterGap) -> Problem {
+fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CounterGap) -> Problem {
     let text = format!(
         "carbon wrote no counters from {} UTC, so it may have dropped metrics",
-        range(gap.first_ms, gap.last_ms, &day(status.now_ms))
+        format_time_range(gap.first_ms, gap.last_ms, &format_date(status.now_ms))
     );
-    let remedy =
-        format!("if the graphs have a gap, run {}", replay_command(status, gap.first_ms - CACHED_FOR));
-    let subject = Subject::Other(format!("graphite-web {address}"));
-    Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
+    let remedy = format!(
+        "if the graphs have a gap, run {}",
+        format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
+    );
+    let subject = ProblemSubject::Other(format!("graphite-web {address}"));
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(ImpactPhase::Past)
 }
 
-fn replay_command(status: &Status, from: Wall) -> String {
+fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {
     format!(
         "`packetboat replay --dir {} --from {}`",
-        ShellWord::path(&status.spool_dir),
-        minute(from).replace(' ', "T")
+        ShellWord::from_path(&status.spool_dir),
+        format_date_time(from).replace(' ', "T")
     )
 }

@@ -2,51 +2,51 @@
 
 use std::time::Duration;
 
-use forwarder::fault::{FaultKind, LinkFault};
 use forwarder::humanize::ShellWord;
-use forwarder::{LinkState, Rounded};
+use forwarder::link_error::{LinkErrorCause, LinkErrorKind};
+use forwarder::{LinkState, RoundedDuration};
 use spool::{BacklogName, LinkReport};
 
-use super::far_end::FarEnd;
-use super::{Problem, Severity, Subject, age, foreign, metrics};
-use crate::status::{LinkShown, NodeKind, Status};
+use super::link_advisor::LinkAdvisor;
+use super::{Problem, ProblemSubject, Severity, format_age, format_metric_count, replace_backticks};
+use crate::status::{LinkView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
-const BLIP: Duration = Duration::from_secs(10);
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A link that delivers nothing for this long is critical. After it recovers, its backlog gets the same grace period to
 /// start shrinking.
-const CRITICAL_AFTER: Duration = Duration::from_secs(120);
+const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
 /// A link is behind once its oldest metric is this old.
-const BEHIND_AFTER: Duration = Duration::from_secs(60);
+const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
 /// A batch that is in flight for longer than this shows that the next hop is slow.
-const SLOW_AFTER: Duration = Duration::from_secs(10);
+const SLOW_RECEIPT_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Shown instead of an error if the link has not had one yet.
 const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
 
 /// Links that are failing or too slow.
-pub(super) fn links(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_links(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     for link in &status.links {
         match link.state {
             LinkState::Up => {
-                problems.extend(behind(status, link));
-                problems.extend(failed_endpoints(status, link));
+                problems.extend(diagnose_lagging_link(status, link));
+                problems.extend(diagnose_failed_endpoints(status, link));
             }
             // `admin` reports pauses.
             LinkState::Paused => {}
-            _ => problems.push(link_problem(status, link)),
+            _ => problems.push(failing_link_problem(status, link)),
         }
     }
     problems
 }
 
 /// A link that is up although some of its Graphite endpoints are down.
-fn failed_endpoints(status: &Status, link: &LinkShown) -> Option<Problem> {
+fn diagnose_failed_endpoints(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
     let endpoints: Vec<_> = link
         .failed_endpoints
         .iter()
-        .filter(|endpoint| status.now_ms.since(endpoint.since_ms) >= BLIP)
+        .filter(|endpoint| status.now_ms.since(endpoint.since_ms) >= RECONNECT_GRACE_PERIOD)
         .collect();
     let since = endpoints.iter().map(|endpoint| endpoint.since_ms).min()?;
     let total = link.next_hops.first()?.addresses.len();
@@ -59,72 +59,74 @@ fn failed_endpoints(status: &Status, link: &LinkShown) -> Option<Problem> {
         "the other endpoints receive all metrics for now. Check the network to {addresses}, and run \
          `systemctl status carbon-cache` there"
     );
-    Some(Problem::new(Severity::Warning, Subject::Link(link.name.clone()), text, remedy).since(since))
+    Some(
+        Problem::new(Severity::Warning, ProblemSubject::Link(link.name.clone()), text, remedy)
+            .with_start_time(since),
+    )
 }
 
 /// A link that is neither up nor paused.
-fn link_problem(status: &Status, link: &LinkShown) -> Problem {
-    let subject = Subject::Link(link.name.clone());
+fn failing_link_problem(status: &NodeStatus, link: &LinkView) -> Problem {
+    let subject = ProblemSubject::Link(link.name.clone());
     let duration = status.now_ms.since(link.since_ms);
-    if duration < BLIP {
+    if duration < RECONNECT_GRACE_PERIOD {
         let remedy = "no action needed yet; it retries automatically".to_owned();
         return Problem::new(Severity::Info, subject, "is connecting".to_owned(), remedy);
     }
 
-    let severity = if duration >= CRITICAL_AFTER { Severity::Critical } else { Severity::Warning };
-    let duration = Rounded(duration);
+    let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD { Severity::Critical } else { Severity::Warning };
+    let duration = RoundedDuration(duration);
     let mut text = match link.state {
         LinkState::Stalled if link.trickles => format!("stalled and falling behind for {duration}"),
         LinkState::Stalled => format!("stalled for {duration}"),
         LinkState::Refused => format!("all batches rejected for {duration}"),
         _ => format!("down for {duration}"),
     };
-    text += &waits(status, link);
+    text += &format_backlog_suffix(status, link);
 
-    let last_error = link.last_error.as_deref().map(foreign);
+    let last_error = link.last_error.as_deref().map(replace_backticks);
     let error = last_error.as_deref().unwrap_or(NOT_CONNECTED_YET);
-    let advisor = FarEnd::of(link, &link.fault, &status.name);
+    let advisor = LinkAdvisor::new(link, &link.error_cause, &status.name);
     let remedy = match link.state {
-        LinkState::Stalled if link.trickles => advisor.when_trickling(last_error.as_deref()),
-        LinkState::Stalled => advisor.when_stalled(),
-        LinkState::Refused => format!("{error}. {}", advisor.when_refused()),
-        _ => format!("{error}. {}", advisor.when_down()),
+        LinkState::Stalled if link.trickles => advisor.advice_when_trickling(last_error.as_deref()),
+        LinkState::Stalled => advisor.advice_when_stalled(),
+        LinkState::Refused => format!("{error}. {}", advisor.advice_when_rejected()),
+        _ => format!("{error}. {}", advisor.advice_when_down()),
     };
 
-    let mut problem = Problem::new(severity, subject, text, remedy).since(link.since_ms);
-    problem.is_tls_failure = link.state == LinkState::Down && link.fault.kind == FaultKind::Credentials;
+    let mut problem = Problem::new(severity, subject, text, remedy).with_start_time(link.since_ms);
+    problem.is_tls_failure =
+        link.state == LinkState::Down && link.error_cause.kind == LinkErrorKind::Credentials;
     problem
 }
 
 /// A suffix for a problem's text that gives the backlog of `link`.
-pub(super) fn waits(status: &Status, link: &LinkShown) -> String {
-    match waiting(status, link) {
+pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkView) -> String {
+    match backlog_lines(status, link) {
         0 => String::new(),
         1 => "; 1 metric waiting".to_owned(),
-        lines => format!("; {} waiting", metrics(lines)),
+        lines => format!("; {} waiting", format_metric_count(lines)),
     }
 }
 
 /// A link's backlog, either in the local spool or at the agent that it collects from.
-pub(super) fn waiting(status: &Status, link: &LinkShown) -> i64 {
-    if let Some(report) = report(status, &link.name) {
+pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkView) -> i64 {
+    if let Some(report) = find_link_report(status, &link.name) {
         return report.backlog.lines;
     }
 
-    let source = status
-        .neighbours
-        .iter()
-        .find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
+    let source =
+        status.peers.iter().find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
     source.and_then(|peer| peer.backlog_metrics).unwrap_or(0)
 }
 
-fn report<'a>(status: &'a Status, link: &str) -> Option<&'a LinkReport> {
+fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a LinkReport> {
     status.spool.links.iter().find(|report| report.name == link)
 }
 
 /// A link that is up but has a backlog.
-fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
-    let Some(report) = report(status, &link.name) else {
+fn diagnose_lagging_link(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+    let Some(report) = find_link_report(status, &link.name) else {
         return diagnose_remote_backlog(status, link);
     };
 
@@ -134,75 +136,75 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
 }
 
 /// A link that reads from another node, and therefore has no backlog in the local spool.
-fn diagnose_remote_backlog(status: &Status, link: &LinkShown) -> Option<Problem> {
-    let subject = Subject::Link(link.name.clone());
+fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkView) -> Option<Problem> {
+    let subject = ProblemSubject::Link(link.name.clone());
     let remedy = slow_link_remedy(status, link);
 
     // A sender's clock that is behind makes metrics look late. Clock skew is reported separately.
-    let has_clock_skew = status.clocks.iter().any(|clock| clock.ahead_ms.is_behind() && clock.differs());
+    let has_clock_skew = status.clocks.iter().any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
     if !has_clock_skew && let Some(seconds) = link.late_seconds {
         let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
         let text = prepend_slow_rate(link, text);
         let since = status.now_ms - Duration::from_secs(seconds);
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).since(since));
+        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(since));
     }
 
     let sent_at = link.oldest_in_flight_ms?;
-    if status.now_ms.since(sent_at) >= SLOW_AFTER {
-        let mut text = format!("slow: a batch has waited {} for its receipt", age(status, sent_at));
+    if status.now_ms.since(sent_at) >= SLOW_RECEIPT_THRESHOLD {
+        let mut text = format!("slow: a batch has waited {} for its receipt", format_age(status, sent_at));
         if let Some(rate) = link.slow_metrics_per_second
             && rate > 0
         {
-            text += &format!("; sending {} per second", metrics(rate.cast_signed()));
+            text += &format!("; sending {} per second", format_metric_count(rate.cast_signed()));
         }
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).since(sent_at));
+        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(sent_at));
     }
 
     if link.slow_metrics_per_second.is_some() {
-        let text = format!("delivering as fast as possible{}", waits(status, link));
+        let text = format!("delivering as fast as possible{}", format_backlog_suffix(status, link));
         let text = prepend_slow_rate(link, text);
-        return Some(Problem::new(Severity::Info, subject, text, remedy).since(sent_at));
+        return Some(Problem::new(Severity::Info, subject, text, remedy).with_start_time(sent_at));
     }
     None
 }
 
 /// A backlog in the local spool that is old, or whose next hop is slow.
-fn diagnose_local_backlog(status: &Status, link: &LinkShown, report: &LinkReport) -> Option<Problem> {
+fn diagnose_local_backlog(status: &NodeStatus, link: &LinkView, report: &LinkReport) -> Option<Problem> {
     let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= BEHIND_AFTER;
+    let is_old = status.now_ms.since(oldest) >= OLD_BACKLOG_THRESHOLD;
     let is_slow = link.slow_metrics_per_second.is_some();
     if !is_old && !is_slow {
         return None;
     }
 
-    let subject = Subject::Link(link.name.clone());
-    let backlog = metrics(report.backlog.lines);
+    let subject = ProblemSubject::Link(link.name.clone());
+    let backlog = format_metric_count(report.backlog.lines);
 
     let backlog_batches = u64::try_from(report.backlog.batches).unwrap_or(0);
-    let are_all_in_backoff = backlog_batches <= report.resting_batches as u64;
+    let are_all_in_backoff = backlog_batches <= report.batches_in_backoff as u64;
     if are_all_in_backoff {
         let text =
             format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
         let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).since(oldest));
+        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
     }
 
     // The problem about overdue acknowledgements already includes the backlog.
     let is_paced = status.acks.paced_links.contains(&link.name);
-    if is_paced && super::acks::overdue(status, report).is_some() {
+    if is_paced && super::acks::diagnose_overdue_acks(status, report).is_some() {
         return None;
     }
 
     let drain_seconds = status.forecast.drain_seconds.get(&link.name);
-    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_AFTER;
+    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
     if drain_seconds.is_none() && is_old && is_grace_period_over {
-        let text = format!("not keeping up: {backlog} waiting, oldest {}", age(status, oldest));
+        let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
         let remedy = if is_paced {
             "the consumers or their database are too slow. Run `packetboat status` there".to_owned()
         } else {
             slow_link_remedy(status, link)
         };
-        return Some(Problem::new(Severity::Warning, subject, text, remedy).since(oldest));
+        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(oldest));
     }
 
     let mut text = format!("catching up: {backlog} waiting");
@@ -211,120 +213,126 @@ fn diagnose_local_backlog(status: &Status, link: &LinkShown, report: &LinkReport
     }
 
     let order = if report.keeps_order {
-        format!("the link preserves order, so metrics arrive up to {} late", age(status, oldest))
+        format!("the link preserves order, so metrics arrive up to {} late", format_age(status, oldest))
     } else {
         "new metrics are sent first".to_owned()
     };
     let remedy = format!("no action needed; {order}");
-    Some(Problem::new(Severity::Info, subject, text, remedy).since(oldest))
+    Some(Problem::new(Severity::Info, subject, text, remedy).with_start_time(oldest))
 }
 
 /// Prefixes `text` with the next hop's throughput, if the next hop is slow.
-fn prepend_slow_rate(link: &LinkShown, text: String) -> String {
+fn prepend_slow_rate(link: &LinkView, text: String) -> String {
     match link.slow_metrics_per_second {
         None => text,
         Some(0) => format!("slow; {text}"),
-        Some(rate) => format!("slow, {} per second; {text}", metrics(rate.cast_signed())),
+        Some(rate) => format!("slow, {} per second; {text}", format_metric_count(rate.cast_signed())),
     }
 }
 
-fn slow_link_remedy(status: &Status, link: &LinkShown) -> String {
-    FarEnd::of(link, &LinkFault::default(), &status.name).when_slow()
+fn slow_link_remedy(status: &NodeStatus, link: &LinkView) -> String {
+    LinkAdvisor::new(link, &LinkErrorCause::default(), &status.name).advice_when_slow()
 }
 
-fn rounded_seconds(seconds: u64) -> Rounded {
-    Rounded(Duration::from_secs(seconds))
+fn rounded_seconds(seconds: u64) -> RoundedDuration {
+    RoundedDuration(Duration::from_secs(seconds))
 }
 
 /// Backlogs that no link is draining, and batches that the next hop rejected.
-pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_backlogs(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     for report in &status.spool.links {
-        problems.extend(of_subscribers(status, report));
-        problems.extend(orphaned(report));
-        problems.extend(aside(status, report));
+        problems.extend(diagnose_subscriber_backlog(status, report));
+        problems.extend(diagnose_orphaned_backlog(report));
+        problems.extend(diagnose_set_aside_batches(status, report));
     }
     problems
 }
 
 /// Checks a backlog that other nodes or clients are expected to consume.
-fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
+fn diagnose_subscriber_backlog(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     let has_link = status.links.iter().any(|link| link.name == report.name);
     let is_for_subscribers = report.is_configured && status.kind != NodeKind::Consumer && !has_link;
     if !is_for_subscribers {
         return None;
     }
 
-    unfetched(status, report).or_else(|| fetched_slowly(status, report))
+    diagnose_unconsumed_backlog(status, report).or_else(|| diagnose_slow_subscribers(status, report))
 }
 
 /// An old backlog that is not shrinking although subscribers are consuming it.
-fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
+fn diagnose_slow_subscribers(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= CRITICAL_AFTER;
+    let is_old = status.now_ms.since(oldest) >= CRITICAL_OUTAGE_THRESHOLD;
     let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
     if !is_old || is_shrinking {
         return None;
     }
 
-    let backlog = metrics(report.backlog.lines);
-    let text = format!("subscribers are not keeping up: {backlog} waiting, oldest {}", age(status, oldest));
+    let backlog = format_metric_count(report.backlog.lines);
+    let text =
+        format!("subscribers are not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned();
-    Some(Problem::new(Severity::Warning, served_queue(report), text, remedy).since(oldest))
+    Some(Problem::new(Severity::Warning, queue_subject(report), text, remedy).with_start_time(oldest))
 }
 
 /// A backlog that no subscriber is consuming.
-fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
+fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     let oldest = report.oldest_ms?;
     let idle_since = match report.confirmed_ms {
         Some(confirmed_at) => confirmed_at.max(oldest),
         None => oldest,
     };
-    if status.now_ms.since(idle_since) < CRITICAL_AFTER {
+    if status.now_ms.since(idle_since) < CRITICAL_OUTAGE_THRESHOLD {
         return None;
     }
 
-    let backlog = metrics(report.backlog.lines);
+    let backlog = format_metric_count(report.backlog.lines);
     let severity = if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning };
-    let text = format!("not being consumed: {backlog} waiting, oldest {}", age(status, oldest));
+    let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
-    Some(Problem::new(severity, served_queue(report), text, remedy).since(idle_since))
+    Some(Problem::new(severity, queue_subject(report), text, remedy).with_start_time(idle_since))
 }
 
 /// The queue that serves the backlog of `report` to subscribers.
-fn served_queue(report: &LinkReport) -> Subject {
-    let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::of(&report.name);
-    Subject::Queue(name.to_owned())
+fn queue_subject(report: &LinkReport) -> ProblemSubject {
+    let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::parse(&report.name);
+    ProblemSubject::Queue(name.to_owned())
 }
 
-fn orphaned(report: &LinkReport) -> Option<Problem> {
+fn diagnose_orphaned_backlog(report: &LinkReport) -> Option<Problem> {
     let command = report.remedy.as_ref()?;
 
-    let subject = Subject::Link(report.name.clone());
-    let text =
-        format!("{} waiting, but the link is no longer in the topology", metrics(report.orphaned_lines()));
+    let subject = ProblemSubject::Link(report.name.clone());
+    let text = format!(
+        "{} waiting, but the link is no longer in the topology",
+        format_metric_count(report.orphaned_lines())
+    );
 
     let choice = match &report.move_targets[..] {
         [] => String::new(),
         targets => format!("replace LINK with {} and ", targets.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
-    Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))
+    Some(Problem::new(Severity::Warning, subject, text, remedy).with_start_time(report.oldest_ms))
 }
 
-fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
+fn diagnose_set_aside_batches(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     // Database rejections are reported separately.
-    let rejected_by_database: i64 = report.refused.iter().map(|rejection| rejection.lines).sum();
-    let lines = report.aside.lines - rejected_by_database;
+    let rejected_by_database: i64 = report.rejections.iter().map(|rejection| rejection.lines).sum();
+    let lines = report.set_aside.lines - rejected_by_database;
     if !report.is_configured || lines <= 0 {
         return None;
     }
 
-    let text = format!("{} set aside: the next hop rejected all or part of their batches", metrics(lines));
+    let text = format!(
+        "{} set aside: the next hop rejected all or part of their batches",
+        format_metric_count(lines)
+    );
     let remedy = format!(
         "check the log for the cause, fix it, then run `packetboat spool retry --dir {} --link {}`",
-        ShellWord::path(&status.spool_dir),
-        ShellWord::of(&report.name)
+        ShellWord::from_path(&status.spool_dir),
+        ShellWord::new(&report.name)
     );
-    Some(Problem::new(Severity::Warning, Subject::Link(report.name.clone()), text, remedy))
+    Some(Problem::new(Severity::Warning, ProblemSubject::Link(report.name.clone()), text, remedy))
 }

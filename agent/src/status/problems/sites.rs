@@ -3,54 +3,59 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use forwarder::{LinkState, Rounded, Wall};
+use forwarder::{LinkState, RoundedDuration, WallTime};
 
-use super::spool::LOSS_SHOWN;
-use super::{NAMED_MAX, Problem, Severity, Subject, Tense, foreign, some_of};
-use crate::delivery::watermark::{CompleteShown, SiteState, UnverifiedReason};
-use crate::status::losses::{day, unverified_range};
-use crate::status::{LinkShown, Status};
+use super::spool::LOSS_DISPLAY_DURATION;
+use super::{
+    ImpactPhase, MAX_LISTED_NAMES, Problem, ProblemSubject, Severity, format_name_list, replace_backticks,
+};
+use crate::delivery::watermark::{SiteState, UnverifiedReason, WatermarkView};
+use crate::status::losses::{format_date, format_unverified_range};
+use crate::status::{LinkView, NodeStatus};
 
 /// The late sites that neither a pause nor one of the node's `other_problems` explains.
-pub(super) fn late(status: &Status, other_problems: &[Problem]) -> Vec<Problem> {
+pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem]) -> Vec<Problem> {
     let late_sites =
-        status.complete.iter().filter(|site| has_unexplained_delay(site, status, other_problems)).collect();
+        status.watermarks.iter().filter(|site| has_unexplained_delay(site, status, other_problems)).collect();
 
-    by_cause(late_sites).iter().filter_map(|sites| problem(sites, status.now_ms)).collect()
+    group_by_cause(late_sites).iter().filter_map(|sites| site_group_problem(sites, status.now_ms)).collect()
 }
 
-fn has_unexplained_delay(site: &CompleteShown, status: &Status, other_problems: &[Problem]) -> bool {
-    let Some(site_severity) = severity(site.state) else { return false };
+fn has_unexplained_delay(site: &WatermarkView, status: &NodeStatus, other_problems: &[Problem]) -> bool {
+    let Some(site_severity) = severity_for_state(site.state) else { return false };
 
     // Only a current problem that is at least as severe explains the delay.
-    let is_reported = |subject: Subject| {
+    let is_reported = |subject: ProblemSubject| {
         other_problems.iter().any(|problem| {
-            problem.subject == subject && problem.tense == Tense::Present && problem.severity <= site_severity
+            problem.subject == subject
+                && problem.phase == ImpactPhase::Present
+                && problem.severity <= site_severity
         })
     };
 
     for link in status.links.iter().filter(|link| link_carries_site(link, site)) {
-        let has_reported_failure = link.state.is_failing() && is_reported(Subject::Link(link.name.clone()));
+        let has_reported_failure =
+            link.state.is_failing() && is_reported(ProblemSubject::Link(link.name.clone()));
         if link.state == LinkState::Paused || has_reported_failure {
             return false;
         }
     }
 
     match &site.blocked_at {
-        Some(node) => !is_reported(Subject::Node(node.clone())),
+        Some(node) => !is_reported(ProblemSubject::Node(node.clone())),
         None => true,
     }
 }
 
 /// Whether `link` connects to the site's database, or to the node that blocks the site.
-fn link_carries_site(link: &LinkShown, site: &CompleteShown) -> bool {
+fn link_carries_site(link: &LinkView, site: &WatermarkView) -> bool {
     link.next_hops.iter().any(|next_hop| {
         next_hop.database.as_ref() == Some(&site.database) || site.blocked_at.as_ref() == Some(&next_hop.name)
     })
 }
 
 /// `None` if the state needs no action.
-pub(crate) fn severity(state: SiteState) -> Option<Severity> {
+pub(crate) fn severity_for_state(state: SiteState) -> Option<Severity> {
     match state {
         SiteState::Stalled => Some(Severity::Critical),
         SiteState::Behind | SiteState::Unverified => Some(Severity::Warning),
@@ -60,9 +65,9 @@ pub(crate) fn severity(state: SiteState) -> Option<Severity> {
 
 /// Groups sites by state and blocking node. Each site appears once, with its worst watermark. If a state has many
 /// groups, they are merged.
-pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&CompleteShown>> {
+pub(crate) fn group_by_cause(mut watermarks: Vec<&WatermarkView>) -> Vec<Vec<&WatermarkView>> {
     // A site without an ETA must not share the advice to wait.
-    let state_key = |site: &CompleteShown| (site.state, site.eta_seconds.is_none());
+    let state_key = |site: &WatermarkView| (site.state, site.eta_seconds.is_none());
 
     // Sort the worst first, where a missing watermark counts as the oldest. Then keep the first of each site.
     watermarks.sort_by_key(|site| (state_key(site), site.until_ms));
@@ -77,7 +82,7 @@ pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&Complete
             by_node.entry(blocking_node).or_default().push(site);
         }
 
-        if by_node.len() > NAMED_MAX {
+        if by_node.len() > MAX_LISTED_NAMES {
             groups.push(sites.to_vec());
         } else {
             groups.extend(by_node.into_values());
@@ -87,16 +92,18 @@ pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&Complete
 }
 
 /// The problem of a group of `sites`, with the details of the first one.
-pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
-    let CompleteShown { origin, database, until_ms, waits_for, blocked_at, state, eta_seconds, .. } =
+pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Option<Problem> {
+    let WatermarkView { origin, database, until_ms, waits_for, blocked_at, state, eta_seconds, .. } =
         sites.first()?;
-    let severity = severity(*state)?;
+    let severity = severity_for_state(*state)?;
 
     let progress = match until_ms {
-        Some(until) => format!("delivered to {database} only until {} ago", Rounded(now.since(*until))),
+        Some(until) => {
+            format!("delivered to {database} only until {} ago", RoundedDuration(now.since(*until)))
+        }
         None => format!("{database} has no watermark for it"),
     };
-    let node = foreign(blocked_at.as_ref().unwrap_or(origin));
+    let node = replace_backticks(blocked_at.as_ref().unwrap_or(origin));
     let status_advice = format!("Run `packetboat status` on the host of {node}");
 
     let (text, advice) = match (state, eta_seconds) {
@@ -114,38 +121,38 @@ pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
             ),
         ),
         (_, Some(eta)) => (
-            format!("catching up, ETA {}; {progress}", Rounded(Duration::from_secs(*eta.max(&1)))),
+            format!("catching up, ETA {}; {progress}", RoundedDuration(Duration::from_secs(*eta.max(&1)))),
             "No action is needed while the ETA keeps falling".to_owned(),
         ),
         (_, None) => (format!("behind, no ETA; {progress}"), status_advice),
     };
     let remedy = match waits_for {
-        Some(cause) => format!("{}. {advice}", foreign(cause)),
+        Some(cause) => format!("{}. {advice}", replace_backticks(cause)),
         None => advice,
     };
 
     let mut names: Vec<_> = sites.iter().map(|site| site.origin.as_str()).collect();
     names.sort_unstable();
-    let subject = Subject::Site(some_of(names.into_iter()));
+    let subject = ProblemSubject::Site(format_name_list(names.into_iter()));
 
-    Some(Problem::new(severity, subject, text, remedy).since(*until_ms))
+    Some(Problem::new(severity, subject, text, remedy).with_start_time(*until_ms))
 }
 
 /// The unverified ranges that were detected within the last day.
-pub(super) fn unverified(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     for gap in &status.unverified {
-        if status.now_ms.since(gap.detected_ms) >= LOSS_SHOWN {
+        if status.now_ms.since(gap.detected_ms) >= LOSS_DISPLAY_DURATION {
             continue;
         }
 
-        let subject = Subject::Other(format!("agent {}", gap.node));
-        let period = unverified_range(gap, &day(status.now_ms));
+        let subject = ProblemSubject::Other(format!("agent {}", gap.node));
+        let period = format_unverified_range(gap, &format_date(status.now_ms));
         let text = format!("{}; metrics accepted {period} UTC are unverified", gap.describe());
         let remedy = unverified_remedy(gap.reason).to_owned();
 
         let problem = Problem::new(Severity::Warning, subject, text, remedy);
-        problems.push(problem.since(gap.detected_ms).with_phase(Tense::Past));
+        problems.push(problem.with_start_time(gap.detected_ms).with_phase(ImpactPhase::Past));
     }
     problems
 }
@@ -177,13 +184,13 @@ fn unverified_remedy(reason: UnverifiedReason) -> &'static str {
 }
 
 /// The names under which several agents are running.
-pub(super) fn duplicate_agents(status: &Status) -> impl Iterator<Item = Problem> {
+pub(super) fn diagnose_duplicate_agents(status: &NodeStatus) -> impl Iterator<Item = Problem> {
     let text = "several hosts are running an agent with this name, so its watermark is unreliable";
     let remedy = "a host was probably cloned. Give each agent its own name in the topology, or drain and \
                   stop the clone. This warning ends 15 minutes later";
 
     status.duplicate_agents.iter().map(move |name| {
-        let subject = Subject::Other(format!("agent {name}"));
+        let subject = ProblemSubject::Other(format!("agent {name}"));
         Problem::new(Severity::Warning, subject, text.to_owned(), remedy.to_owned())
     })
 }
@@ -194,14 +201,14 @@ mod tests {
 
     #[test]
     fn a_site_without_an_eta_is_not_reported_as_catching_up() {
-        let sites = [("sa", None), ("us", Some(60))].map(|(origin, eta_seconds)| CompleteShown {
+        let sites = [("sa", None), ("us", Some(60))].map(|(origin, eta_seconds)| WatermarkView {
             origin: origin.to_owned(),
             blocked_at: Some("gateway".to_owned()),
             state: SiteState::Behind,
             eta_seconds,
-            ..CompleteShown::default()
+            ..WatermarkView::default()
         });
 
-        assert_eq!(by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
+        assert_eq!(group_by_cause(sites.iter().collect()), [[&sites[1]], [&sites[0]]]);
     }
 }

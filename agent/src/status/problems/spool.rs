@@ -2,88 +2,94 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, size};
-use forwarder::{LinkState, Rounded};
-use spool::{DropReason, Loss};
+use forwarder::humanize::{ShellWord, format_size};
+use forwarder::{LinkState, RoundedDuration};
+use spool::{DropReason, LossEntry};
 
-use super::{Problem, Severity, Subject, Tense};
-use crate::status::Status;
-use crate::status::losses::{accepted, cause, count, day, reason, remedy};
+use super::{ImpactPhase, Problem, ProblemSubject, Severity};
+use crate::status::NodeStatus;
+use crate::status::losses::{
+    drop_reason, format_accepted_range, format_date, format_lost_count, loss_cause, loss_remedy,
+};
 
 const MIB: u64 = 1024 * 1024;
-pub(super) const HOUR_SECONDS: u64 = 3600;
+pub(super) const SECONDS_PER_HOUR: u64 = 3600;
 
 /// How long a loss is a problem. After that, only `packetboat outages` lists it.
-pub(super) const LOSS_SHOWN: Duration = Duration::from_secs(24 * 3600);
+pub(super) const LOSS_DISPLAY_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// A loss is critical if metrics were dropped within this time.
-const LOSS_CRITICAL: Duration = Duration::from_secs(10 * 60);
+const CRITICAL_LOSS_WINDOW: Duration = Duration::from_secs(10 * 60);
 /// A loss is ongoing if metrics were dropped within this time.
-const LOSS_GOES_ON: Duration = Duration::from_secs(60);
-const LOSSES_MAX: usize = 5;
+const ONGOING_LOSS_WINDOW: Duration = Duration::from_secs(60);
+const MAX_LISTED_LOSSES: usize = 5;
 /// The smallest `max_size` that a topology allows.
-const LINK_BYTES_MIN: u64 = 16 * MIB;
+const MIN_LINK_LIMIT_BYTES: u64 = 16 * MIB;
 /// A spool that will be full within this time is critical.
-const FULL_CRITICAL_SECONDS: u64 = 4 * HOUR_SECONDS;
+const FULL_CRITICAL_SECONDS: u64 = 4 * SECONDS_PER_HOUR;
 /// A spool that will be full within this time is a warning.
-const FULL_WARNING_SECONDS: u64 = 12 * HOUR_SECONDS;
+const FULL_WARNING_SECONDS: u64 = 12 * SECONDS_PER_HOUR;
 
 /// The losses of the last day.
-pub(super) fn losses(status: &Status) -> Vec<Problem> {
-    let cutoff = status.now_ms - LOSS_SHOWN;
+pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<Problem> {
+    let cutoff = status.now_ms - LOSS_DISPLAY_DURATION;
     let recent_losses: Vec<_> = status.losses.iter().filter(|loss| loss.ended_ms > cutoff).collect();
     let mut problems: Vec<_> =
-        recent_losses.iter().take(LOSSES_MAX).map(|loss| loss_problem(status, loss)).collect();
+        recent_losses.iter().take(MAX_LISTED_LOSSES).map(|loss| loss_problem(status, loss)).collect();
 
-    if recent_losses.len() > LOSSES_MAX {
-        let more = recent_losses.len() - LOSSES_MAX;
+    if recent_losses.len() > MAX_LISTED_LOSSES {
+        let more = recent_losses.len() - MAX_LISTED_LOSSES;
         let text = format!("lost metrics {more} more times in the last day");
         let remedy = "`packetboat outages` lists every loss".to_owned();
         let start = recent_losses.last().map(|loss| loss.began_ms);
 
         let summary = Problem::new(Severity::Warning, spool_subject(), text, remedy);
-        problems.push(summary.since(start).with_phase(Tense::Past));
+        problems.push(summary.with_start_time(start).with_phase(ImpactPhase::Past));
     }
     problems
 }
 
-fn loss_problem(status: &Status, loss: &Loss) -> Problem {
+fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> Problem {
     let now = status.now_ms;
-    let severity = if reason(loss) == Some(DropReason::Discarded) {
+    let severity = if drop_reason(loss) == Some(DropReason::Discarded) {
         Severity::Info
-    } else if loss.ended_ms > now - LOSS_CRITICAL {
+    } else if loss.ended_ms > now - CRITICAL_LOSS_WINDOW {
         Severity::Critical
     } else {
         Severity::Warning
     };
 
     let subject = match &loss.site {
-        Some(site) => Subject::Other(format!("agent {site}")),
+        Some(site) => ProblemSubject::Other(format!("agent {site}")),
         None if loss.link.is_empty() => spool_subject(),
-        None => Subject::Link(loss.link.clone()),
+        None => ProblemSubject::Link(loss.link.clone()),
     };
 
-    let cause = cause(loss);
+    let cause = loss_cause(loss);
     let text = match loss.lines {
         0 => format!("may have lost metrics, count unknown ({cause})"),
-        _ => format!("lost {} metrics from {} ({cause})", count(loss), accepted(loss, &day(now))),
+        _ => format!(
+            "lost {} metrics from {} ({cause})",
+            format_lost_count(loss),
+            format_accepted_range(loss, &format_date(now))
+        ),
     };
-    let remedy = remedy(loss, &status.spool_dir);
+    let remedy = loss_remedy(loss, &status.spool_dir);
 
-    let is_ongoing = loss.ended_ms > now - LOSS_GOES_ON;
-    let phase = if is_ongoing { Tense::Losing } else { Tense::Past };
-    Problem::new(severity, subject, text, remedy).since(loss.began_ms).with_phase(phase)
+    let is_ongoing = loss.ended_ms > now - ONGOING_LOSS_WINDOW;
+    let phase = if is_ongoing { ImpactPhase::Losing } else { ImpactPhase::Past };
+    Problem::new(severity, subject, text, remedy).with_start_time(loss.began_ms).with_phase(phase)
 }
 
-fn spool_subject() -> Subject {
-    Subject::Other("spool".to_owned())
+fn spool_subject() -> ProblemSubject {
+    ProblemSubject::Other("spool".to_owned())
 }
 
 /// A spool or queue that is full.
-pub(super) fn full(status: &Status) -> Vec<Problem> {
+pub(super) fn diagnose_full_spool(status: &NodeStatus) -> Vec<Problem> {
     let new_problem = |subject, text: &str, remedy| {
         Problem::new(Severity::Critical, subject, text.to_owned(), remedy)
-            .since(status.forecast.full_since_ms)
-            .with_phase(Tense::Losing)
+            .with_start_time(status.forecast.full_since_ms)
+            .with_phase(ImpactPhase::Losing)
     };
 
     if status.spool.is_full {
@@ -94,32 +100,36 @@ pub(super) fn full(status: &Status) -> Vec<Problem> {
     let mut problems = Vec::new();
     for queue in &status.spool.full_queues {
         let remedy = "fix the link that is behind, or raise the queue's `max_size`".to_owned();
-        problems.push(new_problem(Subject::Queue(queue.clone()), "full: producers are blocked", remedy));
+        problems.push(new_problem(
+            ProblemSubject::Queue(queue.clone()),
+            "full: producers are blocked",
+            remedy,
+        ));
     }
     problems
 }
 
-fn full_spool_remedy(status: &Status) -> String {
-    let dir = ShellWord::path(&status.spool_dir);
-    let limit = size(status.spool.limit_bytes);
+fn full_spool_remedy(status: &NodeStatus) -> String {
+    let dir = ShellWord::from_path(&status.spool_dir);
+    let limit = format_size(status.spool.limit_bytes);
 
-    match status.spool.disk_lacks_bytes {
+    match status.spool.disk_shortfall_bytes {
         Some(0) => "the disk has free space again; if this persists, raise the disk quota of the agent's \
                     user (`quota -s`)"
             .to_owned(),
         Some(bytes) => format!(
             "the disk is full, not the spool: free up {} to resume ingestion (`df -h {dir}`)",
-            size(bytes.next_multiple_of(MIB))
+            format_size(bytes.next_multiple_of(MIB))
         ),
-        None => when_starved(status).unwrap_or_else(|| {
+        None => starved_link_remedy(status).unwrap_or_else(|| {
             format!("fix the link that is behind, or raise the spool's `max_size` above {limit}")
         }),
     }
 }
 
 /// The remedy when failed or slow links fill the spool and starve a healthy link.
-fn when_starved(status: &Status) -> Option<String> {
-    let (mut lagging_links, idle_links) = status.spool.behind_and_idle();
+fn starved_link_remedy(status: &NodeStatus) -> Option<String> {
+    let (mut lagging_links, idle_links) = status.spool.partition_links_by_backlog();
     let find_link = |name: &str| status.links.iter().find(|link| link.name == name);
     let starved_link = idle_links
         .iter()
@@ -133,9 +143,9 @@ fn when_starved(status: &Status) -> Option<String> {
 
     // Suggest limits that add up to half of the used space.
     let share_count = 2 * lagging_links.len() as u64;
-    let link_limit_mib = (status.spool.used_bytes / share_count).max(LINK_BYTES_MIN) / MIB;
+    let link_limit_mib = (status.spool.used_bytes / share_count).max(MIN_LINK_LIMIT_BYTES) / MIB;
 
-    let min_spool_bytes = share_count * LINK_BYTES_MIN;
+    let min_spool_bytes = share_count * MIN_LINK_LIMIT_BYTES;
     let spool_advice = if min_spool_bytes > status.spool.limit_bytes {
         format!(", give the spool `max_size: {}MiB`,", min_spool_bytes / MIB)
     } else {
@@ -154,22 +164,22 @@ fn when_starved(status: &Status) -> Option<String> {
 }
 
 /// Whether the disk would fill up before the spool reaches its limit.
-fn is_disk_short(status: &Status) -> bool {
+fn is_limited_by_disk(status: &NodeStatus) -> bool {
     let spool = &status.spool;
     let bytes_until_limit = spool.limit_bytes.saturating_sub(spool.used_bytes + spool.wal_bytes);
-    spool.disk_room_bytes.is_some_and(|free_bytes| free_bytes < bytes_until_limit)
+    spool.disk_available_bytes.is_some_and(|free_bytes| free_bytes < bytes_until_limit)
 }
 
 /// A spool that will be full soon, and a disk that cannot hold the whole spool.
-pub(super) fn filling(status: &Status) -> Option<Problem> {
+pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<Problem> {
     let spool = &status.spool;
     if spool.is_full {
         return None;
     }
 
-    let free_bytes = spool.disk_room_bytes.unwrap_or(u64::MAX).saturating_add(spool.evictable_bytes());
+    let free_bytes = spool.disk_available_bytes.unwrap_or(u64::MAX).saturating_add(spool.evictable_bytes());
     let critical_free_bytes = spool.limit_bytes / 20;
-    let disk_fills_first = is_disk_short(status);
+    let disk_fills_first = is_limited_by_disk(status);
     let severity = match status.forecast.full_seconds {
         Some(seconds) if seconds < FULL_CRITICAL_SECONDS => Severity::Critical,
         Some(seconds) if seconds < FULL_WARNING_SECONDS => Severity::Warning,
@@ -179,22 +189,22 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
     };
 
     let usage = if disk_fills_first {
-        format!("the disk has only {} left", size(free_bytes))
+        format!("the disk has only {} left", format_size(free_bytes))
     } else {
         let used_bytes = spool.used_bytes.saturating_sub(spool.evictable_bytes());
-        format!("{} of {} used", size(used_bytes), size(spool.limit_bytes))
+        format!("{} of {} used", format_size(used_bytes), format_size(spool.limit_bytes))
     };
     let text = match status.forecast.full_seconds {
-        Some(seconds) => format!("full in {}; {usage}", Rounded(Duration::from_secs(seconds))),
-        None => format!("{usage}, but the spool limit is {}", size(spool.limit_bytes)),
+        Some(seconds) => format!("full in {}; {usage}", RoundedDuration(Duration::from_secs(seconds))),
+        None => format!("{usage}, but the spool limit is {}", format_size(spool.limit_bytes)),
     };
 
     let remedy = if disk_fills_first {
-        let dir = ShellWord::path(&status.spool_dir);
+        let dir = ShellWord::from_path(&status.spool_dir);
         format!("free up disk space (`df -h {dir}`), or lower the spool's `max_size`")
     } else {
         "fix the link that is behind, or raise the spool's `max_size`".to_owned()
     };
 
-    Some(Problem::new(severity, spool_subject(), text, remedy).with_phase(Tense::Future))
+    Some(Problem::new(severity, spool_subject(), text, remedy).with_phase(ImpactPhase::Future))
 }

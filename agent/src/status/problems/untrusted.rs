@@ -1,12 +1,12 @@
 //! Sanitizes the problems that other nodes report. A DMZ host may be compromised, and operators paste remedies into a
 //! root shell.
 
-use forwarder::Wall;
+use forwarder::WallTime;
 
 use super::Problem;
 
 /// Allowlist of the commands in our own remedies. `_` matches one argument, and trailing words may be omitted.
-const COMMANDS: &[&str] = &[
+const ALLOWED_COMMANDS: &[&str] = &[
     "df -h _",
     "df -i _",
     "dmesg",
@@ -43,29 +43,30 @@ const COMMANDS: &[&str] = &[
     "top",
 ];
 /// Browsers cannot format arbitrary times. This is the end of the year 9999.
-const LATEST: Wall = Wall(253_402_300_799_000);
+const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_000);
 
 impl Problem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
-    pub(crate) fn of_asked_node(&self, max_chars: usize) -> Self {
-        self.validated(max_chars, |code| {
-            if is_our_command(code) { format!("`{code}`") } else { format!("'{code}'") }
+    pub(crate) fn sanitize_from_queried_node(&self, max_chars: usize) -> Self {
+        self.sanitize_with(max_chars, |code| {
+            if is_allowed_command(code) { format!("`{code}`") } else { format!("'{code}'") }
         })
     }
 
     /// Sanitizes a problem from a health report, which any sender can push. Removes commands and keeps topology keys.
-    pub(crate) fn of_health_report(&self, max_chars: usize) -> Self {
+    pub(crate) fn sanitize_from_health_report(&self, max_chars: usize) -> Self {
         let is_key =
             |word: &str| word.chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char));
-        self.validated(max_chars, |code| {
+        self.sanitize_with(max_chars, |code| {
             if code.split(": ").all(is_key) { code.to_owned() } else { "[command]".to_owned() }
         })
     }
 
     /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
-    fn validated(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
-        let mut problem = self.cut(max_chars);
-        problem.since_ms = self.since_ms.filter(|since| (Wall::EPOCH..=LATEST).contains(since));
+    fn sanitize_with(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
+        let mut problem = self.with_truncated_texts(max_chars);
+        problem.since_ms =
+            self.since_ms.filter(|since| (WallTime::EPOCH..=MAX_FORMATTABLE_TIME).contains(since));
 
         let mut remedy = String::new();
         for (index, span) in problem.remedy.split('`').enumerate() {
@@ -81,17 +82,17 @@ impl Problem {
     }
 }
 
-fn is_our_command(code: &str) -> bool {
+fn is_allowed_command(code: &str) -> bool {
     // The prefix covers both `reload` and `restart`.
     let affects_other_unit = code.starts_with("systemctl re") && !code.contains(" packetboat");
     if affects_other_unit {
         return false;
     }
 
-    COMMANDS.iter().any(|pattern| matches_command_pattern(code, pattern))
+    ALLOWED_COMMANDS.iter().any(|pattern| matches_command_pattern(code, pattern))
 }
 
-/// Whether `code` matches `pattern`, which is an entry of [`COMMANDS`].
+/// Whether `code` matches `pattern`, which is an entry of [`ALLOWED_COMMANDS`].
 fn matches_command_pattern(code: &str, pattern: &str) -> bool {
     let mut pattern_words = pattern.split(' ');
     for word in code.split(' ') {
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
     use crate::status::problems::Severity;
 
-    fn problem(remedy: &str) -> Problem {
+    fn problem_with_remedy(remedy: &str) -> Problem {
         Problem::new(Severity::Warning, "spool".into(), "full".to_owned(), remedy.to_owned())
     }
 
@@ -137,19 +138,32 @@ mod tests {
             "systemctl restart reboot.target",
         ] {
             for remedy in [format!("run `{command}`"), format!("run `{command}")] {
-                assert!(!problem(&remedy).of_asked_node(99).remedy.contains('`'), "{remedy}");
-                assert!(!problem(&remedy).of_health_report(99).remedy.contains('`'), "{remedy}");
+                assert!(
+                    !problem_with_remedy(&remedy).sanitize_from_queried_node(99).remedy.contains('`'),
+                    "{remedy}"
+                );
+                assert!(
+                    !problem_with_remedy(&remedy).sanitize_from_health_report(99).remedy.contains('`'),
+                    "{remedy}"
+                );
             }
         }
 
-        let genuine_problem = problem("run `df -h /spool`, or lower `max_size`");
-        assert_eq!(genuine_problem.of_asked_node(99).remedy, "run `df -h /spool`, or lower 'max_size'");
-        assert_eq!(genuine_problem.of_health_report(99).remedy, "run [command], or lower max_size");
+        let genuine_problem = problem_with_remedy("run `df -h /spool`, or lower `max_size`");
+        assert_eq!(
+            genuine_problem.sanitize_from_queried_node(99).remedy,
+            "run `df -h /spool`, or lower 'max_size'"
+        );
+        assert_eq!(
+            genuine_problem.sanitize_from_health_report(99).remedy,
+            "run [command], or lower max_size"
+        );
     }
 
     #[test]
     fn an_absurd_time_is_dropped() {
-        let since = |time| problem("").since(time).of_health_report(99).since_ms;
-        assert_eq!([Wall::MIN, Wall(7), Wall::MAX].map(since), [None, Some(Wall(7)), None]);
+        let since =
+            |time| problem_with_remedy("").with_start_time(time).sanitize_from_health_report(99).since_ms;
+        assert_eq!([WallTime::MIN, WallTime(7), WallTime::MAX].map(since), [None, Some(WallTime(7)), None]);
     }
 }

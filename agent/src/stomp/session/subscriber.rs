@@ -1,146 +1,161 @@
 //! Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
 
 use bytes::Bytes;
-use forwarder::wire::{self, Encoded, WatermarkFeed};
+use forwarder::wire::{self, EncodedBatch, WatermarkFeed};
 use forwarder::{Batch, Lane};
-use spool::{BacklogName, Delivery};
+use spool::{BacklogName, SubscriberDelivery};
 
-use super::{Action, BUFFERED, Outgoing, Session};
-use crate::stomp::frame::{Command, Frame};
+use super::{BUFFERED_RECEIPT_HEADER, DeliveryAction, ServerSession, SessionAction};
+use crate::stomp::error::{StompServerError, truncate_reason};
+use crate::stomp::frame::{ClientCommand, ClientFrame};
 use crate::stomp::message;
-use crate::stomp::refusal::{Refusal, reason};
-use crate::stomp::subscriptions::{AckMode, Subscription};
+use crate::stomp::subscriptions::{AckMode, ClientSubscription};
 use crate::stomp::transaction::BufferedAck;
 
-impl Session {
+impl ServerSession {
     /// The node name that the client claims.
-    pub(in crate::stomp) fn node(&self) -> Option<&[u8]> {
-        self.node.as_deref()
+    pub(in crate::stomp) fn claimed_node(&self) -> Option<&[u8]> {
+        self.claimed_node.as_deref()
     }
 
-    pub(super) fn subscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
-        let queue = self.queue(frame)?;
+    pub(super) fn on_subscribe(
+        &mut self,
+        frame: &ClientFrame<'_>,
+    ) -> Result<SessionAction, StompServerError> {
+        let queue = self.destination_index(frame)?;
         let destination = &self.settings.destinations[queue];
         if !self.permissions.may_subscribe(destination) {
-            return Err(self.not_allowed("SUBSCRIBE to", destination));
+            return Err(self.permission_error("SUBSCRIBE to", destination));
         }
-        if !self.settings.serves {
-            return Err(Refusal::NotServed(destination.clone()));
+        if !self.settings.accepts_subscribers {
+            return Err(StompServerError::SubscribersDisabled(destination.clone()));
         }
-        if !self.subscriber_place.resize(1) {
-            return Err(Refusal::Subscribers);
+        if !self.subscriber_slot.try_resize(1) {
+            return Err(StompServerError::TooManySubscribers);
         }
 
         let subscription =
             self.subscriptions.subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
-        self.reply(frame, None, 0);
-        Ok(Action::Subscribe(subscription))
+        self.queue_immediate_receipt(frame, None, 0);
+        Ok(SessionAction::Subscribe(subscription))
     }
 
-    pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+    pub(super) fn on_unsubscribe(
+        &mut self,
+        frame: &ClientFrame<'_>,
+    ) -> Result<SessionAction, StompServerError> {
         let (number, unacked_deliveries) = self.subscriptions.unsubscribe(frame)?;
         // Dropping a delivery releases its lease.
         drop(unacked_deliveries);
-        if !self.subscriptions.any_open() {
-            self.subscriber_place.resize(0);
+        if !self.subscriptions.is_any_open() {
+            self.subscriber_slot.try_resize(0);
         }
 
-        self.reply(frame, None, 0);
-        Ok(Action::Unsubscribe(number))
+        self.queue_immediate_receipt(frame, None, 0);
+        Ok(SessionAction::Unsubscribe(number))
     }
 
     /// Processes ACK and NACK.
-    pub(super) fn answer(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
-        let messages = self.subscriptions.named(frame, self.version)?;
-        let is_ack = frame.command == Command::Ack;
+    pub(super) fn on_ack_or_nack(
+        &mut self,
+        frame: &ClientFrame<'_>,
+    ) -> Result<SessionAction, StompServerError> {
+        let messages = self.subscriptions.messages_covered_by(frame, self.version)?;
+        let is_ack = frame.command == ClientCommand::Ack;
 
         if let Some(name) = frame.header("transaction") {
-            self.transactions.answer(&name, BufferedAck { named: messages, is_ack })?;
-            self.reply(frame, Some(BUFFERED), 0);
-            return Ok(Action::GoOn);
+            self.transactions.add_ack(&name, BufferedAck { messages, is_ack })?;
+            self.queue_immediate_receipt(frame, Some(BUFFERED_RECEIPT_HEADER), 0);
+            return Ok(SessionAction::Continue);
         }
 
-        let deliveries = self.subscriptions.take(&messages);
+        let deliveries = self.subscriptions.take_deliveries(&messages);
         if is_ack {
-            return Ok(Action::Acked { deliveries, receipts: self.receipts(frame, 0) });
+            return Ok(SessionAction::Confirm { deliveries, receipts: self.build_receipt(frame, 0) });
         }
 
-        self.reply(frame, None, 0);
+        self.queue_immediate_receipt(frame, None, 0);
         // A NACK with a reason from a node is a permanent rejection.
         if self.is_node
             && let Some(header) = frame.header("packetboat-reason")
         {
-            return Ok(Action::SetAside { deliveries, reason: reason(&header) });
+            return Ok(SessionAction::SetAside { deliveries, reason: truncate_reason(&header) });
         }
         for delivery in deliveries {
-            delivery.refused();
+            delivery.reject();
         }
-        Ok(Action::GoOn)
+        Ok(SessionAction::Continue)
     }
 
     /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
-    pub(in crate::stomp) fn watermarks_for(&self, subscription: &Subscription) -> Option<WatermarkFeed> {
-        let wants_watermarks =
-            subscription.takes_frames && self.knows.watermarks && subscription.lane != Some(Lane::Backlog);
+    pub(in crate::stomp) fn watermark_feed(
+        &self,
+        subscription: &ClientSubscription,
+    ) -> Option<WatermarkFeed> {
+        let wants_watermarks = subscription.uses_wire_format
+            && self.capabilities.watermarks
+            && subscription.lane != Some(Lane::Backlog);
         if !wants_watermarks {
             return None;
         }
 
         let destination = &self.settings.destinations[subscription.queue];
         let backlog = BacklogName::Subscribers(destination).to_string();
-        Some(self.settings.delivery.watermarks.watermarks_of(&backlog))
+        Some(self.settings.delivery.watermarks.subscribe(&backlog))
     }
 
     /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.
     pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription_number: u32, watermarks: &[Bytes]) {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else { return };
         for watermark in watermarks {
-            let encoded = Encoded {
-                headers: vec![(wire::WATERMARK, wire::watermark_header(watermark))],
-                ..Encoded::default()
+            let encoded = EncodedBatch {
+                headers: vec![(wire::WATERMARK_HEADER, wire::encode_watermark_header(watermark))],
+                ..EncodedBatch::default()
             };
-            let message_number = self.subscriptions.next_message();
-            let frame = message::frame(self.version, &subscription, message_number, false, &encoded);
+            let message_number = self.subscriptions.allocate_message_number();
+            let frame = message::build_frame(self.version, &subscription, message_number, false, &encoded);
             self.replies.extend(frame);
         }
     }
 
     /// Builds a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
-    pub(in crate::stomp) fn deliver(
+    pub(in crate::stomp) fn deliver_batch(
         &mut self,
         subscription_number: u32,
-        mut delivery: Delivery,
+        mut delivery: SubscriberDelivery,
         batch: Batch,
-    ) -> Outgoing {
+    ) -> DeliveryAction {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
-            return Outgoing::Nobody;
+            return DeliveryAction::SubscriptionClosed;
         };
-        let mut encoded = match message::encode(batch, &subscription, self.knows, &self.settings) {
+        let mut encoded = match message::encode_batch(batch, &subscription, self.capabilities, &self.settings)
+        {
             Ok(encoded) => encoded,
-            Err(error) => return Outgoing::Damaged(delivery, error.to_string()),
+            Err(error) => return DeliveryAction::Corrupt(delivery, error.to_string()),
         };
 
         let is_redelivered = delivery.is_redelivered();
-        if subscription.takes_frames {
-            encoded.headers.extend(self.news.take().headers());
+        if subscription.uses_wire_format {
+            encoded.headers.extend(self.sender_status.take_update().into_headers());
         } else {
             // If an ordinary subscriber does not acknowledge this batch, the batch enters retry backoff. This does not
             // apply to nodes, where a broken connection is not caused by the batch.
-            delivery.delivered();
+            delivery.mark_delivered();
         }
 
-        let (message_number, auto_ack) = match subscription.ack {
-            AckMode::Auto => (self.subscriptions.next_message(), Some(delivery)),
+        let (message_number, auto_ack) = match subscription.ack_mode {
+            AckMode::Auto => (self.subscriptions.allocate_message_number(), Some(delivery)),
             AckMode::Client | AckMode::ClientIndividual => {
-                (self.subscriptions.send(subscription_number, delivery), None)
+                (self.subscriptions.track_delivery(subscription_number, delivery), None)
             }
         };
-        let frame = message::frame(self.version, &subscription, message_number, is_redelivered, &encoded);
-        Outgoing::Message {
+        let frame =
+            message::build_frame(self.version, &subscription, message_number, is_redelivered, &encoded);
+        DeliveryAction::Message {
             frame,
-            is_for_code: encoded.is_for_code,
-            done: auto_ack,
-            left_out: encoded.left_out,
+            needs_encoded_frame: encoded.needs_encoded_frame,
+            auto_ack,
+            omitted_samples: encoded.omitted,
         }
     }
 }

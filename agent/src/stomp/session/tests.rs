@@ -1,111 +1,114 @@
 use std::time::Duration;
 
-use super::super::decode::{Decoded, Decoder};
-use super::super::{SessionLimits, Settings};
+use super::super::decode::{ClientFrameDecoder, DecodeOutcome};
+use super::super::{SessionLimits, StompServerSettings};
 use super::*;
-use crate::clients::budget::Budget;
+use crate::clients::budget::ResourceBudget;
 
 const NOW_SECONDS: i64 = 1_700_000_000;
 
-fn settings() -> Settings {
-    Settings::new("acme", "us-east", vec!["/queue/graphite".to_owned()])
+fn settings() -> StompServerSettings {
+    StompServerSettings::new("acme", "us-east", vec!["/queue/graphite".to_owned()])
 }
 
 /// A session without sockets that shows which frames are sent, and when.
-struct TestClient {
-    session: Session,
-    decoder: Decoder,
+struct SessionFixture {
+    session: ServerSession,
+    decoder: ClientFrameDecoder,
     context: FrameContext<'static>,
     /// The heartbeat intervals negotiated by the last CONNECT.
-    beats: Option<Beats>,
+    heartbeats: Option<NegotiatedHeartbeats>,
     /// The lines of the last COMMIT.
-    committed: Option<String>,
-    closed: bool,
+    committed_lines: Option<String>,
+    is_closed: bool,
 }
 
-impl TestClient {
+impl SessionFixture {
     fn new() -> Self {
-        Self::with(settings())
+        Self::with_settings(settings())
     }
 
-    fn with(settings: Settings) -> Self {
-        let memory_share = Budget::new(settings.limits.shared_bytes).share(None);
-        let decoder = Decoder::new(&settings.limits);
-        let subscriber_slot = Budget::new(settings.limits.subscribers).share(None);
-        let session = Session::new(Arc::new(settings), 7, memory_share, subscriber_slot);
-        let context = FrameContext { now: Instant::now(), now_seconds: NOW_SECONDS, full: &[false] };
-        Self { session, decoder, context, beats: None, committed: None, closed: false }
+    fn with_settings(settings: StompServerSettings) -> Self {
+        let memory_share = ResourceBudget::new(settings.limits.memory_budget_bytes).empty_share(None);
+        let decoder = ClientFrameDecoder::new(&settings.limits);
+        let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
+        let session = ServerSession::new(Arc::new(settings), 7, memory_share, subscriber_slot);
+        let context = FrameContext { now: Instant::now(), now_seconds: NOW_SECONDS, full_queues: &[false] };
+        Self { session, decoder, context, heartbeats: None, committed_lines: None, is_closed: false }
     }
 
     /// A session that speaks `version`.
     fn connected(version: &str) -> Self {
         let mut client = Self::new();
-        client.hears(&format!("CONNECT\naccept-version:{version}\nhost:h\n\n\0"));
+        client.feed_input(&format!("CONNECT\naccept-version:{version}\nhost:h\n\n\0"));
         assert!(client.session.is_connected());
         client
     }
 
     /// Feeds `input`, and returns the frames that are sent immediately. NUL is shown as `^@`.
-    fn hears(&mut self, input: &str) -> String {
+    fn feed_input(&mut self, input: &str) -> String {
         let mut input = input.as_bytes();
-        while let Ok(Decoded::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), input) {
+        while let Ok(DecodeOutcome::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), input)
+        {
             input = &input[bytes..];
-            match self.session.frame(&frame, self.context) {
-                Action::GoOn => {}
-                Action::Admit(_) => match self.session.admitted(Permissions::of_everybody()) {
-                    Action::Open(heartbeats) => {
-                        self.decoder.open(None);
-                        self.beats = Some(heartbeats);
+            match self.session.on_frame(&frame, self.context) {
+                SessionAction::Continue => {}
+                SessionAction::Authenticate(_) => {
+                    match self.session.on_authenticated(Permissions::unrestricted()) {
+                        SessionAction::Open(heartbeats) => {
+                            self.decoder.on_session_open(None);
+                            self.heartbeats = Some(heartbeats);
+                        }
+                        action => panic!("{action:?}"),
                     }
-                    action => panic!("{action:?}"),
-                },
-                Action::Open(heartbeats) => self.beats = Some(heartbeats),
-                Action::Commit(CommittedTransaction { lines: mut lines_and_receipts, .. }, _) => {
-                    let lines = lines_and_receipts.checked.remove(0).lines;
-                    self.committed = Some(String::from_utf8(lines).unwrap());
-                    self.session.gathered.receipts.append(lines_and_receipts.receipts);
                 }
-                action @ (Action::Pass { .. }
-                | Action::Watermark(..)
-                | Action::Subscribe(_)
-                | Action::Unsubscribe(_)
-                | Action::Acked { .. }
-                | Action::SetAside { .. }) => panic!("{action:?}"),
-                Action::Close { last: final_frames, .. } => {
+                SessionAction::Open(heartbeats) => self.heartbeats = Some(heartbeats),
+                SessionAction::Commit(CommittedTransaction { lines: mut lines_and_receipts, .. }, _) => {
+                    let lines = lines_and_receipts.lines_by_queue.remove(0).lines;
+                    self.committed_lines = Some(String::from_utf8(lines).unwrap());
+                    self.session.buffered_lines.receipts.append(lines_and_receipts.receipts);
+                }
+                action @ (SessionAction::StorePeerBatch { .. }
+                | SessionAction::ApplyWatermark(..)
+                | SessionAction::Subscribe(_)
+                | SessionAction::Unsubscribe(_)
+                | SessionAction::Confirm { .. }
+                | SessionAction::SetAside { .. }) => panic!("{action:?}"),
+                SessionAction::Close { final_frames, .. } => {
                     self.session.replies.extend(final_frames);
-                    self.closed = true;
+                    self.is_closed = true;
                     break;
                 }
             }
         }
-        shown(&std::mem::take(&mut self.session.replies))
+        format_frames(&std::mem::take(&mut self.session.replies))
     }
 
     /// Returns the queue that `input`, a complete or partial frame, would wait for if every queue were full.
-    fn waits_for(&self, input: &str) -> Option<usize> {
+    fn blocking_queue(&self, input: &str) -> Option<usize> {
         let version = self.session.version();
-        let mut decoder = Decoder::new(&settings().limits);
-        if let Ok(Decoded::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
-            return self.session.waits_for(&frame, &[true]);
+        let mut decoder = ClientFrameDecoder::new(&settings().limits);
+        if let Ok(DecodeOutcome::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
+            return self.session.blocking_queue(&frame, &[true]);
         }
-        self.session.waits_for(&decoder.head(version, input.as_bytes())?, &[true])
+        self.session.blocking_queue(&decoder.partial_head(version, input.as_bytes())?, &[true])
     }
 
     /// The frames that are sent once everything is on disk.
-    fn commits(&mut self) -> String {
-        self.session.gathered.checked[0].clear();
-        shown(&std::mem::take(&mut self.session.gathered.receipts.frames))
+    fn finish_commit(&mut self) -> String {
+        self.session.buffered_lines.lines_by_queue[0].clear();
+        format_frames(&std::mem::take(&mut self.session.buffered_lines.receipts.frames))
     }
 
-    fn gathered(&self) -> &str {
-        std::str::from_utf8(&self.session.gathered.checked[0].lines).unwrap()
+    fn buffered_lines(&self) -> &str {
+        std::str::from_utf8(&self.session.buffered_lines.lines_by_queue[0].lines).unwrap()
     }
 
     /// Checks that `input` ends the session with an ERROR that contains `expected`, and with no other frame.
     #[track_caller]
-    fn refuses(&mut self, input: &str, expected: &str) -> String {
-        let error = self.hears(input);
-        assert!(self.closed, "{input:?} is not rejected: {error}");
+    fn assert_rejected(&mut self, input: &str, expected: &str) -> String {
+        let error = self.feed_input(input);
+        assert!(self.is_closed, "{input:?} is not rejected: {error}");
         assert!(error.starts_with("ERROR\n"), "{error}");
         let body = error.rsplit("\n\n").next().unwrap();
         assert!(body.contains(expected), "{body:?} does not contain {expected:?}");
@@ -113,26 +116,26 @@ impl TestClient {
     }
 }
 
-fn shown(bytes: &[u8]) -> String {
+fn format_frames(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap().replace("\0\n", "^@\n")
 }
 
 const SEND: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na.b 1 1600000000\n\0";
 
 /// The headers of CONNECTED that are meant for other nodes.
-const NODE: &str = "packetboat-wire:1\npacketboat-encodings:plain\npacketboat-node:us-east\n";
+const NODE_HEADERS: &str = "packetboat-wire:1\npacketboat-encodings:plain\npacketboat-node:us-east\n";
 
 /// STOMP 1.2, "CONNECT or STOMP Frame" and "CONNECTED Frame".
 #[test]
 fn connect_response_contains_version_session_server_and_heartbeat() {
     let server = concat!("packetboat/", env!("CARGO_PKG_VERSION"));
     let expected = format!(
-        "CONNECTED\nversion:1.2\nsession:packetboat-7\nserver:{server}\n{NODE}heart-beat:1000,10000\n\n^@\n"
+        "CONNECTED\nversion:1.2\nsession:packetboat-7\nserver:{server}\n{NODE_HEADERS}heart-beat:1000,10000\n\n^@\n"
     );
 
     for command in ["CONNECT", "STOMP"] {
         let input = format!("{command}\naccept-version:1.0,1.1,1.2\nhost:any\nlogin:any\npasscode:any\n\n\0");
-        assert_eq!(TestClient::new().hears(&input), expected);
+        assert_eq!(SessionFixture::new().feed_input(&input), expected);
     }
 }
 
@@ -140,11 +143,11 @@ fn connect_response_contains_version_session_server_and_heartbeat() {
 #[test]
 fn a_client_that_names_no_version_gets_1_0() {
     let server = concat!("packetboat/", env!("CARGO_PKG_VERSION"));
-    let connected =
-        TestClient::new().hears("CONNECT\ncontent-type:text/plain; charset=UTF-8\ncontent-length:0\n\n\0\n");
+    let connected = SessionFixture::new()
+        .feed_input("CONNECT\ncontent-type:text/plain; charset=UTF-8\ncontent-length:0\n\n\0\n");
     assert_eq!(
         connected,
-        format!("CONNECTED\nversion:1.0\nsession:packetboat-7\nserver:{server}\n{NODE}\n^@\n")
+        format!("CONNECTED\nversion:1.0\nsession:packetboat-7\nserver:{server}\n{NODE_HEADERS}\n^@\n")
     );
 }
 
@@ -152,7 +155,7 @@ fn a_client_that_names_no_version_gets_1_0() {
 #[test]
 fn the_highest_common_version_is_used() {
     for (accept, version) in [("1.0", "1.0"), ("1.1,1.0", "1.1"), ("1.2, 1.1", "1.2"), ("1.1,2.0", "1.1")] {
-        let response = TestClient::new().hears(&format!("CONNECT\naccept-version:{accept}\n\n\0"));
+        let response = SessionFixture::new().feed_input(&format!("CONNECT\naccept-version:{accept}\n\n\0"));
         assert!(response.contains(&format!("version:{version}\n")), "{accept}: {response}");
     }
 }
@@ -161,8 +164,8 @@ fn the_highest_common_version_is_used() {
 #[test]
 fn the_error_without_a_common_version_lists_ours() {
     for accept in ["2.0", "", "1.3,x"] {
-        let error = TestClient::new()
-            .refuses(&format!("CONNECT\naccept-version:{accept}\n\n\0"), "no common version");
+        let error = SessionFixture::new()
+            .assert_rejected(&format!("CONNECT\naccept-version:{accept}\n\n\0"), "no common version");
         assert!(error.contains("\nversion:1.0,1.1,1.2\n"), "{error}");
     }
 }
@@ -179,116 +182,131 @@ fn heartbeats_come_at_the_slower_of_both_intervals() {
         ("5000,0", None, interval(10)),
         (" 5000 , 0 ", None, interval(10)),
     ] {
-        let mut client = TestClient::new();
-        client.hears(&format!("CONNECT\naccept-version:1.1\nheart-beat:{header}\n\n\0"));
-        assert_eq!(client.beats, Some(Beats { ours: server_interval, clients: client_interval }), "{header}");
+        let mut client = SessionFixture::new();
+        client.feed_input(&format!("CONNECT\naccept-version:1.1\nheart-beat:{header}\n\n\0"));
+        assert_eq!(
+            client.heartbeats,
+            Some(NegotiatedHeartbeats { server_interval, client_interval }),
+            "{header}"
+        );
     }
 
-    let mut client = TestClient::new();
-    client.hears("CONNECT\naccept-version:1.2\n\n\0");
-    assert_eq!(client.beats, Some(Beats { ours: None, clients: None }), "without the header");
+    let mut client = SessionFixture::new();
+    client.feed_input("CONNECT\naccept-version:1.2\n\n\0");
+    assert_eq!(
+        client.heartbeats,
+        Some(NegotiatedHeartbeats { server_interval: None, client_interval: None }),
+        "without the header"
+    );
 }
 
 #[test]
 fn a_malformed_heartbeat_is_rejected() {
     for header in ["1000", "a,b", "-1,0", "1,2,3", ""] {
         let input = format!("CONNECT\naccept-version:1.2\nheart-beat:{header}\n\n\0");
-        TestClient::new().refuses(&input, "such as heart-beat:10000,10000");
+        SessionFixture::new().assert_rejected(&input, "such as heart-beat:10000,10000");
     }
 }
 
 /// STOMP 1.2, "Connecting": CONNECT comes first, and once.
 #[test]
 fn connect_comes_first_and_once() {
-    TestClient::new().refuses(SEND, "SEND before CONNECT");
-    TestClient::connected("1.2").refuses("STOMP\n\n\0", "duplicate STOMP");
+    SessionFixture::new().assert_rejected(SEND, "SEND before CONNECT");
+    SessionFixture::connected("1.2").assert_rejected("STOMP\n\n\0", "duplicate STOMP");
 }
 
 /// STOMP 1.2, "Body": only SEND may have a body. STOMP 1.0 has no such rule.
 #[test]
 fn only_send_has_a_body() {
     let input = "BEGIN\ntransaction:t\nreceipt:1\n\nbody\0";
-    TestClient::connected("1.2").refuses(input, "BEGIN has a body");
-    TestClient::connected("1.1").refuses(input, "BEGIN has a body");
-    assert_eq!(TestClient::connected("1.0").hears(input), "RECEIPT\nreceipt-id:1\n\n^@\n");
+    SessionFixture::connected("1.2").assert_rejected(input, "BEGIN has a body");
+    SessionFixture::connected("1.1").assert_rejected(input, "BEGIN has a body");
+    assert_eq!(SessionFixture::connected("1.0").feed_input(input), "RECEIPT\nreceipt-id:1\n\n^@\n");
 }
 
 /// STOMP 1.2, "RECEIPT": each receipt covers its own frame, and is sent after the commit.
 #[test]
 fn a_send_is_receipted_after_its_commit() {
-    let mut client = TestClient::connected("1.2");
-    assert_eq!(client.hears(SEND), "");
+    let mut client = SessionFixture::connected("1.2");
+    assert_eq!(client.feed_input(SEND), "");
     assert_eq!(
-        client.hears("SEND\ndestination:/queue/graphite\nreceipt:a\\cb\n\nc 2 1600000000\nd 3 1600000000\0"),
+        client.feed_input(
+            "SEND\ndestination:/queue/graphite\nreceipt:a\\cb\n\nc 2 1600000000\nd 3 1600000000\0"
+        ),
         ""
     );
 
-    assert_eq!(client.gathered(), "a.b 1 1600000000\nc 2 1600000000\nd 3 1600000000\n");
-    assert_eq!(client.session.gathered.receipts.first.as_deref(), Some(&b"1"[..]));
-    assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\n\n^@\nRECEIPT\nreceipt-id:a\\cb\n\n^@\n");
+    assert_eq!(client.buffered_lines(), "a.b 1 1600000000\nc 2 1600000000\nd 3 1600000000\n");
+    assert_eq!(client.session.buffered_lines.receipts.first_id.as_deref(), Some(&b"1"[..]));
+    assert_eq!(client.finish_commit(), "RECEIPT\nreceipt-id:1\n\n^@\nRECEIPT\nreceipt-id:a\\cb\n\n^@\n");
 }
 
 #[test]
 fn a_send_without_receipt_gets_no_response() {
-    let mut client = TestClient::connected("1.0");
-    assert_eq!(client.hears("SEND\ndestination:/queue/graphite\n\na.b 1\0"), "");
-    assert_eq!(client.gathered(), format!("a.b 1 {NOW_SECONDS}\n"));
-    assert_eq!(client.commits(), "");
+    let mut client = SessionFixture::connected("1.0");
+    assert_eq!(client.feed_input("SEND\ndestination:/queue/graphite\n\na.b 1\0"), "");
+    assert_eq!(client.buffered_lines(), format!("a.b 1 {NOW_SECONDS}\n"));
+    assert_eq!(client.finish_commit(), "");
 }
 
 /// The `packetboat-*` headers are ignored unless the client is a node.
 #[test]
 fn packetboat_headers_are_ignored() {
-    let mut client = TestClient::connected("1.2");
+    let mut client = SessionFixture::connected("1.2");
     let input =
         "SEND\ndestination:/queue/graphite\npacketboat-origin:x\npacketboat-seq:1-1\n\na 1 1700000002\n\0";
-    assert_eq!(client.hears(input), "");
-    assert_eq!(client.gathered(), "a 1 1700000002\n");
+    assert_eq!(client.feed_input(input), "");
+    assert_eq!(client.buffered_lines(), "a 1 1700000002\n");
 }
 
 /// STOMP 1.2, "SEND": the destination.
 #[test]
 fn the_error_for_an_unknown_destination_lists_the_known_ones() {
     let send = |destination: &str| format!("SEND\n{destination}receipt:9\n\na 1 1700000002\n\0");
-    let error = TestClient::connected("1.2").refuses(&send("destination:/queue/x\n"), "use /queue/graphite");
+    let error = SessionFixture::connected("1.2")
+        .assert_rejected(&send("destination:/queue/x\n"), "use /queue/graphite");
     assert!(error.contains("\nreceipt-id:9\n"), "{error}");
-    TestClient::connected("1.2").refuses(&send("destination:/topic/graphite\n"), "only queues are supported");
-    TestClient::connected("1.2").refuses(&send(""), "SEND is missing the destination header");
+    SessionFixture::connected("1.2")
+        .assert_rejected(&send("destination:/topic/graphite\n"), "only queues are supported");
+    SessionFixture::connected("1.2").assert_rejected(&send(""), "SEND is missing the destination header");
 }
 
 /// Lines received before a rejected frame are stored, and their receipts are sent first.
 #[test]
 fn frames_before_an_error_count() {
-    let mut client = TestClient::connected("1.2");
-    client.refuses(&format!("{SEND}SEND\ndestination:/queue/x\n\na 1 1700000002\n\0"), "unknown destination");
-    assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\n\n^@\n");
+    let mut client = SessionFixture::connected("1.2");
+    client.assert_rejected(
+        &format!("{SEND}SEND\ndestination:/queue/x\n\na 1 1700000002\n\0"),
+        "unknown destination",
+    );
+    assert_eq!(client.finish_commit(), "RECEIPT\nreceipt-id:1\n\n^@\n");
 }
 
 #[test]
 fn invalid_lines_among_valid_ones_do_not_stop_the_receipt() {
-    let mut client = TestClient::connected("1.2");
+    let mut client = SessionFixture::connected("1.2");
     assert_eq!(
-        client.hears("SEND\ndestination:/queue/graphite\nreceipt:1\n\nbad\na 1 1700000002\nb x 2\n\0"),
+        client.feed_input("SEND\ndestination:/queue/graphite\nreceipt:1\n\nbad\na 1 1700000002\nb x 2\n\0"),
         ""
     );
-    assert_eq!(client.gathered(), "a 1 1700000002\n");
-    assert_eq!(client.session.gathered.checked[0].refused.len(), 2);
-    assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n");
+    assert_eq!(client.buffered_lines(), "a 1 1700000002\n");
+    assert_eq!(client.session.buffered_lines.lines_by_queue[0].rejected.len(), 2);
+    assert_eq!(client.finish_commit(), "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n");
 }
 
 #[test]
 fn a_receipt_counts_the_rejected_lines_of_its_own_frame() {
-    let mut client = TestClient::connected("1.2");
+    let mut client = SessionFixture::connected("1.2");
     let send = |receipt, body| format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\n{body}\0");
     let sends =
         send(1, "a b c d\na inf 1700000002") + &send(2, " \n\n") + &send(3, "") + &send(4, "a 1 1700000002");
 
-    assert_eq!(client.hears(&sends), "");
-    assert_eq!(client.gathered(), "a 1 1700000002\n");
-    assert_eq!(client.session.gathered.checked[0].refused.len(), 2);
+    assert_eq!(client.feed_input(&sends), "");
+    assert_eq!(client.buffered_lines(), "a 1 1700000002\n");
+    assert_eq!(client.session.buffered_lines.lines_by_queue[0].rejected.len(), 2);
     let other_receipts: String = (2..=4).map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n")).collect();
     assert_eq!(
-        client.commits(),
+        client.finish_commit(),
         "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n".to_owned() + &other_receipts
     );
 }
@@ -298,8 +316,9 @@ fn an_encoded_body_is_rejected() {
     let send = |encoding| {
         format!("SEND\ndestination:/queue/graphite\ncontent-encoding:{encoding}\n\na 1 1700000002\n\0")
     };
-    TestClient::connected("1.2").refuses(&send("zstd"), "content-encoding \"zstd\" is not supported");
-    assert_eq!(TestClient::connected("1.2").hears(&send("identity")), "");
+    SessionFixture::connected("1.2")
+        .assert_rejected(&send("zstd"), "content-encoding \"zstd\" is not supported");
+    assert_eq!(SessionFixture::connected("1.2").feed_input(&send("identity")), "");
 }
 
 #[test]
@@ -311,7 +330,7 @@ fn without_serve_subscriber_frames_are_rejected_with_the_reason() {
         ("NACK", "NACK refers to \"1\", which was not sent in this session"),
     ] {
         let input = format!("{command}\nid:1\ndestination:/queue/graphite\nreceipt:5\n\n\0");
-        let error = TestClient::connected("1.2").refuses(&input, expected_error);
+        let error = SessionFixture::connected("1.2").assert_rejected(&input, expected_error);
         assert!(error.contains("\nreceipt-id:5\n"), "{error}");
     }
 }
@@ -320,99 +339,105 @@ fn without_serve_subscriber_frames_are_rejected_with_the_reason() {
 /// is sent once the lines are on disk.
 #[test]
 fn a_transaction_is_buffered_until_its_commit() {
-    let mut client = TestClient::connected("1.2");
-    assert_eq!(client.hears("BEGIN\ntransaction:t\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n\n^@\n");
+    let mut client = SessionFixture::connected("1.2");
+    assert_eq!(client.feed_input("BEGIN\ntransaction:t\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n\n^@\n");
 
     let send = "SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\nbad\n\0";
     let buffered = "RECEIPT\nreceipt-id:2\npacketboat-receipt:buffered\n";
-    assert_eq!(client.hears(send), format!("{buffered}packetboat-refused-lines:1\n\n^@\n"));
-    assert_eq!(client.hears(&send.replace("a 1 1700000002\nbad", " ")), format!("{buffered}\n^@\n"));
-    assert_eq!(client.gathered(), "");
+    assert_eq!(client.feed_input(send), format!("{buffered}packetboat-refused-lines:1\n\n^@\n"));
+    assert_eq!(client.feed_input(&send.replace("a 1 1700000002\nbad", " ")), format!("{buffered}\n^@\n"));
+    assert_eq!(client.buffered_lines(), "");
 
-    assert_eq!(client.hears("COMMIT\ntransaction:t\nreceipt:3\n\n\0"), "");
-    assert_eq!(client.committed.as_deref(), Some("a 1 1700000002\n"));
-    assert_eq!(client.commits(), "RECEIPT\nreceipt-id:3\npacketboat-refused-lines:1\n\n^@\n");
+    assert_eq!(client.feed_input("COMMIT\ntransaction:t\nreceipt:3\n\n\0"), "");
+    assert_eq!(client.committed_lines.as_deref(), Some("a 1 1700000002\n"));
+    assert_eq!(client.finish_commit(), "RECEIPT\nreceipt-id:3\npacketboat-refused-lines:1\n\n^@\n");
 }
 
 /// STOMP 1.2, "ABORT".
 #[test]
 fn an_aborted_transaction_is_dropped() {
-    let mut client = TestClient::connected("1.2");
-    client.hears(
+    let mut client = SessionFixture::connected("1.2");
+    client.feed_input(
         "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0",
     );
 
-    assert_eq!(client.hears("ABORT\ntransaction:t\nreceipt:3\n\n\0"), "RECEIPT\nreceipt-id:3\n\n^@\n");
-    assert_eq!(client.gathered(), "");
-    client.refuses("COMMIT\ntransaction:t\n\n\0", "there is no open transaction \"t\"");
+    assert_eq!(client.feed_input("ABORT\ntransaction:t\nreceipt:3\n\n\0"), "RECEIPT\nreceipt-id:3\n\n^@\n");
+    assert_eq!(client.buffered_lines(), "");
+    client.assert_rejected("COMMIT\ntransaction:t\n\n\0", "there is no open transaction \"t\"");
 }
 
 /// Several transactions may be open at the same time. SENDs outside of them do not wait for them.
 #[test]
 fn transactions_do_not_mix() {
-    let mut client = TestClient::connected("1.2");
+    let mut client = SessionFixture::connected("1.2");
     let send = |header: &str, name: &str| {
         format!("SEND\ndestination:/queue/graphite\n{header}\n{name} 1 1700000002\n\0")
     };
 
-    client.hears("BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0");
-    client.hears(&(send("transaction:t\n", "t1") + &send("transaction:u\n", "u1") + &send("", "out")));
-    client.hears(&(send("transaction:t\n", "t2") + "COMMIT\ntransaction:t\n\n\0"));
-    assert_eq!(client.committed.as_deref(), Some("t1 1 1700000002\nt2 1 1700000002\n"));
-    assert_eq!(client.gathered(), "out 1 1700000002\n");
+    client.feed_input("BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0");
+    client.feed_input(&(send("transaction:t\n", "t1") + &send("transaction:u\n", "u1") + &send("", "out")));
+    client.feed_input(&(send("transaction:t\n", "t2") + "COMMIT\ntransaction:t\n\n\0"));
+    assert_eq!(client.committed_lines.as_deref(), Some("t1 1 1700000002\nt2 1 1700000002\n"));
+    assert_eq!(client.buffered_lines(), "out 1 1700000002\n");
 
-    client.hears("COMMIT\ntransaction:u\n\n\0");
-    assert_eq!(client.committed.as_deref(), Some("u1 1 1700000002\n"));
+    client.feed_input("COMMIT\ntransaction:u\n\n\0");
+    assert_eq!(client.committed_lines.as_deref(), Some("u1 1 1700000002\n"));
 }
 
 #[test]
 fn transactions_need_a_name_that_is_free_or_open() {
     let begin = "BEGIN\ntransaction:t\n\n\0";
     for command in ["BEGIN", "COMMIT", "ABORT"] {
-        TestClient::connected("1.2")
-            .refuses(&format!("{command}\n\n\0"), "is missing the transaction header");
+        SessionFixture::connected("1.2")
+            .assert_rejected(&format!("{command}\n\n\0"), "is missing the transaction header");
     }
 
-    TestClient::connected("1.2").refuses(&format!("{begin}{begin}"), "the transaction \"t\" is already open");
+    SessionFixture::connected("1.2")
+        .assert_rejected(&format!("{begin}{begin}"), "the transaction \"t\" is already open");
     let send = "SEND\ndestination:/queue/graphite\ntransaction:u\n\na 1 1700000002\n\0";
-    TestClient::connected("1.2").refuses(&format!("{begin}{send}"), "there is no open transaction \"u\"");
-    TestClient::connected("1.2").refuses("ABORT\ntransaction:u\n\n\0", "there is no open transaction \"u\"");
+    SessionFixture::connected("1.2")
+        .assert_rejected(&format!("{begin}{send}"), "there is no open transaction \"u\"");
+    SessionFixture::connected("1.2")
+        .assert_rejected("ABORT\ntransaction:u\n\n\0", "there is no open transaction \"u\"");
 }
 
 #[test]
 fn transactions_are_bounded() {
     let limits = SessionLimits {
-        transactions: 2,
-        transaction_bytes: 20,
-        shared_bytes: 15,
+        max_transactions: 2,
+        max_transaction_bytes: 20,
+        memory_budget_bytes: 15,
         ..SessionLimits::default()
     };
     let client = |limits| {
-        let mut client = TestClient::with(Settings { limits, ..settings() });
-        client.hears("CONNECT\naccept-version:1.2\n\n\0BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0");
+        let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
+        client.feed_input(
+            "CONNECT\naccept-version:1.2\n\n\0BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0",
+        );
         client
     };
     let send = |name| format!("SEND\ndestination:/queue/graphite\ntransaction:{name}\n\na 1 2345678\n\0");
 
-    client(limits).refuses("BEGIN\ntransaction:v\n\n\0", "more than 2 transactions are open");
-    client(limits).refuses(&(send("t") + &send("u")), "hold more than 20 bytes");
-    client(SessionLimits { shared_bytes: 11, ..limits }).refuses(&send("t"), "the memory for large frames");
+    client(limits).assert_rejected("BEGIN\ntransaction:v\n\n\0", "more than 2 transactions are open");
+    client(limits).assert_rejected(&(send("t") + &send("u")), "hold more than 20 bytes");
+    client(SessionLimits { memory_budget_bytes: 11, ..limits })
+        .assert_rejected(&send("t"), "the memory for large frames");
 
     let mut one_by_one = client(limits);
     for _ in 0..3 {
-        one_by_one.hears(&(send("t") + "COMMIT\ntransaction:t\n\n\0BEGIN\ntransaction:t\n\n\0"));
-        one_by_one.hears(&(send("u") + "ABORT\ntransaction:u\n\n\0BEGIN\ntransaction:u\n\n\0"));
+        one_by_one.feed_input(&(send("t") + "COMMIT\ntransaction:t\n\n\0BEGIN\ntransaction:t\n\n\0"));
+        one_by_one.feed_input(&(send("u") + "ABORT\ntransaction:u\n\n\0BEGIN\ntransaction:u\n\n\0"));
     }
-    assert!(!one_by_one.closed, "an ended transaction returns its memory");
+    assert!(!one_by_one.is_closed, "an ended transaction returns its memory");
 }
 
 /// The size of a line includes the timestamp that the server adds.
 #[test]
 fn a_transaction_counts_the_bytes_that_it_keeps() {
-    let limits = SessionLimits { transaction_bytes: 40, ..SessionLimits::default() };
-    let mut client = TestClient::with(Settings { limits, ..settings() });
-    client.hears("CONNECT\naccept-version:1.2\n\n\0BEGIN\ntransaction:t\n\n\0");
-    client.refuses(
+    let limits = SessionLimits { max_transaction_bytes: 40, ..SessionLimits::default() };
+    let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
+    client.feed_input("CONNECT\naccept-version:1.2\n\n\0BEGIN\ntransaction:t\n\n\0");
+    client.assert_rejected(
         "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1\nb 2\nc 3\n\0",
         "hold more than 40 bytes",
     );
@@ -420,31 +445,32 @@ fn a_transaction_counts_the_bytes_that_it_keeps() {
 
 #[test]
 fn the_name_of_a_transaction_counts_as_part_of_its_bytes() {
-    let limits = SessionLimits { transaction_bytes: 1000, ..SessionLimits::default() };
-    let mut client = TestClient::with(Settings { limits, ..settings() });
-    client.hears("CONNECT\naccept-version:1.2\n\n\0");
+    let limits = SessionLimits { max_transaction_bytes: 1000, ..SessionLimits::default() };
+    let mut client = SessionFixture::with_settings(StompServerSettings { limits, ..settings() });
+    client.feed_input("CONNECT\naccept-version:1.2\n\n\0");
     let long_name = "x".repeat(600);
 
     for _ in 0..3 {
-        client.hears(&format!("BEGIN\ntransaction:{long_name}\n\n\0ABORT\ntransaction:{long_name}\n\n\0"));
+        client
+            .feed_input(&format!("BEGIN\ntransaction:{long_name}\n\n\0ABORT\ntransaction:{long_name}\n\n\0"));
     }
 
-    client.hears(&format!("BEGIN\ntransaction:{long_name}\n\n\0"));
-    client.refuses(&format!("BEGIN\ntransaction:{long_name}y\n\n\0"), "hold more than 1000 bytes");
+    client.feed_input(&format!("BEGIN\ntransaction:{long_name}\n\n\0"));
+    client.assert_rejected(&format!("BEGIN\ntransaction:{long_name}y\n\n\0"), "hold more than 1000 bytes");
 }
 
 #[test]
 fn a_transaction_has_a_time_limit() {
-    let mut client = TestClient::connected("1.2");
-    assert_eq!(client.session.next_due(), None);
+    let mut client = SessionFixture::connected("1.2");
+    assert_eq!(client.session.next_deadline(), None);
 
-    client.hears("BEGIN\ntransaction:t\n\n\0");
-    let (deadline, error) = client.session.next_due().unwrap();
-    assert_eq!(deadline, client.context.now + settings().limits.transaction_time);
+    client.feed_input("BEGIN\ntransaction:t\n\n\0");
+    let (deadline, error) = client.session.next_deadline().unwrap();
+    assert_eq!(deadline, client.context.now + settings().limits.transaction_timeout);
     assert_eq!(error.to_string(), "the transaction \"t\" has been open for more than 60 s: COMMIT earlier");
 
-    client.hears("COMMIT\ntransaction:t\n\n\0");
-    assert_eq!(client.session.next_due(), None);
+    client.feed_input("COMMIT\ntransaction:t\n\n\0");
+    assert_eq!(client.session.next_deadline(), None);
 }
 
 /// While the spool is full, a SEND normally waits. It is rejected if the producer has an open transaction.
@@ -452,72 +478,81 @@ fn a_transaction_has_a_time_limit() {
 fn a_full_spool_rejects_sessions_with_a_transaction() {
     let send_in_transaction = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0";
     for frame in [SEND, send_in_transaction, "COMMIT\ntransaction:t\n\n\0"] {
-        let mut client = TestClient::connected("1.2");
-        client.hears(&format!("BEGIN\ntransaction:t\n\n\0{send_in_transaction}"));
-        client.context.full = &[true];
-        client.refuses(frame, "the spool is full");
+        let mut client = SessionFixture::connected("1.2");
+        client.feed_input(&format!("BEGIN\ntransaction:t\n\n\0{send_in_transaction}"));
+        client.context.full_queues = &[true];
+        client.assert_rejected(frame, "the spool is full");
     }
 }
 
 #[test]
 fn only_a_producer_waits_for_free_space_and_only_at_a_send() {
-    let mut client = TestClient::connected("1.2");
+    let mut client = SessionFixture::connected("1.2");
     let unknown_destination = SEND.replace("graphite", "no");
-    assert_eq!(client.waits_for(SEND), Some(0));
-    assert_eq!(client.waits_for(&SEND[..40]), Some(0), "before its body is read");
-    assert_eq!(client.waits_for("SEND\ndestin"), None, "the queue is unknown before the header is complete");
+    assert_eq!(client.blocking_queue(SEND), Some(0));
+    assert_eq!(client.blocking_queue(&SEND[..40]), Some(0), "before its body is read");
+    assert_eq!(
+        client.blocking_queue("SEND\ndestin"),
+        None,
+        "the queue is unknown before the header is complete"
+    );
     for other in [&unknown_destination, "BEGIN\ntransaction:t\n\n\0", "DISCONNECT\n\n\0"] {
-        assert_eq!(client.waits_for(other), None);
+        assert_eq!(client.blocking_queue(other), None);
     }
 
-    client.hears("BEGIN\ntransaction:t\n\n\0");
-    assert_eq!(client.waits_for(SEND), None);
-    assert_eq!(TestClient::new().waits_for(SEND), None);
+    client.feed_input("BEGIN\ntransaction:t\n\n\0");
+    assert_eq!(client.blocking_queue(SEND), None);
+    assert_eq!(SessionFixture::new().blocking_queue(SEND), None);
 }
 
 /// STOMP 1.2, "DISCONNECT": its receipt is the last frame. An open transaction is dropped.
 #[test]
 fn disconnect_is_receipted_last() {
-    let mut client = TestClient::connected("1.2");
-    client.hears("BEGIN\ntransaction:t\n\n\0");
-    assert_eq!(client.hears("DISCONNECT\nreceipt:77\n\n\0"), "RECEIPT\nreceipt-id:77\n\n^@\n");
-    assert!(client.closed);
+    let mut client = SessionFixture::connected("1.2");
+    client.feed_input("BEGIN\ntransaction:t\n\n\0");
+    assert_eq!(client.feed_input("DISCONNECT\nreceipt:77\n\n\0"), "RECEIPT\nreceipt-id:77\n\n^@\n");
+    assert!(client.is_closed);
 
-    let mut silent = TestClient::connected("1.2");
-    assert_eq!(silent.hears("DISCONNECT\n\n\0"), "");
-    assert!(silent.closed);
+    let mut silent = SessionFixture::connected("1.2");
+    assert_eq!(silent.feed_input("DISCONNECT\n\n\0"), "");
+    assert!(silent.is_closed);
 }
 
 /// STOMP 1.0 has no escapes, in either direction.
 #[test]
 fn a_receipt_id_is_returned_exactly_as_it_was_sent() {
     for (version, receipt) in [("1.0", "a\\cb:c"), ("1.1", "a\\cb\\n"), ("1.2", "a\\cb\\r\\n\\\\")] {
-        let mut client = TestClient::connected(version);
-        client.hears(&format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\na 1 1700000002\n\0"));
-        assert_eq!(client.commits(), format!("RECEIPT\nreceipt-id:{receipt}\n\n^@\n"));
+        let mut client = SessionFixture::connected(version);
+        client.feed_input(&format!(
+            "SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\na 1 1700000002\n\0"
+        ));
+        assert_eq!(client.finish_commit(), format!("RECEIPT\nreceipt-id:{receipt}\n\n^@\n"));
     }
 }
 
 #[test]
 fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
     let queues = |names: &[&str]| {
-        Settings::new("acme", "us-east", names.iter().map(|&name| name.to_owned()).collect())
+        StompServerSettings::new("acme", "us-east", names.iter().map(|&name| name.to_owned()).collect())
     };
     for (remaining_queue, expected) in
-        [("/queue/b", Ok(())), ("/queue/a", Err(Refusal::TransactionQueue("t".to_owned())))]
+        [("/queue/b", Ok(())), ("/queue/a", Err(StompServerError::TransactionQueueRemoved("t".to_owned())))]
     {
-        let mut client = TestClient::with(queues(&["/queue/a", "/queue/b"]));
-        client.context.full = &[false, false];
-        client.hears(
+        let mut client = SessionFixture::with_settings(queues(&["/queue/a", "/queue/b"]));
+        client.context.full_queues = &[false, false];
+        client.feed_input(
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0BEGIN\ntransaction:t\n\n\0\
              SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1700000001\0",
         );
 
         let result =
-            client.session.reloaded(Arc::new(queues(&[remaining_queue])), Some(Permissions::of_everybody()));
+            client.session.on_reload(Arc::new(queues(&[remaining_queue])), Some(Permissions::unrestricted()));
         assert_eq!(result, expected);
 
-        client.hears("COMMIT\ntransaction:t\n\n\0");
-        assert_eq!(client.committed.as_deref(), Some(if expected.is_ok() { "a 1 1700000001\n" } else { "" }));
+        client.feed_input("COMMIT\ntransaction:t\n\n\0");
+        assert_eq!(
+            client.committed_lines.as_deref(),
+            Some(if expected.is_ok() { "a 1 1700000001\n" } else { "" })
+        );
     }
 }

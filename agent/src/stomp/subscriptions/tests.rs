@@ -1,30 +1,30 @@
 use super::super::SessionLimits;
-use super::super::decode::{Decoded, Decoder};
+use super::super::decode::{ClientFrameDecoder, DecodeOutcome};
 use super::*;
 
 const QUEUE: &[u8] = b"/queue/graphite";
 
 /// Decodes `text`, which must be one frame, and passes the frame to `test`.
-fn with_frame<T>(version: Version, text: &str, test: impl FnOnce(&Frame<'_>) -> T) -> T {
+fn with_frame<T>(version: StompVersion, text: &str, test: impl FnOnce(&ClientFrame<'_>) -> T) -> T {
     let text = format!("{text}\n\0");
-    match Decoder::new(&SessionLimits::default()).decode(version, text.as_bytes()) {
-        Ok(Decoded::Frame(frame, _)) => test(&frame),
+    match ClientFrameDecoder::new(&SessionLimits::default()).decode(version, text.as_bytes()) {
+        Ok(DecodeOutcome::Frame(frame, _)) => test(&frame),
         other => panic!("{text:?} is no frame but {other:?}"),
     }
 }
 
-struct TestClient {
-    version: Version,
-    subscriptions: Subscriptions<&'static str>,
+struct SubscriptionsFixture {
+    version: StompVersion,
+    subscriptions: SessionSubscriptions<&'static str>,
     is_node: bool,
 }
 
-impl TestClient {
-    fn new(version: Version) -> Self {
-        Self { version, subscriptions: Subscriptions::new(), is_node: false }
+impl SubscriptionsFixture {
+    fn new(version: StompVersion) -> Self {
+        Self { version, subscriptions: SessionSubscriptions::new(), is_node: false }
     }
 
-    fn subscribe(&mut self, headers: &str) -> Result<Subscription, Refusal> {
+    fn subscribe(&mut self, headers: &str) -> Result<ClientSubscription, StompServerError> {
         let Self { version, subscriptions, is_node } = self;
         with_frame(*version, &format!("SUBSCRIBE\ndestination:/queue/graphite\n{headers}"), |frame| {
             subscriptions.subscribe(frame, *version, 0, QUEUE, *is_node)
@@ -32,13 +32,14 @@ impl TestClient {
     }
 
     /// The deliveries that the frame acknowledges.
-    fn says(&mut self, frame: &str) -> Result<Vec<&'static str>, Refusal> {
-        let messages =
-            with_frame(self.version, frame, |frame| self.subscriptions.named(frame, self.version))?;
-        Ok(self.subscriptions.take(&messages))
+    fn acknowledge(&mut self, frame: &str) -> Result<Vec<&'static str>, StompServerError> {
+        let messages = with_frame(self.version, frame, |frame| {
+            self.subscriptions.messages_covered_by(frame, self.version)
+        })?;
+        Ok(self.subscriptions.take_deliveries(&messages))
     }
 
-    fn unsubscribe(&mut self, headers: &str) -> Result<(u32, Vec<&'static str>), Refusal> {
+    fn unsubscribe(&mut self, headers: &str) -> Result<(u32, Vec<&'static str>), StompServerError> {
         let subscriptions = &mut self.subscriptions;
         with_frame(self.version, &format!("UNSUBSCRIBE\n{headers}"), |frame| subscriptions.unsubscribe(frame))
     }
@@ -48,121 +49,124 @@ impl TestClient {
 /// client mode, except that the ACK or NACK frames operate on individual messages".
 #[test]
 fn an_individual_ack_covers_only_its_message() {
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
     for (message, delivery) in ["a", "b", "c"].into_iter().enumerate() {
-        assert_eq!(client.subscriptions.send(number, delivery), message as u64);
+        assert_eq!(client.subscriptions.track_delivery(number, delivery), message as u64);
     }
 
-    assert_eq!(client.says("ACK\nid:0-1\n"), Ok(vec!["b"]));
-    assert_eq!(client.says("ACK\nid:0-1\n"), Ok(vec![]), "a repeated ACK is ignored");
-    assert_eq!(client.says("NACK\nid:0-2\n"), Ok(vec!["c"]));
+    assert_eq!(client.acknowledge("ACK\nid:0-1\n"), Ok(vec!["b"]));
+    assert_eq!(client.acknowledge("ACK\nid:0-1\n"), Ok(vec![]), "a repeated ACK is ignored");
+    assert_eq!(client.acknowledge("NACK\nid:0-2\n"), Ok(vec!["c"]));
     assert_eq!(client.unsubscribe("id:s\n"), Ok((0, vec!["a"])));
 }
 
 /// STOMP 1.2, "SUBSCRIBE ack Header": "the acknowledgment operates on all messages [...] up to and including".
 #[test]
 fn a_cumulative_ack_covers_all_earlier_messages_of_its_subscription() {
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let one = client.subscribe("id:1\nack:client\n").unwrap().number;
     let other = client.subscribe("id:2\nack:client\n").unwrap().number;
     for (subscription, delivery) in [(one, "a"), (other, "x"), (one, "b"), (one, "c")] {
-        client.subscriptions.send(subscription, delivery);
+        client.subscriptions.track_delivery(subscription, delivery);
     }
 
-    assert_eq!(client.says("ACK\nid:0-2\n"), Ok(vec!["a", "b"]));
-    assert_eq!(client.says("ACK\nid:1-1\n"), Ok(vec!["x"]));
-    assert_eq!(client.says("ACK\nid:0-3\n"), Ok(vec!["c"]));
+    assert_eq!(client.acknowledge("ACK\nid:0-2\n"), Ok(vec!["a", "b"]));
+    assert_eq!(client.acknowledge("ACK\nid:1-1\n"), Ok(vec!["x"]));
+    assert_eq!(client.acknowledge("ACK\nid:0-3\n"), Ok(vec!["c"]));
 }
 
 /// STOMP 1.1, "ACK": `message-id` and `subscription` are required, and must match.
 #[test]
 fn version_1_1_names_message_and_subscription() {
-    let mut client = TestClient::new(Version::V1_1);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_1);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
-    client.subscriptions.send(number, "a");
+    client.subscriptions.track_delivery(number, "a");
 
-    let missing = |header| Err(Refusal::HeaderMissing { command: "ACK", header });
-    assert_eq!(client.says("ACK\nsubscription:s\n"), missing("message-id"));
-    assert_eq!(client.says("ACK\nmessage-id:0-0\n"), missing("subscription"));
-    let unknown = Refusal::MessageUnknown { command: "ACK", id: "0-0".to_owned() };
-    assert_eq!(client.says("ACK\nmessage-id:0-0\nsubscription:t\n"), Err(unknown));
-    assert_eq!(client.says("ACK\nmessage-id:0-0\nsubscription:s\n"), Ok(vec!["a"]));
+    let missing = |header| Err(StompServerError::MissingHeader { command: "ACK", header });
+    assert_eq!(client.acknowledge("ACK\nsubscription:s\n"), missing("message-id"));
+    assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\n"), missing("subscription"));
+    let unknown = StompServerError::UnknownMessage { command: "ACK", id: "0-0".to_owned() };
+    assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:t\n"), Err(unknown));
+    assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:s\n"), Ok(vec!["a"]));
 }
 
 /// STOMP 1.0, "SUBSCRIBE" and "ACK": the id is optional, and there is no NACK.
 #[test]
 fn version_1_0_needs_no_id() {
-    let mut client = TestClient::new(Version::V1_0);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_0);
     let number = client.subscribe("ack:client\n").unwrap().number;
-    client.subscriptions.send(number, "a");
-    client.subscriptions.send(number, "b");
+    client.subscriptions.track_delivery(number, "a");
+    client.subscriptions.track_delivery(number, "b");
 
-    assert_eq!(client.says("NACK\nmessage-id:0-0\n"), Err(Refusal::NackVersion));
-    assert_eq!(client.says("ACK\nmessage-id:0-0\nsubscription:undefined\n"), Ok(vec!["a"]));
+    assert_eq!(client.acknowledge("NACK\nmessage-id:0-0\n"), Err(StompServerError::UnsupportedNack));
+    assert_eq!(client.acknowledge("ACK\nmessage-id:0-0\nsubscription:undefined\n"), Ok(vec!["a"]));
     assert_eq!(client.unsubscribe("destination:/queue/graphite\n"), Ok((0, vec!["b"])));
 }
 
 #[test]
 fn a_message_that_was_never_sent_cannot_be_acknowledged() {
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
-    client.subscriptions.send(number, "a");
+    client.subscriptions.track_delivery(number, "a");
 
     for id in ["0-1", "1-0", "x", "", "0-", "-0", "99999999999-0", "0-0-0"] {
-        let unknown = Refusal::MessageUnknown { command: "ACK", id: id.to_owned() };
-        assert_eq!(client.says(&format!("ACK\nid:{id}\n")), Err(unknown));
+        let unknown = StompServerError::UnknownMessage { command: "ACK", id: id.to_owned() };
+        assert_eq!(client.acknowledge(&format!("ACK\nid:{id}\n")), Err(unknown));
     }
-    assert_eq!(client.says("ACK\n"), Err(Refusal::HeaderMissing { command: "ACK", header: "id" }));
+    assert_eq!(
+        client.acknowledge("ACK\n"),
+        Err(StompServerError::MissingHeader { command: "ACK", header: "id" })
+    );
 }
 
 /// The client may have sent the ACK before it knew that the subscription was closed.
 #[test]
 fn an_ack_after_unsubscribe_or_in_auto_mode_is_ignored() {
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let number = client.subscribe("id:s\nack:client\n").unwrap().number;
-    client.subscriptions.send(number, "a");
+    client.subscriptions.track_delivery(number, "a");
     assert_eq!(client.unsubscribe("id:s\n"), Ok((0, vec!["a"])));
-    assert_eq!(client.says("ACK\nid:0-0\n"), Ok(vec![]));
+    assert_eq!(client.acknowledge("ACK\nid:0-0\n"), Ok(vec![]));
 
     client.subscribe("id:t\n").unwrap();
-    assert_eq!(client.subscriptions.next_message(), 1);
-    assert_eq!(client.says("ACK\nid:1-1\n"), Ok(vec![]));
+    assert_eq!(client.subscriptions.allocate_message_number(), 1);
+    assert_eq!(client.acknowledge("ACK\nid:1-1\n"), Ok(vec![]));
 }
 
 #[test]
 fn a_subscription_gets_the_options_that_it_requests() {
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     let plain = client.subscribe("id:1\n").unwrap();
     assert_eq!(
-        (plain.ack, plain.prefetch, plain.takes_frames),
-        (AckMode::Auto, Prefetch::Count(PREFETCH), false)
+        (plain.ack_mode, plain.prefetch, plain.uses_wire_format),
+        (AckMode::Auto, PrefetchLimit::Count(DEFAULT_PREFETCH_COUNT), false)
     );
 
     let subscription =
         client.subscribe("id:2\nack:client\nactivemq.prefetchSize:7\npacketboat-wire:1\n").unwrap();
     assert_eq!(
-        (subscription.ack, subscription.prefetch, subscription.takes_frames),
-        (AckMode::Client, Prefetch::Count(7), false),
+        (subscription.ack_mode, subscription.prefetch, subscription.uses_wire_format),
+        (AckMode::Client, PrefetchLimit::Count(7), false),
         "only a node gets wire frames"
     );
 
     let both = client.subscribe("id:3\nprefetch-count:3\nactivemq.prefetchSize:7\n").unwrap();
-    assert_eq!(both.prefetch, Prefetch::Count(3));
+    assert_eq!(both.prefetch, PrefetchLimit::Count(3));
     for no_limit in ["100000", "0", "-1"] {
         let subscription = client.subscribe(&format!("id:{no_limit}\nprefetch-count:{no_limit}\n")).unwrap();
-        assert_eq!(subscription.prefetch, Prefetch::Count(PREFETCH_MAX));
+        assert_eq!(subscription.prefetch, PrefetchLimit::Count(MAX_PREFETCH_COUNT));
     }
 
     client.is_node = true;
-    assert!(client.subscribe("id:5\npacketboat-wire:1\n").unwrap().takes_frames);
-    assert!(!client.subscribe("id:6\npacketboat-wire:2\n").unwrap().takes_frames);
+    assert!(client.subscribe("id:5\npacketboat-wire:1\n").unwrap().uses_wire_format);
+    assert!(!client.subscribe("id:6\npacketboat-wire:2\n").unwrap().uses_wire_format);
 }
 
 #[test]
 fn errors_for_invalid_input_name_the_remedy() {
     let assert_rejected = |headers: &str, expected: &str| {
-        let mut client = TestClient::new(Version::V1_2);
+        let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
         client.subscribe("id:open\n").unwrap();
         assert_eq!(client.subscribe(headers).unwrap_err().to_string(), expected);
     };
@@ -187,30 +191,30 @@ fn errors_for_invalid_input_name_the_remedy() {
         );
     }
 
-    let mut client = TestClient::new(Version::V1_2);
+    let mut client = SubscriptionsFixture::new(StompVersion::V1_2);
     assert_eq!(
         client.unsubscribe("id:x\n").unwrap_err().to_string(),
         "there is no open subscription \"x\": SUBSCRIBE first"
     );
 
-    for id in 0..OPEN_MAX {
+    for id in 0..MAX_SUBSCRIPTIONS {
         client.subscribe(&format!("id:{id}\n")).unwrap();
     }
-    assert_eq!(client.subscribe("id:more\n"), Err(Refusal::SubscriptionCount(OPEN_MAX)));
+    assert_eq!(client.subscribe("id:more\n"), Err(StompServerError::TooManySubscriptions(MAX_SUBSCRIPTIONS)));
 }
 
 #[test]
 fn only_a_node_may_request_a_prefetch_in_bytes() {
     let prefetch = |is_node, bytes: &str| {
-        let mut client = TestClient { is_node, ..TestClient::new(Version::V1_2) };
+        let mut client = SubscriptionsFixture { is_node, ..SubscriptionsFixture::new(StompVersion::V1_2) };
         let result =
             client.subscribe(&format!("id:1\nprefetch-count:3\npacketboat-prefetch-bytes:{bytes}\n"));
         result.map(|subscription| subscription.prefetch).ok()
     };
 
-    assert_eq!(prefetch(false, "4096"), Some(Prefetch::Count(3)));
-    for (header, expected_bytes) in [("4096", 4096), ("0", 1), ("99999999999", PREFETCH_BYTES_MAX)] {
-        assert_eq!(prefetch(true, header), Some(Prefetch::Bytes(expected_bytes)));
+    assert_eq!(prefetch(false, "4096"), Some(PrefetchLimit::Count(3)));
+    for (header, expected_bytes) in [("4096", 4096), ("0", 1), ("99999999999", MAX_PREFETCH_BYTES)] {
+        assert_eq!(prefetch(true, header), Some(PrefetchLimit::Bytes(expected_bytes)));
     }
     assert_eq!(prefetch(true, "4MiB"), None);
 }

@@ -3,49 +3,55 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forwarder::LinkState;
-use forwarder::humanize::grouped;
-use topology::model::{ListedBroker, Member};
+use forwarder::humanize::format_thousands;
+use topology::model::{RosterBroker, RosterMember};
 
-use super::members::{host, unit};
-use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named};
-use crate::status::problems::{Severity, foreign};
-use crate::status::{NodeKind, cut};
-use crate::survey::digest::LinkFigures;
-use crate::survey::fetch::Cause;
-use crate::survey::rabbitmq::{BrokerState, QueueState};
-use crate::survey::seen::Seen;
+use super::members::{host_label, systemd_unit};
+use super::{
+    HealthLevel, MAX_LISTED_NAMES, MeshProblem, NodeState, NodeView, ProblemScope, format_name_list,
+};
+use crate::status::problems::{Severity, replace_backticks};
+use crate::status::{NodeKind, truncate_text};
+use crate::survey::fetch::QueryErrorKind;
+use crate::survey::node_summary::LinkSummary;
+use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
+use crate::survey::results::SurveyResults;
 
-const HOST_CHARS_MAX: usize = 128;
+const MAX_HOST_CHARS: usize = 128;
 /// The RabbitMQ alarms that block publishers: the first word of the resource, and the remedy.
-const ALARMS: [(&str, &str); 2] =
+const ALARM_REMEDIES: [(&str, &str); 2] =
     [("disk", "Free up disk space there"), ("memory", "Drain its queues, or give it more memory")];
 
 /// The links that lead to a broker, each with its node.
-type Links<'a> = Vec<(&'a NodeShown, &'a LinkFigures)>;
+type BrokerLinks<'a> = Vec<(&'a NodeView, &'a LinkSummary)>;
 
 /// What a survey knows about one queue of a broker or an agent.
 #[derive(Default)]
 struct SurveyedQueue<'a> {
     /// The nodes that should drain the queue, according to the topology.
-    readers: Vec<(&'a Member, &'a NodeShown)>,
+    readers: Vec<(&'a RosterMember, &'a NodeView)>,
     /// The statistics from the management API.
-    stats: Option<&'a QueueState>,
+    stats: Option<&'a BrokerQueueStats>,
 }
 
 /// Appends the brokers to `nodes`, which contains the members in roster order.
-pub(super) fn judge(results: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut Vec<MeshProblem>) {
-    let mut new_problems = undrained(results, nodes);
+pub(super) fn rate_brokers(
+    results: &SurveyResults<'_>,
+    nodes: &mut Vec<NodeView>,
+    problems: &mut Vec<MeshProblem>,
+) {
+    let mut new_problems = find_unconsumed_queues(results, nodes);
 
     // The queue's problem already covers the nodes that are down.
     let covered_nodes: HashSet<_> = new_problems.iter().flat_map(|problem| &problem.nodes).collect();
     problems.retain(|entry| {
-        let is_node_down = entry.reach == Reach::Node && entry.problem.severity == Severity::Critical;
+        let is_node_down = entry.scope == ProblemScope::Node && entry.problem.severity == Severity::Critical;
         !(is_node_down && covered_nodes.contains(&entry.nodes[0]))
     });
 
-    let mut links_by_remote: HashMap<&str, Links<'_>> = HashMap::new();
+    let mut links_by_remote: HashMap<&str, BrokerLinks<'_>> = HashMap::new();
     for node in nodes.iter() {
-        for link in &node.figures.links {
+        for link in &node.stats.links {
             links_by_remote.entry(&link.node).or_default().push((node, link));
         }
     }
@@ -53,8 +59,8 @@ pub(super) fn judge(results: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &m
     let mut brokers = Vec::new();
     for broker in &results.roster.brokers {
         let links = links_by_remote.remove(broker.name.as_str()).unwrap_or_default();
-        let mut view = by_its_links(broker, links);
-        new_problems.extend(by_its_management(&mut view, broker, results));
+        let mut view = rate_by_links(broker, links);
+        new_problems.extend(rate_by_management_api(&mut view, broker, results));
 
         let worst_problem = new_problems
             .iter()
@@ -62,7 +68,7 @@ pub(super) fn judge(results: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &m
             .map(|entry| &entry.problem)
             .min_by_key(|problem| problem.severity);
         if let Some(problem) = worst_problem {
-            let level = Level::from(problem.severity);
+            let level = HealthLevel::from(problem.severity);
             if level <= view.level {
                 view.set_level(level, problem.text.clone());
             }
@@ -75,7 +81,7 @@ pub(super) fn judge(results: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &m
 }
 
 /// Rates a broker by the links that connect to it.
-fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
+fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
     let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
 
     // Only agents count, because a consumer's link also fails when its database does.
@@ -83,10 +89,10 @@ fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
     let is_up_for_agents = agent_links.iter().any(|(_, link)| link.state == LinkState::Up);
     let worst_failure = agent_links
         .iter()
-        .filter(|(node, link)| node.level < Level::Unknown && link.state.is_failing())
+        .filter(|(node, link)| node.level < HealthLevel::Unknown && link.state.is_failing())
         .min_by_key(|(node, _)| node.level);
 
-    let mut view = NodeShown::unknown(&broker.name, NodeKind::Broker);
+    let mut view = NodeView::unknown(&broker.name, NodeKind::Broker);
     if let Some((node, link)) = worst_failure {
         let blocks_agents = link.state != LinkState::Down && !is_up_for_agents;
         if up_count == 0 || blocks_agents {
@@ -98,44 +104,52 @@ fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
     }
 
     if up_count > 0 {
-        view.is(Level::Ok, NodeState::Heard, format!("{up_count} of {} links to it are up", links.len()));
+        view.set_state(
+            HealthLevel::Ok,
+            NodeState::Heard,
+            format!("{up_count} of {} links to it are up", links.len()),
+        );
     } else {
-        view.what = "no responding node has a working link to it".to_owned();
+        view.description = "no responding node has a working link to it".to_owned();
     }
     view
 }
 
 /// Adds the data from the management API.
-fn by_its_management(view: &mut NodeShown, broker: &ListedBroker, results: &Seen<'_>) -> Vec<MeshProblem> {
+fn rate_by_management_api(
+    view: &mut NodeView,
+    broker: &RosterBroker,
+    results: &SurveyResults<'_>,
+) -> Vec<MeshProblem> {
     let Some(management) = &broker.management else { return Vec::new() };
 
     let failure_reason = match results.brokers.get(broker.name.as_str()) {
         Some(Ok(state)) => {
-            view.answers = true;
+            view.has_responded = true;
             view.queues = state.queues.clone();
-            if view.level >= Level::Unknown {
-                view.set_level(Level::Ok, String::new());
+            if view.level >= HealthLevel::Unknown {
+                view.set_level(HealthLevel::Ok, String::new());
             }
             return cluster_problems(broker, state);
         }
-        Some(Err(error)) if error.cause == Cause::Wrong => {
+        Some(Err(error)) if error.kind == QueryErrorKind::UnexpectedResponse => {
             let text = "its queues cannot be read".to_owned();
             let remedy = error.text.replace("LOGIN", &format!("'{}'", management.login));
-            return vec![broker_problem(broker, Reach::Node, Severity::Warning, text, remedy)];
+            return vec![broker_problem(broker, ProblemScope::Node, Severity::Warning, text, remedy)];
         }
         Some(Err(error)) => error.text.as_str(),
         None => "timed out",
     };
 
-    view.what += &format!("; queue state unknown: {failure_reason}");
+    view.description += &format!("; queue state unknown: {failure_reason}");
     Vec::new()
 }
 
 /// The problems for the alarms and the stopped hosts of a cluster.
-fn cluster_problems(broker: &ListedBroker, state: &BrokerState) -> Vec<MeshProblem> {
+fn cluster_problems(broker: &RosterBroker, state: &RabbitMqClusterState) -> Vec<MeshProblem> {
     let mut problems = Vec::new();
 
-    for (resource, remedy) in ALARMS {
+    for (resource, remedy) in ALARM_REMEDIES {
         let alarms = state.alarms.iter().filter(|alarm| alarm.resource.starts_with(resource));
         let Some(hosts) = format_hosts(alarms.map(|alarm| alarm.node.as_str())) else { continue };
 
@@ -143,22 +157,22 @@ fn cluster_problems(broker: &ListedBroker, state: &BrokerState) -> Vec<MeshProbl
         let remedy = format!(
             "{remedy}; `rabbitmq-diagnostics status` shows the limit. The agents spool their metrics in the meantime"
         );
-        problems.push(broker_problem(broker, Reach::Queue, Severity::Critical, text, remedy));
+        problems.push(broker_problem(broker, ProblemScope::Queue, Severity::Critical, text, remedy));
     }
 
     let stopped_hosts = state.hosts.iter().filter(|host| host.running == Some(false));
     if let Some(hosts) = format_hosts(stopped_hosts.map(|host| host.name.as_str())) {
         let text = format!("the cluster is running without {hosts}");
         let remedy = "Run `systemctl start rabbitmq-server` there".to_owned();
-        problems.push(broker_problem(broker, Reach::Node, Severity::Warning, text, remedy));
+        problems.push(broker_problem(broker, ProblemScope::Node, Severity::Warning, text, remedy));
     }
 
     problems
 }
 
 fn broker_problem(
-    broker: &ListedBroker,
-    scope: Reach,
+    broker: &RosterBroker,
+    scope: ProblemScope,
     severity: Severity,
     text: String,
     remedy: String,
@@ -169,16 +183,16 @@ fn broker_problem(
 
 /// Formats untrusted host names as a list. `None` if there are none.
 fn format_hosts<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
-    let names: Vec<_> = names.map(|name| foreign(&cut(name, HOST_CHARS_MAX))).collect();
-    if names.is_empty() { None } else { Some(named(&names)) }
+    let names: Vec<_> = names.map(|name| replace_backticks(&truncate_text(name, MAX_HOST_CHARS))).collect();
+    if names.is_empty() { None } else { Some(format_name_list(&names)) }
 }
 
 /// The broker and agent queues that are not being consumed.
-fn undrained(results: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
+fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[NodeView]) -> Vec<MeshProblem> {
     // Keyed by the node that owns the queue, and by the queue name.
     let mut queues: BTreeMap<(&str, &str), SurveyedQueue<'_>> = BTreeMap::new();
     for (member, view) in results.roster.members.iter().zip(nodes) {
-        for (owner, queue_name) in &member.fetches {
+        for (owner, queue_name) in &member.subscriptions {
             queues.entry((owner, queue_name)).or_default().readers.push((member, view));
         }
     }
@@ -191,7 +205,7 @@ fn undrained(results: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
 
     let mut problems = Vec::new();
     for ((owner, queue_name), queue) in queues {
-        let Some(mut outage) = of_queue(owner, queue_name, &queue) else { continue };
+        let Some(mut outage) = unconsumed_queue_problem(owner, queue_name, &queue) else { continue };
 
         // The outage began when the last reader was lost. A reader without such a time sorts first.
         let readers = outage.nodes.iter().filter_map(|name| results.nodes.get(name.as_str()));
@@ -203,7 +217,7 @@ fn undrained(results: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
 }
 
 /// The problem of one queue at the node `owner`, if nothing is consuming it.
-fn of_queue(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<MeshProblem> {
+fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<MeshProblem> {
     let readers = &queue.readers;
     let messages = queue.stats.and_then(|stats| stats.messages).unwrap_or(0);
     let consumers = queue.stats.and_then(|stats| stats.consumers);
@@ -216,7 +230,7 @@ fn of_queue(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<
         }
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
         (Severity::Warning, no_consumer, remedy)
-    } else if readers.iter().all(|(member, node)| member.is_consumer && node.is_gone()) {
+    } else if readers.iter().all(|(member, node)| member.is_consumer && node.is_down()) {
         let prefix = match readers.len() {
             1 => format!("the only consumer of {owner} is"),
             2 => format!("both consumers of {owner} are"),
@@ -227,7 +241,7 @@ fn of_queue(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<
         } else {
             (Severity::Critical, format!("{prefix} gone"), systemctl_remedy(readers, "status"))
         }
-    } else if is_abandoned && readers.iter().all(|(_, node)| !node.answers) {
+    } else if is_abandoned && readers.iter().all(|(_, node)| !node.has_responded) {
         // A responding node reports its own reason for not consuming.
         (Severity::Critical, no_consumer, systemctl_remedy(readers, "status"))
     } else {
@@ -237,21 +251,23 @@ fn of_queue(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<
     let backlog = match messages {
         0 => String::new(),
         1 => "; 1 message waiting".to_owned(),
-        _ => format!("; {} messages waiting", grouped(messages)),
+        _ => format!("; {} messages waiting", format_thousands(messages)),
     };
     let text = format!("nothing is consuming {queue_name}{backlog}");
 
     let mut nodes: Vec<_> = readers.iter().map(|(member, _)| member.name.clone()).collect();
     nodes.push(owner.to_owned());
-    Some(MeshProblem::new(Reach::Queue, severity, nodes, subject, text, remedy))
+    Some(MeshProblem::new(ProblemScope::Queue, severity, nodes, subject, text, remedy))
 }
 
 /// The instructions to run `systemctl` with this `verb` for the first few `readers`.
-fn systemctl_remedy(readers: &[(&Member, &NodeShown)], verb: &str) -> String {
+fn systemctl_remedy(readers: &[(&RosterMember, &NodeView)], verb: &str) -> String {
     let instructions: Vec<_> = readers
         .iter()
-        .take(NAMED_MAX)
-        .map(|(member, _)| format!("On {}, run `systemctl {verb} {}`", host(member), unit(member)))
+        .take(MAX_LISTED_NAMES)
+        .map(|(member, _)| {
+            format!("On {}, run `systemctl {verb} {}`", host_label(member), systemd_unit(member))
+        })
         .collect();
     instructions.join(". ")
 }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use topology::model::ListedDatabase;
+use topology::model::RosterDatabase;
 
-use super::{Level, MeshProblem, NodeShown, NodeState, Reach};
+use super::{HealthLevel, MeshProblem, NodeState, NodeView, ProblemScope};
 use crate::status::NodeKind;
-use crate::status::problems::{Severity, Subject, Tense};
+use crate::status::problems::{ImpactPhase, ProblemSubject, Severity};
 
 /// Merges the problems that cut all writers off from a database into one critical problem. `problems` is sorted worst
 /// first.
-pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
-    let mut writers_by_database: BTreeMap<ListedDatabase, Vec<usize>> = BTreeMap::new();
+pub(super) fn report_database_outages(nodes: &mut [NodeView], problems: &mut Vec<MeshProblem>) {
+    let mut writers_by_database: BTreeMap<RosterDatabase, Vec<usize>> = BTreeMap::new();
     for (index, node) in nodes.iter().enumerate() {
         for database in &node.writes_to {
             writers_by_database.entry(database.clone()).or_default().push(index);
@@ -22,24 +22,26 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
         let writers: Vec<_> = writer_indexes.iter().map(|&index| &nodes[index]).collect();
         let is_cut_off = writers
             .iter()
-            .all(|node| node.is_gone() || node.figures.unreached_databases.contains(&database.name));
+            .all(|node| node.is_down() || node.stats.unreachable_databases.contains(&database.name));
         // If all writers are consumers that are down, their queue's problem already reports it.
-        let is_queue_problem = writers.iter().all(|node| node.is_gone() && node.kind == NodeKind::Consumer);
+        let is_queue_problem = writers.iter().all(|node| node.is_down() && node.kind == NodeKind::Consumer);
         if !is_cut_off || is_queue_problem {
             continue;
         }
 
         let causes = problems
-            .extract_if(.., |problem| writers.iter().any(|node| keeps_from(problem, node, &database.name)))
+            .extract_if(.., |problem| {
+                writers.iter().any(|node| is_cause_of_database_outage(problem, node, &database.name))
+            })
             .collect();
         let Some(outage) = merge_causes(causes, &database, &writers) else { continue };
         problems.push(outage);
 
         for index in writer_indexes {
             let node = &mut nodes[index];
-            if node.answers {
-                node.level = Level::Critical;
-                node.state = NodeState::Rated(Level::Critical);
+            if node.has_responded {
+                node.level = HealthLevel::Critical;
+                node.state = NodeState::Rated(HealthLevel::Critical);
             }
         }
     }
@@ -48,36 +50,37 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
 /// Builds the problem of a `database` from the first of its `causes`. `None` if there is no cause.
 fn merge_causes(
     causes: Vec<MeshProblem>,
-    database: &ListedDatabase,
-    writers: &[&NodeShown],
+    database: &RosterDatabase,
+    writers: &[&NodeView],
 ) -> Option<MeshProblem> {
     let mut causes = causes.into_iter();
-    let MeshProblem { mut problem, nodes, reach: scope } = causes.next()?;
+    let MeshProblem { mut problem, nodes, scope } = causes.next()?;
     let other_causes = causes.len();
 
-    let node_prefix = if scope == Reach::Part { format!("{}, ", nodes[0]) } else { String::new() };
+    let node_prefix =
+        if scope == ProblemScope::Component { format!("{}, ", nodes[0]) } else { String::new() };
     problem.text = format!("{node_prefix}{}: {}", problem.subject, problem.text);
     if other_causes > 0 {
         problem.text += &format!("; {other_causes} more of its links or writers failing");
     }
-    problem.subject = Subject::Other(format!("no metric reaches {} {}", database.kind, database.name));
+    problem.subject = ProblemSubject::Other(format!("no metric reaches {} {}", database.kind, database.name));
     problem.severity = Severity::Critical;
 
     let writer_names = writers.iter().map(|node| node.name.clone()).collect();
-    Some(MeshProblem { problem, nodes: writer_names, reach: Reach::Database })
+    Some(MeshProblem { problem, nodes: writer_names, scope: ProblemScope::Database })
 }
 
 /// Whether `problem` explains why `node` is not writing to `database`.
-fn keeps_from(problem: &MeshProblem, node: &NodeShown, database: &String) -> bool {
+fn is_cause_of_database_outage(problem: &MeshProblem, node: &NodeView, database: &String) -> bool {
     if problem.nodes != [node.name.as_str()] {
         return false;
     }
 
-    match (&problem.problem.subject, problem.problem.tense) {
-        (Subject::Link(name), Tense::Present) => {
-            let links = &node.figures.links;
+    match (&problem.problem.subject, problem.problem.phase) {
+        (ProblemSubject::Link(name), ImpactPhase::Present) => {
+            let links = &node.stats.links;
             links.iter().any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
         }
-        _ => problem.reach == Reach::Node,
+        _ => problem.scope == ProblemScope::Node,
     }
 }

@@ -3,43 +3,46 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use forwarder::humanize::grouped;
-use forwarder::{LinkState, Wall};
-use topology::model::Member;
+use forwarder::humanize::format_thousands;
+use forwarder::{LinkState, WallTime};
+use topology::model::RosterMember;
 
-use super::blame::Blame;
-use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
-use crate::delivery::watermark::LATE_AFTER;
-use crate::peers::SILENT_AFTER;
+use super::root_causes::RootCauseAnalysis;
+use super::{
+    HealthLevel, MAX_LISTED_NAMES, MeshProblem, NodeState, NodeView, ProblemScope, format_name_list,
+    rounded_duration,
+};
+use crate::delivery::watermark::LATE_THRESHOLD;
+use crate::peers::PEER_SILENCE_TIMEOUT;
 use crate::status::NodeKind;
-use crate::status::problems::{Problem, Severity, Subject, foreign};
-use crate::survey::digest::Digest;
-use crate::survey::fetch::{Cause, NoAnswer};
-use crate::survey::seen::{Heard, Seen, SeenNode};
+use crate::status::problems::{Problem, ProblemSubject, Severity, replace_backticks};
+use crate::survey::fetch::{NodeQueryError, QueryErrorKind};
+use crate::survey::node_summary::NodeSummary;
+use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 
 /// A node that is unresponsive for this long is critical. Links use the same threshold.
-const CRITICAL_AFTER_SECONDS: u64 = 120;
+const CRITICAL_OUTAGE_SECONDS: u64 = 120;
 
 /// Returns all members in roster order, and their problems.
-pub(super) fn judge(results: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProblem>) {
-    let causes = Blame::of(results, now);
+pub(super) fn rate_members(results: &SurveyResults<'_>, now: WallTime) -> (Vec<NodeView>, Vec<MeshProblem>) {
+    let causes = RootCauseAnalysis::from_results(results, now);
     let mut nodes = Vec::new();
     let mut problems = Vec::new();
 
     for member in &results.roster.members {
         let kind = if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent };
-        let mut view = NodeShown {
+        let mut view = NodeView {
             region: member.region.clone(),
-            sends_to: member.sends_to.to_vec(),
-            fetches_from: member.fetches.iter().map(|(from, _)| from.clone()).collect(),
-            writes_to: member.writes_to.to_vec(),
-            ..NodeShown::unknown(&member.name, kind)
+            sends_to: member.next_hops.to_vec(),
+            fetches_from: member.subscriptions.iter().map(|(from, _)| from.clone()).collect(),
+            writes_to: member.databases.to_vec(),
+            ..NodeView::unknown(&member.name, kind)
         };
 
         let node = &results.nodes[&*member.name];
-        match &node.answer {
-            Ok(summary) => problems.extend(answered(&mut view, summary, &causes)),
-            Err(error) => problems.extend(unanswered(&mut view, member, node, error, now)),
+        match &node.response {
+            Ok(summary) => problems.extend(rate_responding_node(&mut view, summary, &causes)),
+            Err(error) => problems.extend(rate_unresponsive_node(&mut view, member, node, error, now)),
         }
         nodes.push(view);
     }
@@ -48,17 +51,21 @@ pub(super) fn judge(results: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshP
 }
 
 /// Rates a node by the status that it returned. Returns the problems that no other node explains.
-fn answered(view: &mut NodeShown, summary: &Digest, causes: &Blame<'_>) -> Vec<MeshProblem> {
-    view.answers = true;
-    view.figures = summary.figures.clone();
-    let mut problems = rate(view, causes.problems(&view.name, summary));
+fn rate_responding_node(
+    view: &mut NodeView,
+    summary: &NodeSummary,
+    causes: &RootCauseAnalysis<'_>,
+) -> Vec<MeshProblem> {
+    view.has_responded = true;
+    view.stats = summary.stats.clone();
+    let mut problems = rate_by_problems(view, causes.own_problems(&view.name, summary));
 
-    if view.level == Level::Ok {
-        let links = &summary.figures.links;
+    if view.level == HealthLevel::Ok {
+        let links = &summary.stats.links;
         if links.iter().any(|link| link.state.is_failing()) {
-            view.level = Level::Unknown;
+            view.level = HealthLevel::Unknown;
             view.state = NodeState::Connecting;
-        } else if summary.figures.draining_since_ms.is_some() {
+        } else if summary.stats.draining_since_ms.is_some() {
             view.state = NodeState::Draining;
         } else if links.iter().any(|link| link.state == LinkState::Paused) {
             view.state = NodeState::Paused;
@@ -67,15 +74,16 @@ fn answered(view: &mut NodeShown, summary: &Digest, causes: &Blame<'_>) -> Vec<M
 
     // These problems count towards the node's level, but only their cause is listed.
     problems.retain(|MeshProblem { problem, .. }| {
-        !causes.is_caused_by_certificate(problem, summary) && !causes.leads_to_dead(problem, summary)
+        !causes.is_caused_by_certificate(problem, summary)
+            && !causes.is_caused_by_dead_next_hop(problem, summary)
     });
     problems
 }
 
 /// Rates a node by its own `problems`, which are sorted worst first. Returns the problems that require action.
-fn rate(view: &mut NodeShown, problems: Vec<Problem>) -> Vec<MeshProblem> {
+fn rate_by_problems(view: &mut NodeView, problems: Vec<Problem>) -> Vec<MeshProblem> {
     let Some(Problem { severity, subject, text, .. }) = problems.first() else {
-        view.set_level(Level::Ok, String::new());
+        view.set_level(HealthLevel::Ok, String::new());
         return Vec::new();
     };
 
@@ -83,18 +91,22 @@ fn rate(view: &mut NodeShown, problems: Vec<Problem>) -> Vec<MeshProblem> {
         1 => format!("{subject}: {text}"),
         count => format!("(1 of {count}) {subject}: {text}"),
     };
-    view.set_level(Level::from(*severity), description);
+    view.set_level(HealthLevel::from(*severity), description);
 
     problems
         .into_iter()
         .filter(|problem| problem.severity != Severity::Info)
-        .map(|problem| MeshProblem { problem, nodes: vec![view.name.clone()], reach: Reach::Part })
+        .map(|problem| MeshProblem {
+            problem,
+            nodes: vec![view.name.clone()],
+            scope: ProblemScope::Component,
+        })
         .collect()
 }
 
 /// Rates a node that cannot be queried, using the health report that it sent to a peer.
-fn overheard(view: &mut NodeShown, report: &Heard) -> Vec<MeshProblem> {
-    let Heard { by: reporter, ago_seconds, health, .. } = report;
+fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<MeshProblem> {
+    let PeerContactReport { reporter, age_seconds: ago_seconds, health, .. } = report;
 
     let mut reported_problems = Vec::new();
     if let Some(health) = health {
@@ -107,78 +119,80 @@ fn overheard(view: &mut NodeShown, report: &Heard) -> Vec<MeshProblem> {
         }
     }
 
-    let problems = rate(view, reported_problems);
+    let problems = rate_by_problems(view, reported_problems);
     if problems.is_empty() {
         let description =
-            format!("unreachable from here; {reporter} heard from it {} ago", rounded(*ago_seconds));
-        view.is(Level::Ok, NodeState::Heard, description);
+            format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*ago_seconds));
+        view.set_state(HealthLevel::Ok, NodeState::Heard, description);
     }
 
     if let Some(health) = health {
-        let stats = &mut view.figures;
+        let stats = &mut view.stats;
         stats.version = Some(health.version.clone());
         stats.full_seconds = health.full_seconds;
         stats.topology.clone_from(&health.topology);
-        stats.topology_seconds = health.now_ms.since(health.loaded_ms).as_secs();
+        stats.topology_age_seconds = health.now_ms.since(health.loaded_ms).as_secs();
     }
     problems
 }
 
 /// Rates a node that returned no status, by the `error` of its query and by what its peers report.
-fn unanswered(
-    view: &mut NodeShown,
-    member: &Member,
-    node: &SeenNode,
-    error: &NoAnswer,
-    now: Wall,
+fn rate_unresponsive_node(
+    view: &mut NodeView,
+    member: &RosterMember,
+    node: &SurveyedNode,
+    error: &NodeQueryError,
+    now: WallTime,
 ) -> Vec<MeshProblem> {
-    let peer_report = node.heard.as_ref();
-    let last_contact_at = peer_report.map(|report| now - Duration::from_secs(report.ago_seconds));
+    let peer_report = node.peer_report.as_ref();
+    let last_contact_at = peer_report.map(|report| now - Duration::from_secs(report.age_seconds));
 
     // The backlog of a node that is cut off grows, so an old report would understate it.
-    let recent_report = peer_report.filter(|report| report.ago_seconds < LATE_AFTER.as_secs());
-    view.figures.waiting_metrics = recent_report.and_then(|report| report.waiting_metrics);
-    view.figures.oldest_seconds = recent_report.and_then(|report| report.oldest_seconds);
+    let recent_report = peer_report.filter(|report| report.age_seconds < LATE_THRESHOLD.as_secs());
+    view.stats.waiting_metrics = recent_report.and_then(|report| report.backlog_metrics);
+    view.stats.oldest_seconds = recent_report.and_then(|report| report.oldest_seconds);
 
     let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());
     let severity_by_duration = match lost_seconds {
-        Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,
+        Some(CRITICAL_OUTAGE_SECONDS..) => Severity::Critical,
         _ => Severity::Warning,
     };
 
-    let check = status_command(member);
-    let error_text = foreign(&error.text);
-    let (severity, state, text, remedy) = match (error.cause, peer_report) {
-        (Cause::Refused, _) => {
-            (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), when_dead(member))
+    let check = check_status_remedy(member);
+    let error_text = replace_backticks(&error.text);
+    let (severity, state, text, remedy) = match (error.kind, peer_report) {
+        (QueryErrorKind::ConnectionRefused, _) => {
+            (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), dead_node_remedy(member))
         }
-        (_, Some(Heard { by: reporter, ago_seconds, is_silent: true, .. })) => {
-            let text = format!("{reporter} has heard nothing from it for {}", rounded(*ago_seconds));
+        (_, Some(PeerContactReport { reporter, age_seconds: ago_seconds, is_silent: true, .. })) => {
+            let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*ago_seconds));
             (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
-        (Cause::Hangs, _) => {
+        (QueryErrorKind::Unresponsive, _) => {
             let text = "it accepts connections but does not respond".to_owned();
             (severity_by_duration, NodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
         }
-        (Cause::Wrong, _) => {
+        (QueryErrorKind::UnexpectedResponse, _) => {
             let text = "unexpected response from its address".to_owned();
             (Severity::Warning, NodeState::NoStatus, text, error_text)
         }
-        (_, Some(report)) if is_proof_of_life(report, lost_seconds) => return overheard(view, report),
+        (_, Some(report)) if is_proof_of_life(report, lost_seconds) => {
+            return rate_by_peer_report(view, report);
+        }
         _ if lost_seconds.is_some() => {
             let remedy = format!("Check that its host is up and reachable. {check} ({error_text})");
             (severity_by_duration, NodeState::Lost, "it has stopped responding".to_owned(), remedy)
         }
         _ => {
-            view.what.clone_from(&error.text);
+            view.description.clone_from(&error.text);
             return Vec::new();
         }
     };
-    view.is(severity.into(), state, text.clone());
+    view.set_state(severity.into(), state, text.clone());
 
     let subject = format!("{} {} {}", view.kind, member.name, singular_phrase(state));
     let mut outage =
-        MeshProblem::new(Reach::Node, severity, vec![member.name.clone()], subject, text, remedy);
+        MeshProblem::new(ProblemScope::Node, severity, vec![member.name.clone()], subject, text, remedy);
     outage.problem.since_ms = match state {
         NodeState::Dead => node.failed_at.or(last_contact_at),
         NodeState::Silent => last_contact_at,
@@ -188,24 +202,24 @@ fn unanswered(
 }
 
 /// Whether a peer's `report` shows that a node is alive, although it has not responded for `lost_seconds`.
-fn is_proof_of_life(report: &Heard, lost_seconds: Option<u64>) -> bool {
-    let has_reported = report.waiting_metrics.is_some();
-    let is_recent = report.ago_seconds < SILENT_AFTER.as_secs();
+fn is_proof_of_life(report: &PeerContactReport, lost_seconds: Option<u64>) -> bool {
+    let has_reported = report.backlog_metrics.is_some();
+    let is_recent = report.age_seconds < PEER_SILENCE_TIMEOUT.as_secs();
     // Contact from before the node stopped responding does not prove that it is alive.
-    let is_after_failure = lost_seconds.is_none_or(|seconds| report.ago_seconds < seconds);
+    let is_after_failure = lost_seconds.is_none_or(|seconds| report.age_seconds < seconds);
 
     has_reported && is_recent && is_after_failure
 }
 
 /// Merges the problems of many nodes that failed in the same way, as when a site loses power. Preserves the order.
-pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
+pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[NodeView]) -> Vec<MeshProblem> {
     let failures_by_node: HashMap<_, _> = nodes
         .iter()
-        .filter(|node| !node.answers && node.kind != NodeKind::Broker)
+        .filter(|node| !node.has_responded && node.kind != NodeKind::Broker)
         .map(|node| (node.name.as_str(), (node.level, node.state)))
         .collect();
     let node_failure = |problem: &MeshProblem| match problem.nodes.first() {
-        Some(name) if problem.reach == Reach::Node => failures_by_node.get(name.as_str()).copied(),
+        Some(name) if problem.scope == ProblemScope::Node => failures_by_node.get(name.as_str()).copied(),
         _ => None,
     };
 
@@ -215,7 +229,7 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
             nodes_by_failure.entry(failure).or_default().extend(problem.nodes.clone());
         }
     }
-    nodes_by_failure.retain(|_, names| names.len() > NAMED_MAX);
+    nodes_by_failure.retain(|_, names| names.len() > MAX_LISTED_NAMES);
 
     let mut merged_problems = Vec::new();
     for mut problem in problems {
@@ -237,8 +251,12 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
 fn extend_to_group(outage: &mut MeshProblem, names: Vec<String>, state: NodeState) {
     let Problem { subject, text, remedy, .. } = &mut outage.problem;
     *remedy = format!("For {}: {text}. {remedy}", names[0]);
-    *subject = Subject::Other(format!("{} nodes {}", grouped(names.len() as u64), plural_phrase(state)));
-    *text = named(&names);
+    *subject = ProblemSubject::Other(format!(
+        "{} nodes {}",
+        format_thousands(names.len() as u64),
+        plural_phrase(state)
+    ));
+    *text = format_name_list(&names);
     outage.nodes = names;
 }
 
@@ -260,21 +278,24 @@ fn plural_phrase(state: NodeState) -> String {
     }
 }
 
-fn when_dead(member: &Member) -> String {
-    let unit = unit(member);
-    format!("On {}, run `systemctl start {unit}`; `journalctl -u {unit}` shows why it exited", host(member))
+fn dead_node_remedy(member: &RosterMember) -> String {
+    let unit = systemd_unit(member);
+    format!(
+        "On {}, run `systemctl start {unit}`; `journalctl -u {unit}` shows why it exited",
+        host_label(member)
+    )
 }
 
-fn status_command(member: &Member) -> String {
-    format!("On {}, run `systemctl status {}`", host(member), unit(member))
+fn check_status_remedy(member: &RosterMember) -> String {
+    format!("On {}, run `systemctl status {}`", host_label(member), systemd_unit(member))
 }
 
 /// The systemd unit of a node.
-pub(super) fn unit(member: &Member) -> String {
+pub(super) fn systemd_unit(member: &RosterMember) -> String {
     let suffix = if member.is_consumer { "-consumer" } else { "" };
     format!("packetboat{suffix}@{}", member.name)
 }
 
-pub(super) fn host(member: &Member) -> &str {
+pub(super) fn host_label(member: &RosterMember) -> &str {
     member.host.as_deref().unwrap_or("its host")
 }

@@ -2,21 +2,26 @@
 
 use std::collections::{HashMap, HashSet};
 
-use forwarder::{LinkState, Wall};
+use forwarder::{LinkState, WallTime};
 
-use super::{Level, MeshProblem, NodeShown, NodeState, Reach};
-use crate::delivery::watermark::{CompleteShown, SiteState};
-use crate::status::problems::{Severity, Subject, Tense, sites};
-use crate::survey::seen::Seen;
+use super::{HealthLevel, MeshProblem, NodeState, NodeView, ProblemScope};
+use crate::delivery::watermark::{SiteState, WatermarkView};
+use crate::status::problems::{ImpactPhase, ProblemSubject, Severity, sites};
+use crate::survey::results::SurveyResults;
 
 /// Rates the sites among `nodes`, and adds a problem for each late site that `problems` does not already explain.
-pub(super) fn judge(results: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {
-    let paused_hops: HashSet<_> = nodes.iter().flat_map(held_up_by_pause).collect();
-    let mut worst_by_site: HashMap<&str, &CompleteShown> = HashMap::new();
+pub(super) fn rate_sites(
+    results: &SurveyResults<'_>,
+    nodes: &mut [NodeView],
+    problems: &mut Vec<MeshProblem>,
+    now: WallTime,
+) {
+    let paused_hops: HashSet<_> = nodes.iter().flat_map(hops_blocked_by_pause).collect();
+    let mut worst_by_site: HashMap<&str, &WatermarkView> = HashMap::new();
     let mut unexplained_watermarks = Vec::new();
 
     for writer in &results.roster.members {
-        for watermark in results.nodes[writer.name.as_str()].complete.values() {
+        for watermark in results.nodes[writer.name.as_str()].watermarks.values() {
             if paused_hops.contains(&(blocking_node(watermark), watermark.blocked_link.as_deref())) {
                 continue;
             }
@@ -26,7 +31,7 @@ pub(super) fn judge(results: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut 
                 *worst = watermark;
             }
 
-            let Some(severity) = sites::severity(watermark.state) else { continue };
+            let Some(severity) = sites::severity_for_state(watermark.state) else { continue };
             if !problems.iter().any(|problem| is_cause_of_delay(problem, watermark, severity, &writer.name)) {
                 unexplained_watermarks.push(watermark);
             }
@@ -35,36 +40,36 @@ pub(super) fn judge(results: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut 
 
     for node in nodes {
         if let Some(watermark) = worst_by_site.get(node.name.as_str()) {
-            rate(node, watermark, now);
+            rate_by_watermark(node, watermark, now);
         }
     }
 
-    for group in sites::by_cause(unexplained_watermarks) {
-        if let Some(problem) = sites::problem(&group, now) {
+    for group in sites::group_by_cause(unexplained_watermarks) {
+        if let Some(problem) = sites::site_group_problem(&group, now) {
             let origins = group.iter().map(|watermark| watermark.origin.clone()).collect();
-            problems.push(MeshProblem { problem, nodes: origins, reach: Reach::Site });
+            problems.push(MeshProblem { problem, nodes: origins, scope: ProblemScope::Site });
         }
     }
 }
 
 /// The node that holds `watermark` back. Defaults to its origin.
-fn blocking_node(watermark: &CompleteShown) -> &String {
+fn blocking_node(watermark: &WatermarkView) -> &String {
     watermark.blocked_at.as_ref().unwrap_or(&watermark.origin)
 }
 
 /// Lower is worse. In the same state, a watermark with an ETA comes first.
-fn watermark_rank(watermark: &CompleteShown) -> (SiteState, bool) {
+fn watermark_rank(watermark: &WatermarkView) -> (SiteState, bool) {
     (watermark.state, watermark.eta_seconds.is_none())
 }
 
 /// Whether `candidate` explains why the `watermark` of `writer` is late, which has this `severity`.
 fn is_cause_of_delay(
     candidate: &MeshProblem,
-    watermark: &CompleteShown,
+    watermark: &WatermarkView,
     severity: Severity,
     writer: &String,
 ) -> bool {
-    let MeshProblem { problem, nodes, reach: scope } = candidate;
+    let MeshProblem { problem, nodes, scope } = candidate;
 
     let is_less_severe = problem.severity > severity;
     let is_catching_up = watermark.eta_seconds.is_some();
@@ -73,17 +78,21 @@ fn is_cause_of_delay(
     }
 
     match (scope, &problem.subject) {
-        (Reach::Database, _) => nodes.contains(writer),
-        (Reach::Node, _) => nodes.contains(blocking_node(watermark)) || nodes.contains(&watermark.origin),
-        (_, Subject::Link(_)) => problem.tense == Tense::Present && nodes.contains(&watermark.origin),
+        (ProblemScope::Database, _) => nodes.contains(writer),
+        (ProblemScope::Node, _) => {
+            nodes.contains(blocking_node(watermark)) || nodes.contains(&watermark.origin)
+        }
+        (_, ProblemSubject::Link(_)) => {
+            problem.phase == ImpactPhase::Present && nodes.contains(&watermark.origin)
+        }
         _ => false,
     }
 }
 
 /// The `blocked_at` and `blocked_link` values that a paused link of `node` explains. A pause never hides a failing
 /// link.
-fn held_up_by_pause(node: &NodeShown) -> Vec<(&String, Option<&str>)> {
-    let links = &node.figures.links;
+fn hops_blocked_by_pause(node: &NodeView) -> Vec<(&String, Option<&str>)> {
+    let links = &node.stats.links;
     if links.iter().any(|link| link.state.is_failing()) {
         return Vec::new();
     }
@@ -102,13 +111,17 @@ fn held_up_by_pause(node: &NodeShown) -> Vec<(&String, Option<&str>)> {
     hops
 }
 
-fn rate(site: &mut NodeShown, watermark: &CompleteShown, now: Wall) {
-    if let Some(problem) = sites::problem(&[watermark], now) {
-        let level = Level::from(problem.severity);
+fn rate_by_watermark(site: &mut NodeView, watermark: &WatermarkView, now: WallTime) {
+    if let Some(problem) = sites::site_group_problem(&[watermark], now) {
+        let level = HealthLevel::from(problem.severity);
         if level < site.level {
             site.set_level(level, problem.text);
         }
-    } else if watermark.state == SiteState::Current && site.is_unseen() {
-        site.is(Level::Ok, NodeState::Heard, "unreachable from here; its watermark is current".to_owned());
+    } else if watermark.state == SiteState::Current && site.is_unobserved() {
+        site.set_state(
+            HealthLevel::Ok,
+            NodeState::Heard,
+            "unreachable from here; its watermark is current".to_owned(),
+        );
     }
 }

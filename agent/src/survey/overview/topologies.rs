@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
-use super::{Level, MeshProblem, NodeShown, Reach, named};
-use crate::status::problems::{Severity, Subject};
-use crate::status::topology_file::ROLLOUT;
+use super::{HealthLevel, MeshProblem, NodeView, ProblemScope, format_name_list};
+use crate::status::problems::{ProblemSubject, Severity};
+use crate::status::topology_file::ROLLOUT_GRACE_PERIOD;
 
 /// How widely and for how long a topology has been in use.
 #[derive(Default)]
@@ -16,30 +16,30 @@ struct TopologyUsage {
 }
 
 /// Adds a warning for the nodes that still run a different topology after a rollout.
-pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
+pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut Vec<MeshProblem>) {
     let Some((common_fingerprint, common_usage)) = most_common_topology(nodes) else { return };
     let nodes_with_topology_problem: HashSet<_> = problems
         .iter()
-        .filter(|entry| entry.problem.subject == Subject::Topology)
+        .filter(|entry| entry.problem.subject == ProblemSubject::Topology)
         .flat_map(|entry| &entry.nodes)
         .collect();
 
     let mut outliers = Vec::new();
     for node in nodes {
-        let Some(fingerprint) = &node.figures.topology else { continue };
+        let Some(fingerprint) = &node.stats.topology else { continue };
         if *fingerprint == common_fingerprint {
             continue;
         }
 
-        let mismatch_seconds = node.figures.topology_seconds.min(common_usage.age_seconds);
-        let is_rolling_out = mismatch_seconds < ROLLOUT.as_secs();
+        let mismatch_seconds = node.stats.topology_age_seconds.min(common_usage.age_seconds);
+        let is_rolling_out = mismatch_seconds < ROLLOUT_GRACE_PERIOD.as_secs();
         if is_rolling_out || nodes_with_topology_problem.contains(&node.name) {
             continue;
         }
 
         outliers.push(node.name.clone());
-        if node.level > Level::Warning {
-            node.set_level(Level::Warning, "runs a different topology".to_owned());
+        if node.level > HealthLevel::Warning {
+            node.set_level(HealthLevel::Warning, "runs a different topology".to_owned());
         }
     }
     if outliers.is_empty() {
@@ -47,11 +47,11 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
     }
 
     let subject = "topology".to_owned();
-    let text = format!("differs between {} and the other nodes", named(&outliers));
+    let text = format!("differs between {} and the other nodes", format_name_list(&outliers));
     let remedy = "Install the same file on all hosts, then run \
                   `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there";
     problems.push(MeshProblem::new(
-        Reach::Mesh,
+        ProblemScope::Mesh,
         Severity::Warning,
         outliers,
         subject,
@@ -61,13 +61,13 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
 }
 
 /// The fingerprint that most nodes report, with its usage.
-fn most_common_topology(nodes: &[NodeShown]) -> Option<(String, TopologyUsage)> {
+fn most_common_topology(nodes: &[NodeView]) -> Option<(String, TopologyUsage)> {
     let mut usages: BTreeMap<String, TopologyUsage> = BTreeMap::new();
     for node in nodes {
-        let Some(fingerprint) = &node.figures.topology else { continue };
+        let Some(fingerprint) = &node.stats.topology else { continue };
         let usage = usages.entry(fingerprint.clone()).or_default();
         usage.node_count += 1;
-        usage.age_seconds = usage.age_seconds.max(node.figures.topology_seconds);
+        usage.age_seconds = usage.age_seconds.max(node.stats.topology_age_seconds);
     }
 
     // The newer topology wins a tie.

@@ -7,8 +7,8 @@ use topology::Topology;
 
 use super::*;
 use crate::node;
-use crate::node::reload::Reloads;
-use crate::node::setup::Setup;
+use crate::node::reload::TopologyReloader;
+use crate::node::setup::NodeSetup;
 
 /// Distinct ports that were free a moment ago.
 fn free_ports<const N: usize>() -> [u16; N] {
@@ -17,15 +17,15 @@ fn free_ports<const N: usize>() -> [u16; N] {
 }
 
 /// The ports of the two agents.
-struct Ports {
+struct TlsMeshPorts {
     us_stomp: u16,
     us_https: u16,
     eu_stomp: u16,
     eu_https: u16,
 }
 
-fn topology(fixture: &Rig, ports: &Ports) -> String {
-    let Ports { us_stomp, us_https, eu_stomp, eu_https } = ports;
+fn topology_yaml(fixture: &TlsFixture, ports: &TlsMeshPorts) -> String {
+    let TlsMeshPorts { us_stomp, us_https, eu_stomp, eu_https } = ports;
     let dir = fixture.dir.path().display();
     format!(
         "mesh: acme
@@ -46,11 +46,16 @@ agents:
 }
 
 /// Returns a node's response to a GET, or an empty string if the node is not listening yet.
-async fn get(fixture: &Rig, identity: Option<&Issued>, port: u16, path: &str) -> String {
+async fn https_get(
+    fixture: &TlsFixture,
+    identity: Option<&IssuedTestCertificate>,
+    port: u16,
+    path: &str,
+) -> String {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let files = TlsFiles::read(&fixture.client(identity)).await.unwrap();
+    let files = TlsClientCredentials::load(&fixture.client_settings(identity)).await.unwrap();
     let Ok(stream) = TcpStream::connect(address).await else { return String::new() };
-    let mut stream = files.begin(stream, "localhost").await.unwrap();
+    let mut stream = files.connect(stream, "localhost").await.unwrap();
 
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
@@ -61,8 +66,8 @@ async fn get(fixture: &Rig, identity: Option<&Issued>, port: u16, path: &str) ->
 }
 
 async fn wait_for_text(
-    fixture: &Rig,
-    identity: Option<&Issued>,
+    fixture: &TlsFixture,
+    identity: Option<&IssuedTestCertificate>,
     port: u16,
     path: &str,
     expected: &str,
@@ -70,7 +75,7 @@ async fn wait_for_text(
     let mut response = String::new();
     let poll = async {
         loop {
-            response = get(fixture, identity, port, path).await;
+            response = https_get(fixture, identity, port, path).await;
             if response.contains(expected) {
                 break;
             }
@@ -78,28 +83,31 @@ async fn wait_for_text(
         }
     };
 
-    let result = timeout(LIMIT, poll).await;
+    let result = timeout(TEST_TIMEOUT, poll).await;
     assert!(result.is_ok(), "no {expected:?} in {response}");
     response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
-    let fixture = Rig::new();
-    let client = fixture.ca.issue(Leaf::named(&["localhost", "us.test"]));
-    client.files(fixture.dir.path(), "client");
-    fixture.ca.file(fixture.dir.path(), "ca");
+    let fixture = TlsFixture::new();
+    let client = fixture.ca.issue(CertificateSpec::for_hosts(&["localhost", "us.test"]));
+    client.write_files(fixture.dir.path(), "client");
+    fixture.ca.write_file(fixture.dir.path(), "ca");
     // Links connect to a loopback node by IP address.
-    fixture.ca.issue(Leaf::named(&["localhost", "127.0.0.1"])).files(fixture.dir.path(), "server");
+    fixture
+        .ca
+        .issue(CertificateSpec::for_hosts(&["localhost", "127.0.0.1"]))
+        .write_files(fixture.dir.path(), "server");
 
     let [us_stomp, us_https, eu_stomp, eu_https] = free_ports();
-    let ports = Ports { us_stomp, us_https, eu_stomp, eu_https };
-    let mesh = Topology::parse(&topology(&fixture, &ports)).unwrap();
+    let ports = TlsMeshPorts { us_stomp, us_https, eu_stomp, eu_https };
+    let mesh = Topology::parse(&topology_yaml(&fixture, &ports)).unwrap();
     let stop = CancellationToken::new();
     let run = |name: &str| {
-        let agent = Setup::of_agent(&mesh, name).unwrap();
+        let agent = NodeSetup::for_agent(&mesh, name).unwrap();
         let stop = stop.clone();
-        async move { node::run(agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
+        async move { node::run(agent, Clock::system(), TopologyReloader::disabled(), stop).await.unwrap() }
     };
 
     let test = async {
@@ -119,7 +127,7 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         )
         .await;
 
-        let metrics = get(&fixture, Some(&client), ports.eu_https, "/metrics").await;
+        let metrics = https_get(&fixture, Some(&client), ports.eu_https, "/metrics").await;
         assert!(metrics.starts_with("HTTP/1.0 200 OK"), "{metrics}");
         assert!(metrics.contains("packetboat_accepted_metrics_total{input=\"node\"} 1"), "{metrics}");
         let dir = fixture.dir.path().display();
@@ -131,9 +139,9 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         wait_for_text(&fixture, None, ports.us_https, "/metrics", &expected).await;
 
         // A node with a `client_ca` serves nothing to a client without a certificate.
-        let files = TlsFiles::read(&fixture.client(None)).await.unwrap();
+        let files = TlsClientCredentials::load(&fixture.client_settings(None)).await.unwrap();
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.eu_https)).await.unwrap();
-        if let Ok(mut stream) = files.begin(stream, "localhost").await {
+        if let Ok(mut stream) = files.connect(stream, "localhost").await {
             assert!(stream.read(&mut [0]).await.is_err());
         }
 

@@ -9,44 +9,50 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::batch::{Lease, LeaseKey, Receipt};
-use crate::fault::FaultKind;
+use crate::link_error::LinkErrorKind;
 use crate::pump::LinkState;
-use crate::pump::model::{Act, Judge, Model, Session, Upstream, watch};
+use crate::pump::mocks::{
+    MockSource, MockUpstream, MockUpstreamSession, UpstreamAction, UpstreamBehavior, new_link_watch,
+};
 
-const LIMIT: Duration = Duration::from_secs(24 * 3600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Refuses the first connection attempts, then confirms every batch.
-struct Unreachable(usize);
+struct ReachableFromAttempt(usize);
 
-impl Judge for Unreachable {
-    fn dialled(&mut self) -> bool {
+impl UpstreamBehavior for ReachableFromAttempt {
+    fn on_connect_attempt(&mut self) -> bool {
         self.0 = self.0.saturating_sub(1);
         self.0 == 0
     }
 
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first().map(|_| Act::Confirm(0))
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+        in_flight.first().map(|_| UpstreamAction::Confirm(0))
     }
 }
 
-async fn run_link(model: &Model, behavior: impl Judge + 'static, stop: &CancellationToken) -> LinkWatch {
-    let upstream = Upstream::new(model, 5, behavior);
-    let watch = watch();
+async fn run_link(
+    model: &MockSource,
+    behavior: impl UpstreamBehavior + 'static,
+    stop: &CancellationToken,
+) -> LinkWatch {
+    let upstream = MockUpstream::new(model, 5, behavior);
+    let watch = new_link_watch();
     let mut source = model.clone();
-    let retry = Retry::default();
-    let detector = Blame::new(false);
+    let retry = ReconnectBackoff::default();
+    let detector = PoisonDetector::new(false);
 
-    let link = keep_pumping(&mut source, upstream, retry, detector, &watch, stop);
-    timeout(LIMIT, link).await.expect("it hangs").expect("the model is never lost");
+    let link = pump_with_reconnect(&mut source, upstream, retry, detector, &watch, stop);
+    timeout(TEST_TIMEOUT, link).await.expect("it hangs").expect("the model is never lost");
     watch
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_upstream_is_retried_until_it_responds() {
-    let model = Model::with(20);
+    let model = MockSource::with_batches(20);
     let start = Instant::now();
 
-    let watch = run_link(&model, Unreachable(1000), &CancellationToken::new()).await;
+    let watch = run_link(&model, ReachableFromAttempt(1000), &CancellationToken::new()).await;
 
     assert_eq!(model.batches().confirmed.len(), 20);
     assert_eq!(watch.status().reconnects, 0);
@@ -56,148 +62,148 @@ async fn an_unreachable_upstream_is_retried_until_it_responds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_link_can_stop_while_connecting() {
-    let model = Model::with(20);
+    let model = MockSource::with_batches(20);
     let stop = CancellationToken::new();
 
     let stopping = async {
         sleep(Duration::from_secs(100)).await;
         stop.cancel();
     };
-    let (watch, ()) = tokio::join!(run_link(&model, Unreachable(usize::MAX), &stop), stopping);
+    let (watch, ()) = tokio::join!(run_link(&model, ReachableFromAttempt(usize::MAX), &stop), stopping);
 
     let status = watch.status();
     assert_eq!(status.state, LinkState::Down);
     assert_eq!(status.last_error.as_deref(), Some("connection lost: connection refused"));
-    assert_eq!(model.batches().waiting.len(), 20);
+    assert_eq!(model.batches().queued.len(), 20);
 }
 
 /// Covers both a closed source and a requested stop.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_link_closes_its_session_cleanly() {
-    let model = Model::with(20);
-    run_link(&model, Unreachable(1), &CancellationToken::new()).await;
-    let counts = |model: &Model| {
+    let model = MockSource::with_batches(20);
+    run_link(&model, ReachableFromAttempt(1), &CancellationToken::new()).await;
+    let counts = |model: &MockSource| {
         let batches = model.batches();
         (batches.confirmed.len(), batches.closed_sessions)
     };
     assert_eq!(counts(&model), (20, 1));
 
-    let model = Model::with(20);
+    let model = MockSource::with_batches(20);
     let stop = CancellationToken::new();
     let stopping = async {
         sleep(Duration::from_secs(1)).await;
         stop.cancel();
     };
-    tokio::join!(run_link(&model, Slow::from_secs(1), &stop), stopping);
+    tokio::join!(run_link(&model, SlowUpstream::from_secs(1), &stop), stopping);
     assert_eq!(counts(&model), (5, 1));
 }
 
 #[test]
 fn links_and_consumers_can_run_as_spawned_tasks() {
-    fn is_task<T: Send>(_: T) {}
+    fn assert_send<T: Send>(_: T) {}
 
-    let model = Model::with(0);
+    let model = MockSource::with_batches(0);
     let stop = CancellationToken::new();
-    let watch = watch();
-    let pool = || Upstream::new(&model, 5, Mute);
-    let broker = Broker {
+    let watch = new_link_watch();
+    let pool = || MockUpstream::new(&model, 5, UnresponsiveUpstream);
+    let broker = RecordingBroker {
         model: model.clone(),
-        log: Log::default(),
-        open: true,
-        lives: Arc::default(),
-        beats: Arc::default(),
+        log: ConsumerEventLog::default(),
+        is_open: true,
+        lifetimes: Arc::default(),
+        heartbeats: Arc::default(),
     };
-    let subscribe = Subscribe { broker, start: Instant::now() };
-    let retry = Retry::default;
-    let detector = Blame::new(false);
+    let subscribe = MockSubscriptionConnector { broker, start: Instant::now() };
+    let retry = ReconnectBackoff::default;
+    let detector = PoisonDetector::new(false);
     let mut source = model.clone();
 
-    is_task(keep_pumping(&mut source, pool(), retry(), detector, &watch, &stop));
-    is_task(keep_fetching(pool(), retry(), subscribe, retry(), &watch, &stop));
+    assert_send(pump_with_reconnect(&mut source, pool(), retry(), detector, &watch, &stop));
+    assert_send(consume_with_reconnect(pool(), retry(), subscribe, retry(), &watch, &stop));
 }
 
 /// A spool that fails on confirmation.
-struct FailingSource(Model);
+struct FailingSource(MockSource);
 
 impl Source for FailingSource {
-    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
         self.0.lease().await
     }
 
-    async fn confirm(&mut self, _: Lease, _: Receipt) -> Result<(), SourceEnd> {
-        Err(SourceEnd::Lost("disk I/O error".into()))
+    async fn confirm(&mut self, _: Lease, _: Receipt) -> Result<(), SourceError> {
+        Err(SourceError::Failed("disk I/O error".into()))
     }
 
     fn back_off(&mut self, lease: Lease) {
         drop(lease);
     }
 
-    async fn set_aside(&mut self, _: Lease, _: &str) -> Result<(), SourceEnd> {
-        Err(SourceEnd::Lost("disk I/O error".into()))
+    async fn set_aside(&mut self, _: Lease, _: &str) -> Result<(), SourceError> {
+        Err(SourceError::Failed("disk I/O error".into()))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_spool_stops_the_link_with_an_error() {
-    let model = Model::with(20);
-    let upstream = Upstream::new(&model, 5, Unreachable(1));
-    let watch = watch();
+    let model = MockSource::with_batches(20);
+    let upstream = MockUpstream::new(&model, 5, ReachableFromAttempt(1));
+    let watch = new_link_watch();
     let mut source = FailingSource(model.clone());
     let stop = CancellationToken::new();
-    let retry = Retry::default();
-    let detector = Blame::new(false);
+    let retry = ReconnectBackoff::default();
+    let detector = PoisonDetector::new(false);
 
-    let link = keep_pumping(&mut source, upstream, retry, detector, &watch, &stop);
-    assert!(matches!(link.await, Err(SourceEnd::Lost(_))));
+    let link = pump_with_reconnect(&mut source, upstream, retry, detector, &watch, &stop);
+    assert!(matches!(link.await, Err(SourceError::Failed(_))));
 
-    model.batches().check(20);
-    assert_eq!(model.batches().waiting.len(), 20);
+    model.batches().assert_each_in_one_state(20);
+    assert_eq!(model.batches().queued.len(), 20);
     assert_eq!(watch.status().state, LinkState::Down);
 }
 
 /// A broker whose subscriptions lease batches from a model. It logs what the consumer does.
 #[derive(Clone)]
-struct Broker {
-    model: Model,
-    log: Log,
+struct RecordingBroker {
+    model: MockSource,
+    log: ConsumerEventLog,
     /// Whether it accepts subscriptions.
-    open: bool,
+    is_open: bool,
     /// Lifetimes of the first subscriptions. Later subscriptions never expire.
-    lives: Arc<Mutex<VecDeque<Duration>>>,
-    beats: Arc<AtomicUsize>,
+    lifetimes: Arc<Mutex<VecDeque<Duration>>>,
+    heartbeats: Arc<AtomicUsize>,
 }
 
-type Log = Arc<Mutex<Vec<(&'static str, u64)>>>;
+type ConsumerEventLog = Arc<Mutex<Vec<(&'static str, u64)>>>;
 
-fn note(log: &Log, start: Instant, event: &'static str) {
+fn record_event(log: &ConsumerEventLog, start: Instant, event: &'static str) {
     let seconds = start.elapsed().as_secs();
     log.lock().push((event, seconds));
 }
 
 /// Leases batches from the model while its driver runs.
-struct Subscription {
-    model: Model,
-    log: Log,
+struct MockSubscription {
+    model: MockSource,
+    log: ConsumerEventLog,
     begin: Instant,
     dropped: Arc<Notify>,
 }
 
-impl Drop for Subscription {
+impl Drop for MockSubscription {
     fn drop(&mut self) {
         self.dropped.notify_one();
     }
 }
 
-impl Source for Subscription {
-    async fn lease(&mut self) -> Result<Lease, SourceEnd> {
+impl Source for MockSubscription {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
         match self.model.lease().await {
             // An empty queue does not close its subscription.
-            Err(SourceEnd::Closed) => std::future::pending().await,
+            Err(SourceError::Closed) => std::future::pending().await,
             lease => lease,
         }
     }
 
-    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
         self.model.confirm(lease, receipt).await
     }
 
@@ -205,93 +211,93 @@ impl Source for Subscription {
         self.model.back_off(lease);
     }
 
-    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
         self.model.set_aside(lease, reason).await
     }
 
-    fn hand_over(&mut self) {
-        note(&self.log, self.begin, "handed over");
+    fn hand_over_batches(&mut self) {
+        record_event(&self.log, self.begin, "handed over");
     }
 }
 
 #[derive(Clone)]
-struct Subscribe {
-    broker: Broker,
+struct MockSubscriptionConnector {
+    broker: RecordingBroker,
     start: Instant,
 }
 
-type ConnectionDriver = Pin<Box<dyn Future<Output = SourceEnd> + Send>>;
+type ConnectionDriver = Pin<Box<dyn Future<Output = SourceError> + Send>>;
 
-impl Connect for Subscribe {
-    type Session = (Subscription, ConnectionDriver);
-    type Error = SourceEnd;
+impl Connect for MockSubscriptionConnector {
+    type Session = (MockSubscription, ConnectionDriver);
+    type Error = SourceError;
 
-    async fn connect(&mut self) -> Result<Self::Session, SourceEnd> {
+    async fn connect(&mut self) -> Result<Self::Session, SourceError> {
         let Self { broker, start } = self.clone();
-        if !broker.open {
-            return Err(SourceEnd::Lost("connection refused".into()));
+        if !broker.is_open {
+            return Err(SourceError::Failed("connection refused".into()));
         }
 
-        note(&broker.log, start, "subscribed");
+        record_event(&broker.log, start, "subscribed");
         let model = broker.model.clone();
         let log = broker.log.clone();
-        let subscription = Subscription { model, log, begin: start, dropped: Arc::default() };
+        let subscription = MockSubscription { model, log, begin: start, dropped: Arc::default() };
         let dropped = subscription.dropped.clone();
-        Ok((subscription, Box::pin(carry(broker, start, dropped))))
+        Ok((subscription, Box::pin(drive_subscription(broker, start, dropped))))
     }
 }
 
 /// Sends a heartbeat every ten seconds until the subscription is dropped or expires.
-async fn carry(broker: Broker, start: Instant, dropped: Arc<Notify>) -> SourceEnd {
-    let lifetime = broker.lives.lock().pop_front();
-    let expiry = sleep(lifetime.unwrap_or(LIMIT * 2));
+async fn drive_subscription(broker: RecordingBroker, start: Instant, dropped: Arc<Notify>) -> SourceError {
+    let lifetime = broker.lifetimes.lock().pop_front();
+    let expiry = sleep(lifetime.unwrap_or(TEST_TIMEOUT * 2));
     let heartbeat_loop = async {
         loop {
             sleep(Duration::from_secs(10)).await;
-            broker.beats.fetch_add(1, Ordering::Relaxed);
+            broker.heartbeats.fetch_add(1, Ordering::Relaxed);
         }
     };
 
     let reason = tokio::select! {
         () = dropped.notified() => {
             sleep(Duration::from_secs(1)).await;
-            note(&broker.log, start, "closed");
+            record_event(&broker.log, start, "closed");
             "closed"
         }
         () = expiry => {
-            note(&broker.log, start, "lost");
+            record_event(&broker.log, start, "lost");
             "the broker is gone"
         }
         () = heartbeat_loop => "never",
     };
-    SourceEnd::Lost(reason.to_owned())
+    SourceError::Failed(reason.to_owned())
 }
 
 /// Opens a pool whenever the upstream allows it, and logs each attempt.
-struct Open {
-    upstream: Upstream,
-    log: Log,
+struct MockPoolConnector {
+    upstream: MockUpstream,
+    log: ConsumerEventLog,
     start: Instant,
 }
 
-impl Connect for Open {
-    type Session = Session;
-    type Error = SinkEnd;
+impl Connect for MockPoolConnector {
+    type Session = MockUpstreamSession;
+    type Error = SinkError;
 
-    async fn connect(&mut self) -> Result<Session, SinkEnd> {
-        note(&self.log, self.start, "connect");
+    async fn connect(&mut self) -> Result<MockUpstreamSession, SinkError> {
+        record_event(&self.log, self.start, "connect");
         self.upstream.connect().await
     }
 }
 
-struct Drained {
-    model: Model,
+struct ConsumerRunResult {
+    model: MockSource,
     log: Vec<(&'static str, u64)>,
-    beats: usize,
+    heartbeats: usize,
     watch: LinkWatch,
 }
 
-impl Drained {
+impl ConsumerRunResult {
     fn events(&self) -> Vec<&'static str> {
         self.log.iter().map(|(event, _)| *event).collect()
     }
@@ -302,7 +308,11 @@ impl Drained {
 }
 
 /// Drains 20 messages for `time`. `lifetimes` lists the lifetimes of the first subscriptions, in seconds.
-async fn drain_for(time: Duration, lifetimes: &[u64], behavior: impl Judge + 'static) -> Drained {
+async fn drain_for(
+    time: Duration,
+    lifetimes: &[u64],
+    behavior: impl UpstreamBehavior + 'static,
+) -> ConsumerRunResult {
     drain_broker(time, lifetimes, true, behavior).await
 }
 
@@ -310,49 +320,57 @@ async fn drain_broker(
     time: Duration,
     lifetimes: &[u64],
     is_open: bool,
-    behavior: impl Judge + 'static,
-) -> Drained {
-    let model = Model::with(20);
-    let log = Log::default();
+    behavior: impl UpstreamBehavior + 'static,
+) -> ConsumerRunResult {
+    let model = MockSource::with_batches(20);
+    let log = ConsumerEventLog::default();
     let heartbeats = Arc::new(AtomicUsize::new(0));
     let lifetimes = lifetimes.iter().map(|lifetime| Duration::from_secs(*lifetime)).collect();
-    let broker = Broker {
+    let broker = RecordingBroker {
         model: model.clone(),
         log: log.clone(),
-        open: is_open,
-        lives: Arc::new(Mutex::new(lifetimes)),
-        beats: heartbeats.clone(),
+        is_open,
+        lifetimes: Arc::new(Mutex::new(lifetimes)),
+        heartbeats: heartbeats.clone(),
     };
 
     let start = Instant::now();
     let stop = CancellationToken::new();
-    let watch = watch();
-    let pool = Open { upstream: Upstream::new(&model, 5, behavior), log: log.clone(), start };
-    let subscribe = Subscribe { broker, start };
+    let watch = new_link_watch();
+    let pool =
+        MockPoolConnector { upstream: MockUpstream::new(&model, 5, behavior), log: log.clone(), start };
+    let subscribe = MockSubscriptionConnector { broker, start };
 
-    let draining = keep_fetching(pool, Retry::default(), subscribe, Retry::default(), &watch, &stop);
+    let draining = consume_with_reconnect(
+        pool,
+        ReconnectBackoff::default(),
+        subscribe,
+        ReconnectBackoff::default(),
+        &watch,
+        &stop,
+    );
     let stopping = async {
         sleep(time).await;
         stop.cancel();
     };
-    timeout(LIMIT, async { tokio::join!(draining, stopping) }).await.expect("it hangs");
+    timeout(TEST_TIMEOUT, async { tokio::join!(draining, stopping) }).await.expect("it hangs");
 
     let log = log.lock().clone();
-    model.batches().check(20);
+    model.batches().assert_each_in_one_state(20);
     assert!(model.batches().leased.is_empty());
-    Drained { model, log, beats: heartbeats.load(Ordering::Relaxed), watch }
+    ConsumerRunResult { model, log, heartbeats: heartbeats.load(Ordering::Relaxed), watch }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_drains_its_queue_and_keeps_its_session() {
-    let run = drain_for(LIMIT / 2, &[], Unreachable(1)).await;
+    let run = drain_for(TEST_TIMEOUT / 2, &[], ReachableFromAttempt(1)).await;
     assert_eq!(run.events(), ["connect", "subscribed", "closed"]);
     assert_eq!(run.model.batches().confirmed.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_subscribes_only_once_graphite_is_connected() {
-    let run = drain_for(LIMIT / 2, &[], Unreachable(50)).await;
+    let run = drain_for(TEST_TIMEOUT / 2, &[], ReachableFromAttempt(50)).await;
 
     let mut expected = vec!["connect"; 50];
     expected.extend(["subscribed", "closed"]);
@@ -360,34 +378,36 @@ async fn a_consumer_subscribes_only_once_graphite_is_connected() {
 }
 
 /// Confirms five batches, then loses its connections. The next two connection attempts fail.
-struct Restarted {
-    taken: usize,
-    dials: usize,
+struct RestartingUpstream {
+    confirmed_batches: usize,
+    connect_attempts: usize,
 }
 
-impl Judge for Restarted {
-    fn dialled(&mut self) -> bool {
-        self.dials += 1;
-        self.dials == 1 || self.dials > 3
+impl UpstreamBehavior for RestartingUpstream {
+    fn on_connect_attempt(&mut self) -> bool {
+        self.connect_attempts += 1;
+        self.connect_attempts == 1 || self.connect_attempts > 3
     }
 
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        if self.taken == 5 && self.dials == 1 {
-            return Some(Act::End(SinkEnd::Closed("no connection for 10s".into())));
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+        if self.confirmed_batches == 5 && self.connect_attempts == 1 {
+            return Some(UpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())));
         }
 
         if in_flight.is_empty() {
             return None;
         }
 
-        self.taken += 1;
-        Some(Act::Confirm(0))
+        self.confirmed_batches += 1;
+        Some(UpstreamAction::Confirm(0))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_consumer_keeps_its_subscription_while_graphite_restarts() {
-    let run = drain_for(LIMIT / 2, &[], Restarted { taken: 0, dials: 0 }).await;
+    let run =
+        drain_for(TEST_TIMEOUT / 2, &[], RestartingUpstream { confirmed_batches: 0, connect_attempts: 0 })
+            .await;
 
     assert_eq!(run.events(), ["connect", "subscribed", "connect", "connect", "connect", "closed"]);
     assert_eq!(run.model.batches().confirmed.len(), 20);
@@ -396,141 +416,143 @@ async fn a_consumer_keeps_its_subscription_while_graphite_restarts() {
 }
 
 /// Confirms one batch, pauses, and then fails.
-struct Moody {
+struct IntermittentUpstream {
     pause_seconds: u64,
     step: u32,
 }
 
-impl Judge for Moody {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for IntermittentUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.step += 1;
         Some(match self.step % 3 {
-            1 => Act::Confirm(0),
-            2 => Act::Pause(Duration::from_secs(self.pause_seconds)),
-            _ => Act::End(SinkEnd::Error("500".into(), FaultKind::Other)),
+            1 => UpstreamAction::Confirm(0),
+            2 => UpstreamAction::Pause(Duration::from_secs(self.pause_seconds)),
+            _ => UpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)),
         })
     }
 }
 
 /// Responds to each batch with an error.
-struct Refusing;
+struct FailsOnEveryBatch;
 
-impl Judge for Refusing {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first().map(|_| Act::End(SinkEnd::Error("500".into(), FaultKind::Other)))
+impl UpstreamBehavior for FailsOnEveryBatch {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
+        in_flight
+            .first()
+            .map(|_| UpstreamAction::Fail(SinkError::Upstream("500".into(), LinkErrorKind::Other)))
     }
 }
 
 /// Other consumers may have a working database, but brokers limit redeliveries.
 #[tokio::test(start_paused = true)]
 async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
-    let handover_times = |run: &Drained| -> Vec<u64> {
+    let handover_times = |run: &ConsumerRunResult| -> Vec<u64> {
         let handovers = run.log.iter().filter(|(event, _)| *event == "handed over");
         handovers.map(|(_, second)| *second).collect()
     };
 
-    let rejecting_run = drain_for(Duration::from_secs(3000), &[], Refusing).await;
-    assert_eq!(handover_times(&rejecting_run), vec![HAND_OVER_AFTER.as_secs()]);
+    let rejecting_run = drain_for(Duration::from_secs(3000), &[], FailsOnEveryBatch).await;
+    assert_eq!(handover_times(&rejecting_run), vec![HANDOVER_TIMEOUT.as_secs()]);
     assert_eq!(rejecting_run.count("subscribed"), 1);
 
     // The interval between handovers grows with each subscription.
-    let resubscribing_run = drain_for(Duration::from_secs(20_000), &[100; 100], Refusing).await;
+    let resubscribing_run = drain_for(Duration::from_secs(20_000), &[100; 100], FailsOnEveryBatch).await;
     let intervals: Vec<u64> =
         handover_times(&resubscribing_run).windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(intervals[0] < 200 && intervals.len() < 12, "{intervals:?}");
-    assert!(intervals.last().is_some_and(|last| *last >= HAND_OVER_EVERY.as_secs()), "{intervals:?}");
+    assert!(intervals.last().is_some_and(|last| *last >= MAX_HANDOVER_INTERVAL.as_secs()), "{intervals:?}");
 
     // Each sink accepts one batch, so the handover timeout never expires.
     let intermittent_run =
-        drain_for(Duration::from_secs(400), &[], Moody { pause_seconds: 20, step: 0 }).await;
+        drain_for(Duration::from_secs(400), &[], IntermittentUpstream { pause_seconds: 20, step: 0 }).await;
     assert_eq!(handover_times(&intermittent_run).len(), 0);
     assert!(intermittent_run.model.batches().released > 10);
 }
 
 /// Receives batches but never responds.
-struct Mute;
+struct UnresponsiveUpstream;
 
-impl Judge for Mute {
-    fn act(&mut self, _: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for UnresponsiveUpstream {
+    fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
         None
     }
 }
 
 /// Closes each session after `lifetime`.
-struct ShortLived {
+struct ShortLivedUpstream {
     lifetime: Duration,
     is_open: bool,
 }
 
-impl ShortLived {
+impl ShortLivedUpstream {
     fn from_secs(seconds: u64) -> Self {
         Self { lifetime: Duration::from_secs(seconds), is_open: false }
     }
 }
 
-impl Judge for ShortLived {
-    fn act(&mut self, _: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for ShortLivedUpstream {
+    fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
         self.is_open = !self.is_open;
         if self.is_open {
-            return Some(Act::Pause(self.lifetime));
+            return Some(UpstreamAction::Pause(self.lifetime));
         }
-        Some(Act::End(SinkEnd::Closed("no connection for 10s".into())))
+        Some(UpstreamAction::Fail(SinkError::Closed("no connection for 10s".into())))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pool_is_reopened_while_the_broker_is_down() {
-    let run = drain_broker(Duration::from_secs(600), &[], false, ShortLived::from_secs(30)).await;
+    let run = drain_broker(Duration::from_secs(600), &[], false, ShortLivedUpstream::from_secs(30)).await;
     assert!(run.count("connect") >= 10, "{:?}", run.log);
     assert_eq!(run.count("subscribed"), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pool_keeps_its_connections_while_the_broker_is_down() {
-    let run = drain_broker(LIMIT / 2, &[], false, Mute).await;
+    let run = drain_broker(TEST_TIMEOUT / 2, &[], false, UnresponsiveUpstream).await;
     assert_eq!(run.events(), ["connect"]);
 }
 
 /// Confirms one batch per `interval`.
-struct Slow {
+struct SlowUpstream {
     interval: Duration,
     is_pausing: bool,
 }
 
-impl Slow {
+impl SlowUpstream {
     fn from_secs(seconds: u64) -> Self {
         Self { interval: Duration::from_secs(seconds), is_pausing: false }
     }
 }
 
-impl Judge for Slow {
-    fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
+impl UpstreamBehavior for SlowUpstream {
+    fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         if in_flight.is_empty() {
             return None;
         }
 
         self.is_pausing = !self.is_pausing;
-        Some(if self.is_pausing { Act::Pause(self.interval) } else { Act::Confirm(0) })
+        Some(if self.is_pausing { UpstreamAction::Pause(self.interval) } else { UpstreamAction::Confirm(0) })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn with_a_slow_graphite_the_session_stays_open_and_sends_heartbeats() {
     // Five batches are in flight, so each is confirmed after 1000 s. All 20 are confirmed after 4000 s.
-    let run = drain_for(Duration::from_secs(4100), &[], Slow::from_secs(200)).await;
+    let run = drain_for(Duration::from_secs(4100), &[], SlowUpstream::from_secs(200)).await;
 
     assert_eq!(run.events(), ["connect", "subscribed", "closed"]);
     assert_eq!(run.model.batches().confirmed.len(), 20);
-    assert!(run.beats > 400, "{} beats", run.beats);
+    assert!(run.heartbeats > 400, "{} beats", run.heartbeats);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
-    let run = drain_for(LIMIT / 2, &[15, 15], Slow::from_secs(10)).await;
+    let run = drain_for(TEST_TIMEOUT / 2, &[15, 15], SlowUpstream::from_secs(10)).await;
 
     assert_eq!(run.count("connect"), 3);
     assert_eq!(run.count("subscribed"), 3);
@@ -544,7 +566,7 @@ async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
 #[tokio::test(start_paused = true)]
 async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
     // Four batches remain in flight after the loss, and the sink confirms one per second.
-    let run = drain_for(LIMIT / 2, &[2], Slow::from_secs(1)).await;
+    let run = drain_for(TEST_TIMEOUT / 2, &[2], SlowUpstream::from_secs(1)).await;
 
     assert_eq!(run.log[2..4], [("lost", 2), ("connect", 6)]);
     assert_eq!(run.model.batches().confirmed.len(), 20);
@@ -552,22 +574,22 @@ async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_session_lost_while_graphite_hangs_releases_all_leases() {
-    let run = drain_for(LIMIT / 2, &[1200], Mute).await;
+    let run = drain_for(TEST_TIMEOUT / 2, &[1200], UnresponsiveUpstream).await;
 
     assert_eq!(run.log[2], ("lost", 1200));
     assert_eq!(run.count("connect"), 2);
     assert_eq!(run.count("subscribed"), 2);
-    assert_eq!(run.model.batches().waiting.len(), 20);
+    assert_eq!(run.model.batches().queued.len(), 20);
 }
 
 #[tokio::test(start_paused = true)]
 async fn short_lived_connections_are_opened_again_with_growing_delays() {
     let hour = Duration::from_secs(3600);
-    let run = drain_for(hour, &[1; 4000], Mute).await;
+    let run = drain_for(hour, &[1; 4000], UnresponsiveUpstream).await;
     let subscriptions = run.count("subscribed");
     assert!((100..1000).contains(&subscriptions), "{subscriptions}");
 
-    let run = drain_for(hour, &[], ShortLived::from_secs(1)).await;
+    let run = drain_for(hour, &[], ShortLivedUpstream::from_secs(1)).await;
     let attempts = run.count("connect");
     assert!((100..1000).contains(&attempts), "{attempts}");
 }

@@ -6,47 +6,47 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A batch of this age is late. The link has caught up once no late batch has been confirmed for this long.
-const LATE: Duration = Duration::from_secs(60);
+const LATE_BATCH_AGE: Duration = Duration::from_secs(60);
 /// A link is late once it has delivered only late batches for this long. An agent sends a new batch every minute.
-const LASTING: Duration = Duration::from_secs(120);
+const MIN_LATE_STREAK_DURATION: Duration = Duration::from_secs(120);
 
 /// The current streak of late batches.
 #[derive(Debug, Default)]
-pub(super) struct Lateness {
-    streak: Option<Row>,
+pub(super) struct LatenessDetector {
+    streak: Option<LateBatchStreak>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Row {
-    began: Instant,
-    last: Instant,
+struct LateBatchStreak {
+    started_at: Instant,
+    last_confirmed_at: Instant,
     /// The age of the last batch.
     age: Duration,
 }
 
-impl Lateness {
+impl LatenessDetector {
     /// Records that the next hop confirmed a batch of this `age`.
-    pub(super) fn confirmed(&mut self, age: Duration, now: Instant) {
-        if age < LATE {
+    pub(super) fn on_confirmed(&mut self, age: Duration, now: Instant) {
+        if age < LATE_BATCH_AGE {
             self.streak = None;
             return;
         }
 
-        let started_at = self.row(now).map_or(now, |streak| streak.began);
-        self.streak = Some(Row { began: started_at, last: now, age });
+        let started_at = self.current_streak(now).map_or(now, |streak| streak.started_at);
+        self.streak = Some(LateBatchStreak { started_at, last_confirmed_at: now, age });
     }
 
     /// The age of the last batch, if the link is late.
     pub(super) fn late_by(&self, now: Instant) -> Option<Duration> {
-        let streak = self.row(now)?;
-        if streak.last - streak.began < LASTING {
+        let streak = self.current_streak(now)?;
+        if streak.last_confirmed_at - streak.started_at < MIN_LATE_STREAK_DURATION {
             return None;
         }
         Some(streak.age)
     }
 
-    fn row(&self, now: Instant) -> Option<Row> {
-        self.streak.filter(|streak| now - streak.last < LATE)
+    fn current_streak(&self, now: Instant) -> Option<LateBatchStreak> {
+        self.streak.filter(|streak| now - streak.last_confirmed_at < LATE_BATCH_AGE)
     }
 }
 
@@ -56,18 +56,18 @@ mod tests {
 
     #[test]
     fn a_link_is_late_while_it_confirms_only_old_batches() {
-        let mut lateness = Lateness::default();
+        let mut lateness = LatenessDetector::default();
         let start = Instant::now();
         let batch_age = Duration::from_secs(600);
         let at = |seconds| start + Duration::from_secs(seconds);
 
         for seconds in [0, 40, 80, 120] {
             assert_eq!(lateness.late_by(at(seconds)), None);
-            lateness.confirmed(batch_age, at(seconds));
+            lateness.on_confirmed(batch_age, at(seconds));
         }
         assert_eq!([at(121), at(180)].map(|now| lateness.late_by(now)), [Some(batch_age), None]);
 
-        lateness.confirmed(Duration::ZERO, at(122));
+        lateness.on_confirmed(Duration::ZERO, at(122));
         assert_eq!(lateness.late_by(at(122)), None);
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::Endpoint;
 
-use super::queue::Piece;
-use super::verdict::{Fin, Loss};
-use crate::dial::TcpState;
-use crate::window::Answer;
+use super::fin::{ConnectionFailure, ReceivedFin};
+use super::queue::LeaseChunk;
+use crate::connect::TcpState;
+use crate::window::AckSample;
 
 /// Identifies a connection within its pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ConnectionId {
+pub(super) struct PoolConnectionId {
     pub(super) endpoint_index: usize,
     /// Increases with every connection to that endpoint.
     pub(super) serial: u64,
@@ -23,53 +23,53 @@ pub(super) struct ConnectionId {
 
 /// A command from the pool to a socket.
 #[derive(Debug)]
-pub(super) enum Action {
-    Dial(Endpoint),
-    Use(Request),
+pub(super) enum SocketAction {
+    Connect(Endpoint),
+    Request(SocketRequest),
     Close,
 }
 
 /// An action on an open socket.
 #[derive(Debug)]
-pub(super) enum Request {
-    /// Completed by [`Input::Written`]. No further write or half-close is requested until then.
+pub(super) enum SocketRequest {
+    /// Completed by [`SocketEvent::Written`]. No further write or half-close is requested until then.
     Write(Vec<u8>),
     HalfClose,
-    /// Completed by [`Input::State`].
-    State,
+    /// Completed by [`SocketEvent::TcpState`].
+    QueryTcpState,
 }
 
 /// An event from a socket to the pool.
 #[derive(Debug)]
-pub(super) enum Input {
+pub(super) enum SocketEvent {
     Opened(SocketAddr),
     /// The kernel has accepted the whole write.
     Written,
-    State(TcpState),
+    TcpState(TcpState),
     /// The peer responded to the half-close.
     Fin,
-    Lost(Loss),
+    Failed(ConnectionFailure),
 }
 
 /// The current time. It records the earliest pending deadline that was checked, so the pool needs no timer list.
-pub(super) struct Timer {
+pub(super) struct DeadlineTracker {
     pub(super) now: Instant,
-    pub(super) next: Cell<Option<Instant>>,
+    pub(super) next_deadline: Cell<Option<Instant>>,
 }
 
-impl Timer {
+impl DeadlineTracker {
     pub(super) fn new(now: Instant) -> Self {
-        Self { now, next: Cell::new(None) }
+        Self { now, next_deadline: Cell::new(None) }
     }
 
     /// Returns whether `deadline` has been reached. If not, the pool wakes up at that time.
-    pub(super) fn reached(&self, deadline: Instant) -> bool {
+    pub(super) fn poll_due(&self, deadline: Instant) -> bool {
         if deadline <= self.now {
             return true;
         }
 
-        if self.next.get().is_none_or(|earliest| deadline < earliest) {
-            self.next.set(Some(deadline));
+        if self.next_deadline.get().is_none_or(|earliest| deadline < earliest) {
+            self.next_deadline.set(Some(deadline));
         }
         false
     }
@@ -77,44 +77,44 @@ impl Timer {
 
 /// The role of a connection; see [`super`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ConnectionRole {
     Carrier,
     Witness,
     Probe,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
-    Dialling,
+pub(super) enum ConnectionPhase {
+    Connecting,
     Open,
     /// Half-closed at this time.
-    Asked(Instant),
+    HalfClosed(Instant),
     /// The peer has sent its FIN, which is not classified yet.
-    Answered {
+    FinReceived {
         half_closed_at: Instant,
         fin_at: Instant,
     },
 }
 
 /// Lines that were written together.
-pub(super) struct Write {
-    pub(super) pieces: Vec<Piece>,
-    pub(super) at: Instant,
+pub(super) struct UnconfirmedWrite {
+    pub(super) chunks: Vec<LeaseChunk>,
+    pub(super) written_at: Instant,
     pub(super) bytes: usize,
     /// The bytes in flight to the endpoint, including this write.
     pub(super) in_flight: usize,
 }
 
-pub(super) struct Connection {
-    pub(super) id: ConnectionId,
-    pub(super) kind: Kind,
-    pub(super) phase: Phase,
+pub(super) struct GraphiteConnection {
+    pub(super) id: PoolConnectionId,
+    pub(super) role: ConnectionRole,
+    pub(super) phase: ConnectionPhase,
     /// When the connection was established or, until then, when the attempt began.
     pub(super) opened_at: Instant,
     /// How long it took to connect.
     pub(super) round_trip: Duration,
     /// The unconfirmed lines, and their size.
-    pub(super) writes: VecDeque<Write>,
+    pub(super) writes: VecDeque<UnconfirmedWrite>,
     pub(super) bytes: usize,
     /// This connection's share of the window.
     pub(super) max_bytes: usize,
@@ -129,24 +129,24 @@ pub(super) struct Connection {
     /// Whether the kernel may have bytes that the peer has not acknowledged.
     pub(super) is_sending: bool,
     /// When bytes were last seen in transit.
-    pub(super) on_way_at: Instant,
+    pub(super) last_in_transit_at: Instant,
     /// When the peer last accepted queued bytes.
-    pub(super) moved_at: Instant,
+    pub(super) last_progress_at: Instant,
     /// When a probe last showed that Graphite was reading while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
     /// When Graphite last responded promptly to a non-empty probe while this connection was waiting.
-    pub(super) vouched_at: Option<Instant>,
+    pub(super) line_probed_at: Option<Instant>,
     /// When a later connection first overtook both this connection and a probe. This happens behind a load balancer
     /// with one hung backend.
-    pub(super) passed_at: Option<Instant>,
+    pub(super) overtaken_at: Option<Instant>,
 }
 
-impl Connection {
-    pub(super) fn new(id: ConnectionId, kind: Kind, now: Instant) -> Self {
+impl GraphiteConnection {
+    pub(super) fn new(id: PoolConnectionId, kind: ConnectionRole, now: Instant) -> Self {
         Self {
             id,
-            kind,
-            phase: Phase::Dialling,
+            role: kind,
+            phase: ConnectionPhase::Connecting,
             opened_at: now,
             round_trip: Duration::ZERO,
             writes: VecDeque::new(),
@@ -157,16 +157,16 @@ impl Connection {
             tcp_state: TcpState::default(),
             polled_at: now,
             is_sending: false,
-            on_way_at: now,
-            moved_at: now,
+            last_in_transit_at: now,
+            last_progress_at: now,
             probed_at: None,
-            vouched_at: None,
-            passed_at: None,
+            line_probed_at: None,
+            overtaken_at: None,
         }
     }
 
-    pub(super) fn is(&self, kind: Kind, phase: Phase) -> bool {
-        self.kind == kind && self.phase == phase
+    pub(super) fn matches(&self, kind: ConnectionRole, phase: ConnectionPhase) -> bool {
+        self.role == kind && self.phase == phase
     }
 
     pub(super) fn has_unconfirmed_lines(&self) -> bool {
@@ -174,12 +174,12 @@ impl Connection {
     }
 
     pub(super) fn has_received_fin(&self) -> bool {
-        matches!(self.phase, Phase::Answered { .. })
+        matches!(self.phase, ConnectionPhase::FinReceived { .. })
     }
 
     /// When the oldest unconfirmed line was written.
-    pub(super) fn loaded_at(&self) -> Option<Instant> {
-        self.writes.front().map(|write| write.at)
+    pub(super) fn oldest_write_at(&self) -> Option<Instant> {
+        self.writes.front().map(|write| write.written_at)
     }
 
     /// When the connection last made progress, if its lines are awaiting a response.
@@ -188,8 +188,8 @@ impl Connection {
             return None;
         }
 
-        let oldest_write_at = self.loaded_at()?;
-        Some(oldest_write_at.max(self.moved_at))
+        let oldest_write_at = self.oldest_write_at()?;
+        Some(oldest_write_at.max(self.last_progress_at))
     }
 
     /// The time of the last evidence that Graphite is reading the pending lines.
@@ -204,15 +204,16 @@ impl Connection {
     /// When the connection was half-closed, whether or not the peer has responded since.
     pub(super) fn half_closed_at(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Asked(half_closed_at) | Phase::Answered { half_closed_at, .. } => Some(half_closed_at),
-            Phase::Dialling | Phase::Open => None,
+            ConnectionPhase::HalfClosed(half_closed_at)
+            | ConnectionPhase::FinReceived { half_closed_at, .. } => Some(half_closed_at),
+            ConnectionPhase::Connecting | ConnectionPhase::Open => None,
         }
     }
 
     /// When the pending half-close reached the Graphite host.
-    pub(super) fn asked_since(&self) -> Option<Instant> {
+    pub(super) fn awaiting_fin_since(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Asked(half_closed_at) => Some(half_closed_at.max(self.on_way_at)),
+            ConnectionPhase::HalfClosed(half_closed_at) => Some(half_closed_at.max(self.last_in_transit_at)),
             _ => None,
         }
     }
@@ -222,22 +223,22 @@ impl Connection {
     }
 
     /// Returns the action that writes `text` to the socket.
-    pub(super) fn write(&mut self, text: Vec<u8>, now: Instant) -> (ConnectionId, Action) {
+    pub(super) fn start_write(&mut self, text: Vec<u8>, now: Instant) -> (PoolConnectionId, SocketAction) {
         self.bytes += text.len();
         self.is_writing = true;
-        self.sends(now);
-        (self.id, Action::Use(Request::Write(text)))
+        self.on_sent(now);
+        (self.id, SocketAction::Request(SocketRequest::Write(text)))
     }
 
     /// Returns the action that half-closes the socket.
-    pub(super) fn start_half_close(&mut self, now: Instant) -> (ConnectionId, Action) {
-        self.phase = Phase::Asked(now);
-        self.sends(now);
-        (self.id, Action::Use(Request::HalfClose))
+    pub(super) fn start_half_close(&mut self, now: Instant) -> (PoolConnectionId, SocketAction) {
+        self.phase = ConnectionPhase::HalfClosed(now);
+        self.on_sent(now);
+        (self.id, SocketAction::Request(SocketRequest::HalfClose))
     }
 
     /// Records that data or a FIN was passed to the kernel.
-    fn sends(&mut self, now: Instant) {
+    fn on_sent(&mut self, now: Instant) {
         if !self.is_sending {
             self.is_sending = true;
             self.polled_at = now;
@@ -245,24 +246,24 @@ impl Connection {
     }
 
     /// Records the kernel's TCP state. Returns whether queued bytes are being transmitted.
-    pub(super) fn note(&mut self, tcp_state: TcpState, now: Instant) -> bool {
-        let is_transmitting = tcp_state.is_leaving_since(&self.tcp_state);
+    pub(super) fn record_tcp_state(&mut self, tcp_state: TcpState, now: Instant) -> bool {
+        let is_transmitting = tcp_state.is_still_transmitting_since(&self.tcp_state);
         self.tcp_state = tcp_state;
         self.polled_at = now;
 
         self.is_sending = self.is_writing || tcp_state.unacknowledged_bytes > 0;
         if self.is_sending {
-            self.on_way_at = now;
+            self.last_in_transit_at = now;
         }
 
         if is_transmitting {
-            self.moved_at = now;
+            self.last_progress_at = now;
         }
         is_transmitting
     }
 
     /// Removes and returns the oldest write if the peer's kernel has acknowledged it.
-    pub(super) fn take_acknowledged(&mut self) -> Option<Write> {
+    pub(super) fn take_acknowledged(&mut self) -> Option<UnconfirmedWrite> {
         let is_writing_oldest = self.is_writing && self.writes.len() == 1;
         if is_writing_oldest || self.writes.front()?.bytes > self.acknowledged_bytes() {
             return None;
@@ -288,46 +289,54 @@ impl Connection {
     }
 
     /// Describes the FIN that was received at `fin_at`.
-    pub(super) fn fin(&self, half_closed_at: Instant, fin_at: Instant) -> Fin {
-        let latency = fin_at - half_closed_at.max(self.on_way_at);
+    pub(super) fn describe_fin(&self, half_closed_at: Instant, fin_at: Instant) -> ReceivedFin {
+        let latency = fin_at - half_closed_at.max(self.last_in_transit_at);
         let silence = match self.probed_at {
             Some(probed_at) => latency.min(fin_at - probed_at),
             None => latency,
         };
 
-        Fin {
+        ReceivedFin {
             bytes: self.bytes,
             age: fin_at - self.opened_at,
             round_trip: self.round_trip,
-            asked_for: fin_at - half_closed_at,
-            answered_in: latency,
-            quiet_for: silence,
+            since_half_close: fin_at - half_closed_at,
+            latency,
+            silence,
         }
     }
 
     /// Measures Graphite's throughput from the FIN that was received at `fin_at`. `None` if no lines are unconfirmed.
-    pub(super) fn answer(&self, fin_at: Instant) -> Option<Answer> {
+    pub(super) fn ack_sample(&self, fin_at: Instant) -> Option<AckSample> {
         if self.is_full() {
             // A full connection represents the whole window.
             let first_write = self.writes.front()?;
-            Some(Answer { bytes: self.bytes, in_flight: self.window_bytes, took: fin_at - first_write.at })
+            Some(AckSample {
+                bytes: self.bytes,
+                in_flight: self.window_bytes,
+                latency: fin_at - first_write.written_at,
+            })
         } else {
             // The connection spent time waiting for lines, so only its last write counts.
             let last_write = self.writes.back()?;
-            Some(Answer { bytes: self.bytes, in_flight: last_write.in_flight, took: fin_at - last_write.at })
+            Some(AckSample {
+                bytes: self.bytes,
+                in_flight: last_write.in_flight,
+                latency: fin_at - last_write.written_at,
+            })
         }
     }
 
-    pub(super) fn pieces(&self) -> impl Iterator<Item = &Piece> {
-        self.writes.iter().flat_map(|write| &write.pieces)
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &LeaseChunk> {
+        self.writes.iter().flat_map(|write| &write.chunks)
     }
 
-    pub(super) fn into_pieces(self) -> Vec<Piece> {
-        self.writes.into_iter().flat_map(|write| write.pieces).collect()
+    pub(super) fn into_chunks(self) -> Vec<LeaseChunk> {
+        self.writes.into_iter().flat_map(|write| write.chunks).collect()
     }
 }
 
 /// Whether an event has happened, and less than `max_age` before `now`.
-pub(super) fn is_within(event_at: Option<Instant>, max_age: Duration, now: Instant) -> bool {
+pub(super) fn is_recent(event_at: Option<Instant>, max_age: Duration, now: Instant) -> bool {
     event_at.is_some_and(|event_at| now < event_at + max_age)
 }

@@ -16,11 +16,11 @@ use topology::model::Endpoint;
 pub struct HungEndpoints(Arc<Mutex<HashSet<Endpoint>>>);
 
 impl HungEndpoints {
-    pub(super) fn timed_out(&self, endpoint: &Endpoint) {
+    pub(super) fn on_timeout(&self, endpoint: &Endpoint) {
         self.0.lock().insert(endpoint.clone());
     }
 
-    pub(super) fn responded(&self, endpoint: &Endpoint) {
+    pub(super) fn on_response(&self, endpoint: &Endpoint) {
         self.0.lock().remove(endpoint);
     }
 

@@ -7,22 +7,22 @@ use memchr::{memchr, memchr_iter, memmem};
 use topology::exporter_label;
 
 /// Every line that needs rewriting contains one of these patterns. Few other lines do.
-const SIGNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
+const REWRITE_PATTERNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
 
 /// Rewrites the lines in `text[start..]` without changing their numeric values.
-pub(super) fn rewrite(text: &mut Vec<u8>, start: usize) {
+pub(super) fn normalize_lines(text: &mut Vec<u8>, start: usize) {
     if !may_need_rewriting(&text[start..]) {
         return;
     }
 
     let lines = text.split_off(start);
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
-        write_line(line, text);
+        write_normalized_line(line, text);
     }
 }
 
 fn may_need_rewriting(lines: &[u8]) -> bool {
-    if SIGNS.iter().any(|pattern| memmem::find(lines, pattern).is_some()) {
+    if REWRITE_PATTERNS.iter().any(|pattern| memmem::find(lines, pattern).is_some()) {
         return true;
     }
 
@@ -32,7 +32,7 @@ fn may_need_rewriting(lines: &[u8]) -> bool {
 }
 
 /// The last line of `text` with the same name and timestamp as its first line.
-pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
+pub(super) fn last_line_for_first_point(text: &[u8]) -> Option<&[u8]> {
     fn name_and_timestamp(line: &[u8]) -> impl Iterator<Item = &[u8]> {
         line.split(|&byte| byte == b' ').step_by(2)
     }
@@ -45,25 +45,25 @@ pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
 
 /// Writes `name value timestamp`, terminated by LF. Skips NaN, infinity and stale markers, which Graphite cannot
 /// represent.
-fn write_line(line: &[u8], output: &mut Vec<u8>) {
+fn write_normalized_line(line: &[u8], output: &mut Vec<u8>) {
     let mut fields = line.splitn(2, |&byte| byte == b' ');
     let name = fields.next().unwrap_or_default();
     match std::str::from_utf8(name) {
-        Ok(name) if exporter_label::sample::split_value(name).is_some() => return,
-        Ok(name) => exporter_label::write_for_graphite(name, output),
+        Ok(name) if exporter_label::sample::split_non_finite_value(name).is_some() => return,
+        Ok(name) => exporter_label::write_graphite_name(name, output),
         Err(_) => output.extend_from_slice(name),
     }
 
     let numbers = fields.next().unwrap_or_default();
     for number in numbers.split(|&byte| byte == b' ') {
         output.push(b' ');
-        write_number(number, output);
+        write_normalized_number(number, output);
     }
 }
 
 /// Writes a decimal number with no leading `+` and with digits on both sides of any decimal point. Trailing bytes are
 /// preserved.
-fn write_number(number: &[u8], output: &mut Vec<u8>) {
+fn write_normalized_number(number: &[u8], output: &mut Vec<u8>) {
     let mut digits = number.strip_prefix(b"+").unwrap_or(number);
     if let Some(magnitude) = digits.strip_prefix(b"-") {
         output.push(b'-');
@@ -100,13 +100,13 @@ mod tests {
             ("a 1 10\nb 2 10\na 3 20\n", Some("a 1 10\n")),
             ("a 1 10\na 2 10\na 3 10\nab 4 10\n", Some("a 3 10\n")),
         ] {
-            assert_eq!(last_of_first_point(text.as_bytes()), line.map(str::as_bytes), "{text}");
+            assert_eq!(last_line_for_first_point(text.as_bytes()), line.map(str::as_bytes), "{text}");
         }
     }
 
-    fn rewritten(lines: &str) -> String {
+    fn normalize_text(lines: &str) -> String {
         let mut text = lines.as_bytes().to_vec();
-        rewrite(&mut text, 0);
+        normalize_lines(&mut text, 0);
         String::from_utf8(text).expect("text stays text")
     }
 
@@ -121,25 +121,25 @@ mod tests {
             ("-45.", "-45"),
             ("5.e1", "5e1"),
         ] {
-            assert_eq!(rewritten(&format!("a. {number} 17.\n")), format!("a. {expected} 17\n"));
+            assert_eq!(normalize_text(&format!("a. {number} 17.\n")), format!("a. {expected} 17\n"));
         }
     }
 
     #[test]
-    fn the_labels_of_exporters_are_left_out() {
-        assert_eq!(rewritten("a;b=|l=x%20y;b=x_y 1 1\n"), "a;b=x_y 1 1\n");
+    fn exporter_labels_are_omitted() {
+        assert_eq!(normalize_text("a;b=|l=x%20y;b=x_y 1 1\n"), "a;b=x_y 1 1\n");
     }
 
     #[test]
-    fn samples_without_a_number_are_left_out() {
+    fn samples_without_a_number_are_omitted() {
         let lines = "a;packetboat%bits=|7ff0000000000002 0 1\na.b;packetboat%verbatim=|1;c=d 1 1\n";
-        assert_eq!(rewritten(lines), "a.b;c=d 1 1\n");
+        assert_eq!(normalize_text(lines), "a.b;c=d 1 1\n");
     }
 
     #[test]
     fn lines_before_the_new_ones_stay() {
         let mut text = b"a +1 1\nb +1 1\n".to_vec();
-        rewrite(&mut text, 7);
+        normalize_lines(&mut text, 7);
         assert_eq!(text, b"a +1 1\nb 1 1\n");
     }
 
@@ -154,7 +154,7 @@ mod tests {
             let text: String =
                 lines.iter().map(|(name, value, time)| format!("{name} {value} {time}\n")).collect();
 
-            let text = rewritten(&text);
+            let text = normalize_text(&text);
 
             prop_assert_eq!(text.lines().count(), lines.len());
             for (line, (name, value, time)) in text.lines().zip(&lines) {

@@ -6,18 +6,18 @@
 use memchr::{memchr, memrchr};
 
 /// The Linux limit on a file or directory name.
-const FILE_NAME_BYTES_MAX: usize = 255;
+const MAX_FILE_NAME_BYTES: usize = 255;
 /// The Linux limit on a path.
-const PATH_BYTES_MAX: usize = 4095;
-const ENDING: &str = ".wsp";
+const MAX_PATH_BYTES: usize = 4095;
+const WHISPER_EXTENSION: &str = ".wsp";
 /// Carbon's data directory on Debian.
-const FOLDER: &str = "/var/lib/graphite/whisper/";
+const WHISPER_DIRECTORY: &str = "/var/lib/graphite/whisper/";
 
 /// Returns the lines of `text` whose names are too long, without line endings.
-pub(super) fn find(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn lines_with_long_names(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let long_lines = std::iter::from_fn(move || {
         // Each search skips several lines of typical length.
-        while let Some(end) = memrchr(b'\n', text.get(..FILE_NAME_BYTES_MAX)?) {
+        while let Some(end) = memrchr(b'\n', text.get(..MAX_FILE_NAME_BYTES)?) {
             text = &text[end + 1..];
         }
 
@@ -28,22 +28,22 @@ pub(super) fn find(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
 
     long_lines.filter(|line| {
         let name_end = memchr(b' ', line).unwrap_or(line.len());
-        is_too_long(&line[..name_end])
+        is_too_long_for_whisper(&line[..name_end])
     })
 }
 
-fn is_too_long(name: &[u8]) -> bool {
+fn is_too_long_for_whisper(name: &[u8]) -> bool {
     let is_tagged = name.contains(&b';');
     if is_tagged {
         return false;
     }
 
     let mut components = name.rsplit(|byte| matches!(byte, b'.' | b'/'));
-    let file_name_bytes = components.next().unwrap_or_default().len() + ENDING.len();
-    let has_long_directory = components.any(|directory| directory.len() > FILE_NAME_BYTES_MAX);
-    let path_bytes = FOLDER.len() + name.len() + ENDING.len();
+    let file_name_bytes = components.next().unwrap_or_default().len() + WHISPER_EXTENSION.len();
+    let has_long_directory = components.any(|directory| directory.len() > MAX_FILE_NAME_BYTES);
+    let path_bytes = WHISPER_DIRECTORY.len() + name.len() + WHISPER_EXTENSION.len();
 
-    file_name_bytes > FILE_NAME_BYTES_MAX || has_long_directory || path_bytes > PATH_BYTES_MAX
+    file_name_bytes > MAX_FILE_NAME_BYTES || has_long_directory || path_bytes > MAX_PATH_BYTES
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
 
             for preceding_lines in [0, 1, 40] {
                 let text = format!("{}{line}\nb 1 1\n{line}\n", "a.b 1 1\n".repeat(preceding_lines));
-                let long_lines: Vec<&[u8]> = find(text.as_bytes()).collect();
+                let long_lines: Vec<&[u8]> = lines_with_long_names(text.as_bytes()).collect();
                 assert_eq!(long_lines, expected, "{}", name.len());
             }
         }

@@ -8,285 +8,297 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing, Spread};
+use topology::model::{Endpoint, GraphiteConfirmMode, GraphiteUpstream, LinkPacing, LoadBalancing};
 
-use super::connection::{Action, ConnectionId, Input, Timer};
+use super::connection::{DeadlineTracker, PoolConnectionId, SocketAction, SocketEvent};
+use super::endpoint::{EndpointSession, EndpointState, FailureReport, PoolContext, PoolSettings};
+use super::fin::MIN_TRUSTED_AGE;
 use super::hung::HungEndpoints;
-use super::queue::{OnLine, Queue};
-use super::receiver::{FailureReport, Receiver, Session, Settings, Work};
+use super::queue::{LeaseQueue, LineCallback};
 use super::server_event::ServerEvent;
-use super::verdict::PROVEN_AGE;
-use crate::batch::{BATCH_RAW_BYTES_MAX, Lease};
-use crate::duration::Rounded;
-use crate::fault::LinkFault;
-use crate::log_throttle::{LogThrottle, Summary};
-use crate::sink::{Event, FailedEndpoints, SinkEnd};
-use crate::window::UNCONFIRMED_BYTES_MAX;
+use crate::batch::{Lease, MAX_BATCH_RAW_BYTES};
+use crate::duration::RoundedDuration;
+use crate::link_error::LinkErrorCause;
+use crate::log_throttle::{LogThrottle, OutageSummary};
+use crate::sink::{FailedEndpoints, SinkError, SinkEvent};
+use crate::window::MAX_UNCONFIRMED_BYTES;
 
 /// The source is idle if the next lease is overdue by this time.
-const IDLE_AFTER: Duration = Duration::from_millis(50);
+const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 /// When the source is idle, the pool requests receipts immediately if its leases weigh at least this much, because a
 /// broker may be waiting for an ACK. Light traffic stays below this, so it does not use up a connection at every pause.
-const IDLE_WEIGHT_MIN: usize = 32 * 1024;
+const MIN_IDLE_FLUSH_WEIGHT: usize = 32 * 1024;
 /// The most that the pump can add at once: the offered capacity, which it may overshoot by one lease.
-const MAX_BURST_BYTES: usize = 2 * BATCH_RAW_BYTES_MAX;
+const MAX_BURST_BYTES: usize = 2 * MAX_BATCH_RAW_BYTES;
 
-pub(super) struct Pool {
+pub(super) struct GraphitePool {
     name: String,
-    settings: Settings,
-    receivers: Vec<Receiver>,
-    spread: Spread,
-    work: Work,
+    settings: PoolSettings,
+    endpoints: Vec<EndpointState>,
+    spread: LoadBalancing,
+    context: PoolContext,
     /// The bytes that the pump may send before the pool must advance.
-    room: usize,
+    capacity: usize,
     full_since: Option<Instant>,
     max_rate: Option<u32>,
     /// The earliest time at which both the pool's capacity and `max_rate` allow the next lease.
-    due_at: Instant,
-    is_hurried: bool,
+    next_lease_at: Instant,
+    are_receipts_requested: bool,
     usual_pause: Duration,
     last_error: String,
-    last_fault: LinkFault,
-    errors: LogThrottle,
-    pub(super) failed: FailedEndpoints,
-    ended: Option<SinkEnd>,
+    last_fault: LinkErrorCause,
+    error_log: LogThrottle,
+    pub(super) failed_endpoints: FailedEndpoints,
+    fatal_error: Option<SinkError>,
 }
 
-impl Pool {
+impl GraphitePool {
     pub(super) fn new(
         name: &str,
         upstream: &GraphiteUpstream,
-        pacing: Pacing,
+        pacing: LinkPacing,
         hung_endpoints: &HungEndpoints,
-        on_long_name: OnLine,
+        on_long_name: LineCallback,
     ) -> Self {
         let is_ordered = !pacing.fresh_first;
         let max_carriers = if is_ordered {
             1
-        } else if upstream.confirm == GraphiteConfirm::HalfClose {
+        } else if upstream.confirm == GraphiteConfirmMode::HalfClose {
             // One extra connection accepts lines while the others are waiting for responses.
             upstream.connections + 1
         } else {
             upstream.connections
         };
-        let settings = Settings {
+        let settings = PoolSettings {
             confirm: upstream.confirm,
-            carriers_max: max_carriers,
-            is_in_order: is_ordered,
-            has_stand_ins: upstream.spread != Spread::InTurn && upstream.endpoints.len() > 1,
+            max_carriers,
+            is_ordered,
+            can_fail_over: upstream.spread != LoadBalancing::InTurn && upstream.endpoints.len() > 1,
         };
 
         let endpoints = upstream
             .endpoints
             .iter()
             .enumerate()
-            .map(|(index, endpoint)| Receiver::new(index, endpoint.clone(), settings, hung_endpoints.clone()))
+            .map(|(index, endpoint)| {
+                EndpointState::new(index, endpoint.clone(), settings, hung_endpoints.clone())
+            })
             .collect();
 
         let partition_count = match upstream.spread {
-            Spread::ByName => upstream.endpoints.len(),
-            Spread::InTurn | Spread::Failover => 1,
+            LoadBalancing::ByName => upstream.endpoints.len(),
+            LoadBalancing::InTurn | LoadBalancing::Failover => 1,
         };
 
         Self {
             name: name.to_owned(),
             settings,
-            receivers: endpoints,
+            endpoints,
             spread: upstream.spread,
-            work: Work::new(Queue::new(partition_count, on_long_name)),
-            room: 0,
+            context: PoolContext::new(LeaseQueue::new(partition_count, on_long_name)),
+            capacity: 0,
             full_since: None,
             max_rate: pacing.max_rate,
-            due_at: Instant::now(),
-            is_hurried: false,
+            next_lease_at: Instant::now(),
+            are_receipts_requested: false,
             usual_pause: Duration::ZERO,
             last_error: String::new(),
-            last_fault: LinkFault::default(),
-            errors: LogThrottle::default(),
-            failed: FailedEndpoints::default(),
-            ended: None,
+            last_fault: LinkErrorCause::default(),
+            error_log: LogThrottle::default(),
+            failed_endpoints: FailedEndpoints::default(),
+            fatal_error: None,
         }
     }
 
-    pub(super) fn send(&mut self, lease: Lease, now: Instant) {
-        self.room = self.room.saturating_sub(lease.batch().weight());
+    pub(super) fn enqueue(&mut self, lease: Lease, now: Instant) {
+        self.capacity = self.capacity.saturating_sub(lease.batch().weight());
 
         let rate_limit_delay = match self.max_rate {
             Some(rate) => Duration::from_secs_f64(lease.batch().lines() as f64 / f64::from(rate.max(1))),
             None => Duration::ZERO,
         };
-        self.due_at = now + rate_limit_delay;
+        self.next_lease_at = now + rate_limit_delay;
 
-        self.is_hurried = false;
-        self.work.queue.push(lease);
+        self.are_receipts_requested = false;
+        self.context.queue.push(lease);
     }
 
     /// Signals that no more leases will follow for now.
-    pub(super) fn hurry(&mut self) {
-        self.is_hurried = true;
+    pub(super) fn request_receipts(&mut self) {
+        self.are_receipts_requested = true;
     }
 
-    pub(super) fn handle(&mut self, id: ConnectionId, event: Input, now: Instant) {
-        self.receivers[id.endpoint_index].handle(id, event, &mut self.work, now);
+    pub(super) fn on_socket_event(&mut self, id: PoolConnectionId, event: SocketEvent, now: Instant) {
+        self.endpoints[id.endpoint_index].on_socket_event(id, event, &mut self.context, now);
     }
 
     /// Does everything that is due. Returns when it must be called again, unless a socket event comes first.
     pub(super) fn advance(&mut self, now: Instant) -> Option<Instant> {
-        let timer = Timer::new(now);
+        let timer = DeadlineTracker::new(now);
 
-        self.settle(&timer);
-        for endpoint in &mut self.receivers {
-            endpoint.maintain(&mut self.work, &timer);
+        self.resolve_fins_and_timeouts(&timer);
+        for endpoint in &mut self.endpoints {
+            endpoint.maintain_connections(&mut self.context, &timer);
         }
 
-        self.choose_takers(&timer);
-        for (index, endpoint) in self.receivers.iter_mut().enumerate() {
-            let has_queued_lines = self.work.queue.next_for(index).is_some();
-            if has_queued_lines && endpoint.room(&timer) > 0 {
-                endpoint.feed(&mut self.work, &timer);
+        self.assign_partitions(&timer);
+        for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
+            let has_queued_lines = self.context.queue.next_chunk_index(index).is_some();
+            if has_queued_lines && endpoint.capacity(&timer) > 0 {
+                endpoint.write_queued_lines(&mut self.context, &timer);
             }
         }
 
         // The writes may have filled an endpoint, so choose again before offering capacity.
-        self.choose_takers(&timer);
-        self.measure_room(&timer);
+        self.assign_partitions(&timer);
+        self.update_capacity(&timer);
 
-        if self.settings.confirm == GraphiteConfirm::HalfClose {
-            let has_source_stopped = self.has_stopped(&timer);
-            for endpoint in &mut self.receivers {
-                endpoint.ask(has_source_stopped, &mut self.work, &timer);
+        if self.settings.confirm == GraphiteConfirmMode::HalfClose {
+            let has_source_stopped = self.has_source_stopped(&timer);
+            for endpoint in &mut self.endpoints {
+                endpoint.half_close_due_connections(has_source_stopped, &mut self.context, &timer);
             }
         }
 
-        let pauses = self.receivers.iter().map(|endpoint| endpoint.usual_pause(now));
+        let pauses = self.endpoints.iter().map(|endpoint| endpoint.usual_pause(now));
         self.usual_pause = pauses.max().unwrap_or_default();
-        self.report_failed(&timer);
+        self.update_failed_endpoints(&timer);
         self.report_errors(now);
 
-        timer.next.get()
+        timer.next_deadline.get()
     }
 
     /// Classifies the FINs and applies the timeouts at every endpoint.
-    fn settle(&mut self, timer: &Timer) {
+    fn resolve_fins_and_timeouts(&mut self, timer: &DeadlineTracker) {
         let reading_indexes: Vec<usize> =
-            (0..self.receivers.len()).filter(|&index| self.receivers[index].is_reading(timer)).collect();
+            (0..self.endpoints.len()).filter(|&index| self.endpoints[index].is_reading(timer)).collect();
 
-        for (index, endpoint) in self.receivers.iter_mut().enumerate() {
+        for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
             let is_another_reading = reading_indexes.iter().any(|&other_index| other_index != index);
-            endpoint.settle(is_another_reading, &mut self.work, timer);
+            endpoint.resolve_fins_and_timeouts(is_another_reading, &mut self.context, timer);
         }
     }
 
     /// Assigns each partition to the endpoint that gets its next lines.
-    fn choose_takers(&mut self, timer: &Timer) {
-        if self.receivers.len() == 1 {
+    fn assign_partitions(&mut self, timer: &DeadlineTracker) {
+        if self.endpoints.len() == 1 {
             return;
         }
 
-        for partition in 0..self.work.queue.takers.len() {
+        for partition in 0..self.context.queue.assigned_endpoints.len() {
             let Some(index) = self.choose_endpoint(partition, timer) else { continue };
 
-            if self.spread != Spread::InTurn && index != self.work.queue.takers[partition] {
-                let endpoint = &self.receivers[index].endpoint;
+            if self.spread != LoadBalancing::InTurn
+                && index != self.context.queue.assigned_endpoints[partition]
+            {
+                let endpoint = &self.endpoints[index].endpoint;
                 tracing::debug!(link = self.name, %endpoint, "switching to another Graphite endpoint");
             }
-            self.work.queue.takers[partition] = index;
+            self.context.queue.assigned_endpoints[partition] = index;
         }
     }
 
     /// Returns the index of the best endpoint for `partition`, or `None` to keep the current one.
-    fn choose_endpoint(&self, partition: usize, timer: &Timer) -> Option<usize> {
-        let endpoints = &self.receivers;
-        let current_index = self.work.queue.takers[partition];
+    fn choose_endpoint(&self, partition: usize, timer: &DeadlineTracker) -> Option<usize> {
+        let endpoints = &self.endpoints;
+        let current_index = self.context.queue.assigned_endpoints[partition];
 
         // With strict ordering, an endpoint is not replaced while it has unconfirmed lines.
-        if self.settings.is_in_order && endpoints[current_index].is_loaded() {
+        if self.settings.is_ordered && endpoints[current_index].has_unconfirmed_lines() {
             return None;
         }
 
         let indexes_from = |start: usize| (start..endpoints.len()).chain(0..start);
         match self.spread {
-            Spread::InTurn => indexes_from(current_index).find(|&index| endpoints[index].room(timer) > 0),
+            LoadBalancing::InTurn => {
+                indexes_from(current_index).find(|&index| endpoints[index].capacity(timer) > 0)
+            }
             // Use the first endpoint that has not failed, but a hung one only as a last resort.
-            Spread::Failover | Spread::ByName => indexes_from(partition)
+            LoadBalancing::Failover | LoadBalancing::ByName => indexes_from(partition)
                 .filter(|&index| !endpoints[index].has_failed(timer))
-                .min_by_key(|&index| endpoints[index].hangs(timer.now)),
+                .min_by_key(|&index| endpoints[index].is_hung(timer.now)),
         }
     }
 
     /// Recomputes how many bytes the pump may send, and notifies it if capacity has returned.
-    fn measure_room(&mut self, timer: &Timer) {
-        let had_capacity = self.room > 0;
+    fn update_capacity(&mut self, timer: &DeadlineTracker) {
+        let had_capacity = self.capacity > 0;
 
         // The next lease may have lines for any partition, so the fullest endpoint sets the limit.
-        let queue = &self.work.queue;
-        let min_capacity =
-            queue.takers.iter().map(|&index| self.receivers[index].room(timer)).min().unwrap_or(0);
-        let is_blocked = queue.has_waiting() || self.is_heavy();
-        self.room = if is_blocked { 0 } else { min_capacity };
+        let queue = &self.context.queue;
+        let min_capacity = queue
+            .assigned_endpoints
+            .iter()
+            .map(|&index| self.endpoints[index].capacity(timer))
+            .min()
+            .unwrap_or(0);
+        let is_blocked = queue.has_unsent_chunks() || self.is_near_memory_limit();
+        self.capacity = if is_blocked { 0 } else { min_capacity };
 
-        if self.room == 0 {
+        if self.capacity == 0 {
             self.full_since.get_or_insert(timer.now);
             return;
         }
 
         self.full_since = None;
         if !had_capacity {
-            self.due_at = self.due_at.max(timer.now);
-            self.work.queue.events.push_back(Event::Room);
+            self.next_lease_at = self.next_lease_at.max(timer.now);
+            self.context.queue.events.push_back(SinkEvent::CapacityAvailable);
         }
     }
 
     /// Whether the source is idle, or blocked until some leases are confirmed.
-    fn has_stopped(&self, timer: &Timer) -> bool {
-        let queue = &self.work.queue;
-        if queue.has_waiting() {
+    fn has_source_stopped(&self, timer: &DeadlineTracker) -> bool {
+        let queue = &self.context.queue;
+        if queue.has_unsent_chunks() {
             return false;
         }
-        if self.is_hurried || self.is_heavy() {
+        if self.are_receipts_requested || self.is_near_memory_limit() {
             return true;
         }
 
-        self.room > 0 && queue.weight() >= IDLE_WEIGHT_MIN && timer.reached(self.due_at + IDLE_AFTER)
+        self.capacity > 0
+            && queue.weight() >= MIN_IDLE_FLUSH_WEIGHT
+            && timer.poll_due(self.next_lease_at + SOURCE_IDLE_TIMEOUT)
     }
 
     /// Whether more leases could exceed the sink's memory limit.
-    fn is_heavy(&self) -> bool {
-        self.work.queue.weight() + MAX_BURST_BYTES > UNCONFIRMED_BYTES_MAX
+    fn is_near_memory_limit(&self) -> bool {
+        self.context.queue.weight() + MAX_BURST_BYTES > MAX_UNCONFIRMED_BYTES
     }
 
     /// Updates the list of failed endpoints. A single endpoint is not listed, because the link state covers it.
-    fn report_failed(&self, timer: &Timer) {
-        if self.receivers.len() == 1 {
+    fn update_failed_endpoints(&self, timer: &DeadlineTracker) {
+        if self.endpoints.len() == 1 {
             return;
         }
 
-        for (index, state) in self.receivers.iter().enumerate() {
+        for (index, state) in self.endpoints.iter().enumerate() {
             // Kernel receipts cannot prove a recovery. If an endpoint in use still hangs, the link reports a stall.
-            let may_have_recovered =
-                self.settings.confirm == GraphiteConfirm::Kernel && self.work.queue.takers.contains(&index);
+            let may_have_recovered = self.settings.confirm == GraphiteConfirmMode::Kernel
+                && self.context.queue.assigned_endpoints.contains(&index);
 
-            if state.has_failed(timer) || (state.hangs(timer.now) && !may_have_recovered) {
-                self.failed.failed(&state.endpoint, timer.now);
+            if state.has_failed(timer) || (state.is_hung(timer.now) && !may_have_recovered) {
+                self.failed_endpoints.record_failure(&state.endpoint, timer.now);
             } else if state.is_up(timer) {
-                self.failed.recovered(&state.endpoint);
+                self.failed_endpoints.record_recovery(&state.endpoint);
             }
         }
     }
 
     /// Closes the session if all endpoints have failed, which the caller then reports. Otherwise logs the errors.
     fn report_errors(&mut self, now: Instant) {
-        let are_all_down = self.receivers.iter().all(Receiver::is_down);
+        let are_all_down = self.endpoints.iter().all(EndpointState::is_down);
 
-        for FailureReport { error, fault, unconfirmed_chunks } in self.work.errors.drain(..) {
+        for FailureReport { error, fault, unconfirmed_chunks } in self.context.failures.drain(..) {
             if !are_all_down
-                && let Some(Summary { lasted: duration, attempts }) = self.errors.failed(now, &error)
+                && let Some(OutageSummary { duration, attempts }) = self.error_log.record_failure(now, &error)
             {
                 tracing::warn!(
                     link = self.name,
                     error,
                     attempts,
-                    lasted = %Rounded(duration),
+                    lasted = %RoundedDuration(duration),
                     batches_to_send_again = unconfirmed_chunks,
                     "a connection to Graphite failed"
                 );
@@ -298,38 +310,38 @@ impl Pool {
         }
 
         if are_all_down {
-            self.ended = Some(SinkEnd::Unavailable(self.last_error.clone(), self.last_fault.clone()));
+            self.fatal_error = Some(SinkError::Unavailable(self.last_error.clone(), self.last_fault.clone()));
         }
     }
 
-    pub(super) fn take_actions(&mut self) -> Vec<(ConnectionId, Action)> {
-        std::mem::take(&mut self.work.actions)
+    pub(super) fn take_actions(&mut self) -> Vec<(PoolConnectionId, SocketAction)> {
+        std::mem::take(&mut self.context.actions)
     }
 
     pub(super) fn take_server_events(&mut self) -> Vec<(Endpoint, ServerEvent)> {
-        std::mem::take(&mut self.work.server_events)
+        std::mem::take(&mut self.context.server_events)
     }
 
     /// Whether any lines have made progress since the last call.
     pub(super) fn take_progress(&mut self) -> bool {
-        std::mem::take(&mut self.work.has_progress)
+        std::mem::take(&mut self.context.has_progress)
     }
 
     pub(super) fn has_event(&self) -> bool {
-        !self.work.queue.events.is_empty() || self.ended.is_some()
+        !self.context.queue.events.is_empty() || self.fatal_error.is_some()
     }
 
-    pub(super) fn next_event(&mut self) -> Option<Result<Event, SinkEnd>> {
-        match self.work.queue.events.pop_front() {
+    pub(super) fn next_event(&mut self) -> Option<Result<SinkEvent, SinkError>> {
+        match self.context.queue.events.pop_front() {
             Some(event) => Some(Ok(event)),
-            None => self.ended.clone().map(Err),
+            None => self.fatal_error.clone().map(Err),
         }
     }
 
     /// Reports no capacity while events are pending, because a lost lease must return to the source before the next
     /// batch is leased.
-    pub(super) fn has_room(&self) -> bool {
-        self.room > 0 && !self.has_event()
+    pub(super) fn has_capacity(&self) -> bool {
+        self.capacity > 0 && !self.has_event()
     }
 
     pub(super) fn full_since(&self) -> Option<Instant> {
@@ -339,13 +351,13 @@ impl Pool {
     /// Includes the delay before the half-close, because Graphite cannot respond until then.
     pub(super) fn usual_pause(&self) -> Duration {
         match self.settings.confirm {
-            GraphiteConfirm::HalfClose => self.usual_pause + PROVEN_AGE,
-            GraphiteConfirm::Kernel => self.usual_pause,
+            GraphiteConfirmMode::HalfClose => self.usual_pause + MIN_TRUSTED_AGE,
+            GraphiteConfirmMode::Kernel => self.usual_pause,
         }
     }
 
-    pub(super) fn peers(&self) -> Vec<(Endpoint, SocketAddr)> {
-        self.receivers
+    pub(super) fn peer_addresses(&self) -> Vec<(Endpoint, SocketAddr)> {
+        self.endpoints
             .iter()
             .filter_map(|state| Some((state.endpoint.clone(), state.session.address?)))
             .collect()
@@ -353,14 +365,14 @@ impl Pool {
 
     /// Discards the connections and releases the leases. Each endpoint keeps its measurements.
     pub(super) fn end_session(&mut self) {
-        for endpoint in &mut self.receivers {
-            endpoint.session = Session::default();
+        for endpoint in &mut self.endpoints {
+            endpoint.session = EndpointSession::default();
         }
-        self.work.queue.clear();
-        self.work.actions.clear();
+        self.context.queue.clear();
+        self.context.actions.clear();
 
-        self.room = 0;
+        self.capacity = 0;
         self.full_since = None;
-        self.ended = None;
+        self.fatal_error = None;
     }
 }

@@ -6,38 +6,38 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use topology::model::Spread;
+use topology::model::LoadBalancing;
 
 use super::{line, long_names};
 use crate::batch::{Lease, Receipt};
-use crate::sink::Event;
+use crate::sink::SinkEvent;
 
 /// A callback that receives a line.
-pub(super) type OnLine = Box<dyn Fn(&[u8]) + Send>;
+pub(super) type LineCallback = Box<dyn Fn(&[u8]) + Send>;
 
 /// Whole lines of one lease. Most leases are one chunk.
 #[derive(Debug)]
-pub(super) struct Piece {
+pub(super) struct LeaseChunk {
     /// The key of the lease in the queue.
-    lease: u64,
+    lease_id: u64,
     /// The byte range within the lease's lines.
-    bytes: Range<usize>,
+    range: Range<usize>,
     /// The partition of these lines, which is also the index of their preferred endpoint.
-    first_choice: usize,
+    partition: usize,
 }
 
 /// A pending lease.
-struct Leased {
+struct PendingLease {
     lease: Lease,
     unconfirmed_bytes: usize,
     /// The lease's lines grouped by partition, if they are spread by name.
-    sorted: Option<Vec<u8>>,
+    partitioned_lines: Option<Vec<u8>>,
 }
 
-impl Leased {
+impl PendingLease {
     /// Appends this byte range of the lease's lines to `text`.
-    fn append(&self, range: Range<usize>, text: &mut Vec<u8>) -> Result<(), String> {
-        if let Some(lines) = &self.sorted {
+    fn append_lines_to(&self, range: Range<usize>, text: &mut Vec<u8>) -> Result<(), String> {
+        if let Some(lines) = &self.partitioned_lines {
             text.extend_from_slice(&lines[range]);
             return Ok(());
         }
@@ -59,28 +59,28 @@ impl Leased {
 }
 
 /// The pending leases.
-pub(super) struct Queue {
-    leases: BTreeMap<u64, Leased>,
+pub(super) struct LeaseQueue {
+    leases: BTreeMap<u64, PendingLease>,
     /// For each partition, the index of the endpoint that currently gets its lines.
-    pub(super) takers: Vec<usize>,
-    next_lease: u64,
+    pub(super) assigned_endpoints: Vec<usize>,
+    next_lease_id: u64,
     weight: usize,
     /// Chunks not yet assigned to a connection, oldest first.
-    waiting: VecDeque<Piece>,
-    on_long_name: OnLine,
+    unsent_chunks: VecDeque<LeaseChunk>,
+    on_long_name: LineCallback,
     /// Events that the pump has not read yet.
-    pub(super) events: VecDeque<Event>,
+    pub(super) events: VecDeque<SinkEvent>,
 }
 
-impl Queue {
+impl LeaseQueue {
     /// Creates a queue that spreads lines by name across this many partitions.
-    pub(super) fn new(partition_count: usize, on_long_name: OnLine) -> Self {
+    pub(super) fn new(partition_count: usize, on_long_name: LineCallback) -> Self {
         Self {
             leases: BTreeMap::new(),
-            takers: (0..partition_count).collect(),
-            next_lease: 0,
+            assigned_endpoints: (0..partition_count).collect(),
+            next_lease_id: 0,
             weight: 0,
-            waiting: VecDeque::new(),
+            unsent_chunks: VecDeque::new(),
             on_long_name,
             events: VecDeque::new(),
         }
@@ -91,68 +91,73 @@ impl Queue {
         self.weight
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+    pub(super) fn has_unsent_chunks(&self) -> bool {
+        !self.unsent_chunks.is_empty()
     }
 
     /// The index of the oldest chunk that is queued for this endpoint.
-    pub(super) fn next_for(&self, endpoint_index: usize) -> Option<usize> {
-        self.waiting.iter().position(|chunk| self.takers[chunk.first_choice] == endpoint_index)
+    pub(super) fn next_chunk_index(&self, endpoint_index: usize) -> Option<usize> {
+        self.unsent_chunks.iter().position(|chunk| self.assigned_endpoints[chunk.partition] == endpoint_index)
     }
 
     /// Queues `lease` as one chunk per partition.
     pub(super) fn push(&mut self, mut lease: Lease) {
-        let lease_id = self.next_lease;
-        self.next_lease += 1;
+        let lease_id = self.next_lease_id;
+        self.next_lease_id += 1;
 
-        lease.make_lines();
+        lease.convert_to_lines();
         self.weight += lease.batch().weight();
         let total_bytes = lease.batch().raw_bytes();
 
-        let partitions = shares(&lease, self.takers.len());
+        let partitions = partition_lines(&lease, self.assigned_endpoints.len());
         let partitioned_lines = if partitions.is_empty() {
-            self.waiting.push_back(Piece { lease: lease_id, bytes: 0..total_bytes, first_choice: 0 });
+            self.unsent_chunks.push_back(LeaseChunk { lease_id, range: 0..total_bytes, partition: 0 });
             None
         } else {
             let mut text = Vec::with_capacity(total_bytes);
             for (partition, lines) in partitions {
                 let range = text.len()..text.len() + lines.len();
-                self.waiting.push_back(Piece { lease: lease_id, bytes: range, first_choice: partition });
+                self.unsent_chunks.push_back(LeaseChunk { lease_id, range, partition });
                 text.extend(lines);
             }
             Some(text)
         };
 
-        let entry = Leased { lease, unconfirmed_bytes: total_bytes, sorted: partitioned_lines };
+        let entry = PendingLease { lease, unconfirmed_bytes: total_bytes, partitioned_lines };
         self.leases.insert(lease_id, entry);
     }
 
     /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the line that
     /// reaches `capacity` bytes. A lease that cannot be decoded is rejected.
-    pub(super) fn take_piece(&mut self, index: usize, capacity: usize, text: &mut Vec<u8>) -> Option<Piece> {
-        let mut chunk = self.waiting.remove(index)?;
-        let entry = self.leases.get_mut(&chunk.lease)?;
+    pub(super) fn take_chunk(
+        &mut self,
+        index: usize,
+        capacity: usize,
+        text: &mut Vec<u8>,
+    ) -> Option<LeaseChunk> {
+        let mut chunk = self.unsent_chunks.remove(index)?;
+        let entry = self.leases.get_mut(&chunk.lease_id)?;
 
         let start = text.len();
-        if let Err(error) = entry.append(chunk.bytes.clone(), text) {
-            let lease = self.remove(chunk.lease)?;
-            self.events.push_back(Event::Refused(lease, error));
+        if let Err(error) = entry.append_lines_to(chunk.range.clone(), text) {
+            let lease = self.remove(chunk.lease_id)?;
+            self.events.push_back(SinkEvent::Rejected(lease, error));
             return None;
         }
-        entry.lease.forget_plain();
+        entry.lease.drop_plain_content();
 
         // The lines that do not fit keep their position in the queue.
         if let Some(length) = end_of_line(&text[start..], capacity)
-            && length < chunk.bytes.len()
+            && length < chunk.range.len()
         {
-            let split_offset = chunk.bytes.start + length;
-            self.waiting.insert(index, Piece { bytes: split_offset..chunk.bytes.end, ..chunk });
-            chunk.bytes.end = split_offset;
+            let split_offset = chunk.range.start + length;
+            self.unsent_chunks.insert(index, LeaseChunk { range: split_offset..chunk.range.end, ..chunk });
+            chunk.range.end = split_offset;
             text.truncate(start + length);
         }
 
-        line::rewrite(text, start);
-        for line in long_names::find(&text[start..]) {
+        line::normalize_lines(text, start);
+        for line in long_names::lines_with_long_names(&text[start..]) {
             (self.on_long_name)(line);
         }
         Some(chunk)
@@ -161,74 +166,74 @@ impl Queue {
     /// Returns a line that is safe to resend alone, whether or not Graphite has read these chunks. It is the last value
     /// for the name and timestamp of their first line, so it neither overwrites a later value nor overtakes another
     /// point.
-    pub(super) fn line_to_repeat<'a>(&self, chunks: impl Iterator<Item = &'a Piece>) -> Option<Vec<u8>> {
+    pub(super) fn line_to_repeat<'a>(&self, chunks: impl Iterator<Item = &'a LeaseChunk>) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         for chunk in chunks {
-            let Some(entry) = self.leases.get(&chunk.lease) else { continue };
-            entry.append(chunk.bytes.clone(), &mut text).ok()?;
+            let Some(entry) = self.leases.get(&chunk.lease_id) else { continue };
+            entry.append_lines_to(chunk.range.clone(), &mut text).ok()?;
         }
 
-        line::rewrite(&mut text, 0);
-        line::last_of_first_point(&text).map(Vec::from)
+        line::normalize_lines(&mut text, 0);
+        line::last_line_for_first_point(&text).map(Vec::from)
     }
 
     /// Records that Graphite has read these chunks, and confirms the leases that are now complete.
-    pub(super) fn confirm(&mut self, chunks: &[Piece]) {
+    pub(super) fn confirm_chunks(&mut self, chunks: &[LeaseChunk]) {
         for chunk in chunks {
             // The lease is gone if another of its chunks was lost.
-            let Some(entry) = self.leases.get_mut(&chunk.lease) else { continue };
+            let Some(entry) = self.leases.get_mut(&chunk.lease_id) else { continue };
 
-            entry.unconfirmed_bytes -= chunk.bytes.len();
+            entry.unconfirmed_bytes -= chunk.range.len();
             if entry.unconfirmed_bytes > 0 {
                 continue;
             }
 
-            if let Some(lease) = self.remove(chunk.lease) {
-                let receipt = Receipt::of(&lease);
-                self.events.push_back(Event::Confirmed(lease, receipt));
+            if let Some(lease) = self.remove(chunk.lease_id) {
+                let receipt = Receipt::for_lease(&lease);
+                self.events.push_back(SinkEvent::Confirmed(lease, receipt));
             }
         }
     }
 
     /// Returns the leases of these chunks, and all leases queued behind them, to the pump. A partly confirmed lease is
     /// kept unless it may have caused the failure. Otherwise it might never complete if Graphite fails intermittently.
-    pub(super) fn lose(&mut self, chunks: Vec<Piece>, may_be_poison: bool) {
+    pub(super) fn on_chunks_lost(&mut self, chunks: Vec<LeaseChunk>, may_be_poison: bool) {
         if chunks.is_empty() {
             return;
         }
 
-        let unsent_chunks = std::mem::take(&mut self.waiting);
-        self.give_back(chunks, may_be_poison);
-        self.give_back(unsent_chunks.into(), false);
+        let unsent_chunks = std::mem::take(&mut self.unsent_chunks);
+        self.requeue_or_return(chunks, may_be_poison);
+        self.requeue_or_return(unsent_chunks.into(), false);
     }
 
-    fn give_back(&mut self, chunks: Vec<Piece>, may_be_poison: bool) {
+    fn requeue_or_return(&mut self, chunks: Vec<LeaseChunk>, may_be_poison: bool) {
         let mut leases = Vec::new();
         for chunk in chunks {
-            let Some(entry) = self.leases.get(&chunk.lease) else { continue };
+            let Some(entry) = self.leases.get(&chunk.lease_id) else { continue };
 
             if entry.is_partly_confirmed() && !may_be_poison {
-                self.waiting.push_back(chunk);
-            } else if let Some(lease) = self.remove(chunk.lease) {
+                self.unsent_chunks.push_back(chunk);
+            } else if let Some(lease) = self.remove(chunk.lease_id) {
                 leases.push(lease);
             }
         }
 
         if !leases.is_empty() {
-            self.events.push_back(Event::Lost { leases, may_be_at_fault: may_be_poison });
+            self.events.push_back(SinkEvent::Lost { leases, may_be_poison });
         }
     }
 
     /// Drops all leases, which releases them.
     pub(super) fn clear(&mut self) {
         self.leases = BTreeMap::new();
-        self.waiting = VecDeque::new();
+        self.unsent_chunks = VecDeque::new();
         self.events = VecDeque::new();
         self.weight = 0;
     }
 
     fn remove(&mut self, lease_id: u64) -> Option<Lease> {
-        let Leased { lease, .. } = self.leases.remove(&lease_id)?;
+        let PendingLease { lease, .. } = self.leases.remove(&lease_id)?;
         self.weight -= lease.batch().weight();
         Some(lease)
     }
@@ -241,7 +246,7 @@ fn end_of_line(text: &[u8], offset: usize) -> Option<usize> {
 }
 
 /// Groups the lines of `lease` by partition. Empty if there is only one partition or the lease cannot be decoded.
-fn shares(lease: &Lease, partition_count: usize) -> BTreeMap<usize, Vec<u8>> {
+fn partition_lines(lease: &Lease, partition_count: usize) -> BTreeMap<usize, Vec<u8>> {
     if partition_count <= 1 {
         return BTreeMap::new();
     }
@@ -254,7 +259,7 @@ fn shares(lease: &Lease, partition_count: usize) -> BTreeMap<usize, Vec<u8>> {
     let mut partitions: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         let name_end = memchr::memchr(b' ', line).unwrap_or(0);
-        let partition = Spread::ByName.first_choice(&line[..name_end], partition_count);
+        let partition = LoadBalancing::ByName.preferred_endpoint_index(&line[..name_end], partition_count);
         partitions.entry(partition).or_default().extend_from_slice(line);
     }
     partitions

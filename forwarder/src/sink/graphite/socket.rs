@@ -1,4 +1,4 @@
-//! Socket I/O for a pool. A [`Wire`] executes the pool's requests for one connection and reports socket events.
+//! Socket I/O for a pool. A [`SocketDriver`] executes the pool's requests for one connection and reports socket events.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -12,44 +12,44 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use topology::model::Endpoint;
 
-use super::connection::{Input, Request};
-use super::verdict::Loss;
-use crate::dial::{self, CONNECT_TIMEOUT, TcpState, Unreachable};
+use super::connection::{SocketEvent, SocketRequest};
+use super::fin::ConnectionFailure;
+use crate::connect::{self, CONNECT_TIMEOUT, TcpState, UnreachableError};
 
 /// Completes with a connection and its peer address.
-pub type Dialling = BoxFuture<'static, Result<(Box<dyn Socket>, SocketAddr), Unreachable>>;
+pub type ConnectFuture = BoxFuture<'static, Result<(Box<dyn GraphiteSocket>, SocketAddr), UnreachableError>>;
 
-/// Opens connections. Implemented by [`Tcp`] and by the simulated network.
-pub trait Network: Send + Sync {
+/// Opens connections. Implemented by [`TcpSocketConnector`] and by the simulated network.
+pub trait SocketConnector: Send + Sync {
     /// Connects to `endpoint`, with a timeout.
-    fn dial(&self, endpoint: Endpoint) -> Dialling;
+    fn connect(&self, endpoint: Endpoint) -> ConnectFuture;
 }
 
 /// A TCP connection. Dropping it closes it.
-pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send {
+pub trait GraphiteSocket: AsyncRead + AsyncWrite + Unpin + Send {
     /// Queries the kernel for the number of readable bytes, at most 1. Fails with `WouldBlock` if the connection is
     /// idle.
     fn peek(&self) -> io::Result<usize>;
     /// Sends a FIN after the bytes that were written.
     fn half_close(&mut self) -> io::Result<()>;
     /// The state of the connection, or its pending error.
-    fn state(&self) -> io::Result<TcpState>;
+    fn tcp_state(&self) -> io::Result<TcpState>;
 }
 
 /// The network of this host.
 #[derive(Debug, Clone, Copy)]
-pub struct Tcp;
+pub struct TcpSocketConnector;
 
-impl Network for Tcp {
-    fn dial(&self, endpoint: Endpoint) -> Dialling {
+impl SocketConnector for TcpSocketConnector {
+    fn connect(&self, endpoint: Endpoint) -> ConnectFuture {
         Box::pin(async move {
-            let (stream, address) = dial::dial(&endpoint, CONNECT_TIMEOUT).await?;
-            Ok((Box::new(stream) as Box<dyn Socket>, address))
+            let (stream, address) = connect::resolve_and_connect(&endpoint, CONNECT_TIMEOUT).await?;
+            Ok((Box::new(stream) as Box<dyn GraphiteSocket>, address))
         })
     }
 }
 
-impl Socket for TcpStream {
+impl GraphiteSocket for TcpStream {
     fn peek(&self) -> io::Result<usize> {
         SockRef::from(self).peek(&mut [MaybeUninit::uninit()])
     }
@@ -59,8 +59,8 @@ impl Socket for TcpStream {
         SockRef::from(&*self).shutdown(Shutdown::Write)
     }
 
-    fn state(&self) -> io::Result<TcpState> {
-        let state = TcpState::of(self)?;
+    fn tcp_state(&self) -> io::Result<TcpState> {
+        let state = TcpState::from_socket(self)?;
         match self.take_error()? {
             Some(error) => Err(error),
             None => Ok(state),
@@ -69,82 +69,92 @@ impl Socket for TcpStream {
 }
 
 /// Performs the I/O for one connection of the pool.
-pub(super) enum Wire {
-    Dialling(Dialling),
-    Open(OpenWire),
+pub(super) enum SocketDriver {
+    Connecting(ConnectFuture),
+    Open(OpenSocket),
     /// The final event has been delivered to the pool.
-    Ended,
+    Closed,
 }
 
-pub(super) struct OpenWire {
-    socket: Box<dyn Socket>,
+pub(super) struct OpenSocket {
+    socket: Box<dyn GraphiteSocket>,
     /// The text that is being written.
     write_buffer: Vec<u8>,
     /// How much of `write_buffer` the kernel has accepted.
     written_bytes: usize,
     is_half_closed: bool,
     /// The result of the last request, until the pool reads it.
-    result: Option<Input>,
+    pending_event: Option<SocketEvent>,
 }
 
-impl Wire {
-    pub(super) fn request(&mut self, request: Request) {
+impl SocketDriver {
+    pub(super) fn execute_request(&mut self, request: SocketRequest) {
         let Self::Open(open_socket) = self else { return };
 
         let event = match request {
-            Request::Write(text) => {
+            SocketRequest::Write(text) => {
                 open_socket.write_buffer = text;
                 open_socket.written_bytes = 0;
                 return;
             }
-            Request::HalfClose => match open_socket.half_close() {
+            SocketRequest::HalfClose => match open_socket.half_close() {
                 Ok(()) => None,
-                Err(failure) => Some(Input::Lost(failure)),
+                Err(failure) => Some(SocketEvent::Failed(failure)),
             },
-            Request::State => match open_socket.socket.state() {
-                Ok(tcp_state) => Some(Input::State(tcp_state)),
-                Err(error) => Some(Input::Lost(error.into())),
+            SocketRequest::QueryTcpState => match open_socket.socket.tcp_state() {
+                Ok(tcp_state) => Some(SocketEvent::TcpState(tcp_state)),
+                Err(error) => Some(SocketEvent::Failed(error.into())),
             },
         };
 
-        let has_unreported_failure = matches!(open_socket.result, Some(Input::Lost(_)));
+        let has_unreported_failure = matches!(open_socket.pending_event, Some(SocketEvent::Failed(_)));
         if !has_unreported_failure {
-            open_socket.result = event;
+            open_socket.pending_event = event;
         }
     }
 
     /// Polls the next event for the pool. With `should_peek`, also queries the kernel directly for a close that the
     /// runtime has not seen yet.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<Input> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<SocketEvent> {
         let event = match self {
-            Self::Dialling(connect_future) => match ready!(connect_future.as_mut().poll(cx)) {
+            Self::Connecting(connect_future) => match ready!(connect_future.as_mut().poll(cx)) {
                 Ok((socket, address)) => {
-                    *self = Self::Open(OpenWire::new(socket));
-                    Input::Opened(address)
+                    *self = Self::Open(OpenSocket::new(socket));
+                    SocketEvent::Opened(address)
                 }
-                Err(error) => Input::Lost(Loss::Unreachable(error)),
+                Err(error) => SocketEvent::Failed(ConnectionFailure::Unreachable(error)),
             },
             Self::Open(open_socket) => match ready!(open_socket.poll(cx, should_peek)) {
                 Ok(event) => event,
-                Err(failure) => Input::Lost(failure),
+                Err(failure) => SocketEvent::Failed(failure),
             },
-            Self::Ended => return Poll::Pending,
+            Self::Closed => return Poll::Pending,
         };
 
-        if matches!(event, Input::Fin | Input::Lost(_)) {
-            *self = Self::Ended;
+        if matches!(event, SocketEvent::Fin | SocketEvent::Failed(_)) {
+            *self = Self::Closed;
         }
         Poll::Ready(event)
     }
 }
 
-impl OpenWire {
-    fn new(socket: Box<dyn Socket>) -> Self {
-        Self { socket, write_buffer: Vec::new(), written_bytes: 0, is_half_closed: false, result: None }
+impl OpenSocket {
+    fn new(socket: Box<dyn GraphiteSocket>) -> Self {
+        Self {
+            socket,
+            write_buffer: Vec::new(),
+            written_bytes: 0,
+            is_half_closed: false,
+            pending_event: None,
+        }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<Result<Input, Loss>> {
-        if let Some(event) = self.result.take() {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        should_peek: bool,
+    ) -> Poll<Result<SocketEvent, ConnectionFailure>> {
+        if let Some(event) = self.pending_event.take() {
             return Poll::Ready(Ok(event));
         }
 
@@ -152,16 +162,16 @@ impl OpenWire {
         let mut byte = [0];
         let mut response = ReadBuf::new(&mut byte);
         if Pin::new(&mut self.socket).poll_read(cx, &mut response)?.is_ready() {
-            return Poll::Ready(self.ended(response.filled().len()));
+            return Poll::Ready(self.classify_read(response.filled().len()));
         }
         if should_peek && let Some(bytes) = self.peek()? {
-            return Poll::Ready(self.ended(bytes));
+            return Poll::Ready(self.classify_read(bytes));
         }
 
         self.poll_write(cx)
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<Input, Loss>> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<SocketEvent, ConnectionFailure>> {
         if self.write_buffer.is_empty() {
             return Poll::Pending;
         }
@@ -170,31 +180,31 @@ impl OpenWire {
             let remainder = &self.write_buffer[self.written_bytes..];
             let bytes = ready!(Pin::new(&mut self.socket).poll_write(cx, remainder))?;
             if bytes == 0 {
-                return Poll::Ready(Err(Loss::Broken(io::ErrorKind::WriteZero.into())));
+                return Poll::Ready(Err(ConnectionFailure::Io(io::ErrorKind::WriteZero.into())));
             }
             self.written_bytes += bytes;
         }
 
         self.write_buffer = Vec::new();
         self.written_bytes = 0;
-        Poll::Ready(Ok(Input::Written))
+        Poll::Ready(Ok(SocketEvent::Written))
     }
 
     /// Handles a read of this many `bytes` from the peer. Zero means a FIN.
     ///
     /// A FIN is a response only if our half-close preceded it and all our bytes were acknowledged. The socket must also
     /// have no pending error, because a process with unread data may send a reset after its FIN.
-    fn ended(&self, bytes: usize) -> Result<Input, Loss> {
+    fn classify_read(&self, bytes: usize) -> Result<SocketEvent, ConnectionFailure> {
         if bytes > 0 {
-            return Err(Loss::TalksBack);
+            return Err(ConnectionFailure::UnexpectedData);
         }
         if !self.is_half_closed {
-            return Err(Loss::ClosedEarly);
+            return Err(ConnectionFailure::ClosedEarly);
         }
 
-        match self.socket.state()?.unacknowledged_bytes {
-            0 => Ok(Input::Fin),
-            unread_bytes => Err(Loss::ClosedUnread(unread_bytes)),
+        match self.socket.tcp_state()?.unacknowledged_bytes {
+            0 => Ok(SocketEvent::Fin),
+            unread_bytes => Err(ConnectionFailure::ClosedUnread(unread_bytes)),
         }
     }
 
@@ -206,10 +216,10 @@ impl OpenWire {
         }
     }
 
-    fn half_close(&mut self) -> Result<(), Loss> {
+    fn half_close(&mut self) -> Result<(), ConnectionFailure> {
         // A FIN that has already arrived must not be mistaken for the response.
         if let Some(bytes) = self.peek()? {
-            self.ended(bytes)?;
+            self.classify_read(bytes)?;
         }
 
         self.socket.half_close()?;
@@ -229,32 +239,32 @@ mod tests {
     use super::*;
 
     /// Returns an open driver, a second handle to its socket, and the peer's socket.
-    fn pair() -> (Wire, StdStream, StdStream) {
+    fn connected_sockets() -> (SocketDriver, StdStream, StdStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = StdStream::connect(listener.local_addr().unwrap()).unwrap();
         local.set_nonblocking(true).unwrap();
 
         let socket = Box::new(TcpStream::from_std(local.try_clone().unwrap()).unwrap());
         let (remote, _) = listener.accept().unwrap();
-        (Wire::Open(OpenWire::new(socket)), local, remote)
+        (SocketDriver::Open(OpenSocket::new(socket)), local, remote)
     }
 
-    async fn next(driver: &mut Wire) -> Input {
+    async fn next_event(driver: &mut SocketDriver) -> SocketEvent {
         poll_fn(|cx| driver.poll(cx, false)).await
     }
 
-    async fn send_and_half_close(driver: &mut Wire) {
-        driver.request(Request::Write(b"a 1 2\n".to_vec()));
-        assert!(matches!(next(driver).await, Input::Written));
-        driver.request(Request::HalfClose);
+    async fn send_and_half_close(driver: &mut SocketDriver) {
+        driver.execute_request(SocketRequest::Write(b"a 1 2\n".to_vec()));
+        assert!(matches!(next_event(driver).await, SocketEvent::Written));
+        driver.execute_request(SocketRequest::HalfClose);
     }
 
-    fn reset(remote: StdStream) {
+    fn close_with_reset(remote: StdStream) {
         SockRef::from(&remote).set_linger(Some(Duration::ZERO)).unwrap();
     }
 
     /// Blocks until the kernel has seen the close, without letting the runtime notice it.
-    fn wait_for_end(local: &StdStream) {
+    fn wait_for_close(local: &StdStream) {
         local.set_nonblocking(false).unwrap();
         drop(local.peek(&mut [0]));
         local.set_nonblocking(true).unwrap();
@@ -262,86 +272,95 @@ mod tests {
 
     #[tokio::test]
     async fn a_fin_after_the_half_close_is_a_response() {
-        let (mut driver, _local, mut remote) = pair();
+        let (mut driver, _local, mut remote) = connected_sockets();
         send_and_half_close(&mut driver).await;
 
         let mut text = String::new();
         remote.read_to_string(&mut text).unwrap();
         drop(remote);
 
-        assert!(matches!(next(&mut driver).await, Input::Fin));
+        assert!(matches!(next_event(&mut driver).await, SocketEvent::Fin));
         assert_eq!(text, "a 1 2\n");
     }
 
     #[tokio::test]
-    async fn a_failed_half_close_is_a_loss() {
-        let (mut driver, local, remote) = pair();
-        reset(remote);
+    async fn a_half_close_after_a_reset_is_a_failure() {
+        let (mut driver, local, remote) = connected_sockets();
+        close_with_reset(remote);
         // This clears the socket's error.
-        wait_for_end(&local);
+        wait_for_close(&local);
         assert_eq!(local.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
 
-        driver.request(Request::HalfClose);
-        assert!(matches!(next(&mut driver).await, Input::Lost(_)));
+        driver.execute_request(SocketRequest::HalfClose);
+        assert!(matches!(next_event(&mut driver).await, SocketEvent::Failed(_)));
     }
 
     #[tokio::test]
     async fn a_fin_that_the_runtime_has_not_seen_is_found() {
         for half_closes in [true, false] {
-            let (mut driver, local, remote) = pair();
+            let (mut driver, local, remote) = connected_sockets();
             drop(remote);
-            wait_for_end(&local);
+            wait_for_close(&local);
 
             if half_closes {
-                driver.request(Request::HalfClose);
+                driver.execute_request(SocketRequest::HalfClose);
             }
             let event = poll_fn(|cx| Poll::Ready(driver.poll(cx, !half_closes))).await;
 
-            assert!(matches!(event, Poll::Ready(Input::Lost(Loss::ClosedEarly))), "{event:?}");
+            assert!(
+                matches!(event, Poll::Ready(SocketEvent::Failed(ConnectionFailure::ClosedEarly))),
+                "{event:?}"
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_fin_before_all_our_bytes_are_acknowledged_is_a_loss() {
-        let (mut driver, mut local, remote) = pair();
+    async fn a_fin_before_all_our_bytes_are_acknowledged_is_a_failure() {
+        let (mut driver, mut local, remote) = connected_sockets();
         while local.write(&[b'x'; 65536]).is_ok() {}
 
-        driver.request(Request::HalfClose);
+        driver.execute_request(SocketRequest::HalfClose);
         remote.shutdown(Shutdown::Write).unwrap();
 
-        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::ClosedUnread(1..))));
+        assert!(matches!(
+            next_event(&mut driver).await,
+            SocketEvent::Failed(ConnectionFailure::ClosedUnread(1..))
+        ));
     }
 
     #[tokio::test]
-    async fn a_close_with_unread_bytes_is_a_loss() {
-        let (mut driver, _local, remote) = pair();
+    async fn a_close_with_unread_bytes_is_a_failure() {
+        let (mut driver, _local, remote) = connected_sockets();
         send_and_half_close(&mut driver).await;
 
         remote.peek(&mut [0]).unwrap();
         drop(remote);
 
-        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::Broken(_))));
+        assert!(matches!(next_event(&mut driver).await, SocketEvent::Failed(ConnectionFailure::Io(_))));
     }
 
     /// Carbon closes its connections this way, which is why a FIN alone is not a receipt.
     #[tokio::test]
     async fn a_shutdown_with_unread_bytes_looks_like_a_response() {
-        let (mut driver, _local, remote) = pair();
+        let (mut driver, _local, remote) = connected_sockets();
         send_and_half_close(&mut driver).await;
-        while TcpState::of(&remote).unwrap().received_bytes < 7 {
+        while TcpState::from_socket(&remote).unwrap().received_bytes < 7 {
             tokio::task::yield_now().await;
         }
 
         remote.shutdown(Shutdown::Both).unwrap();
-        assert!(matches!(next(&mut driver).await, Input::Fin));
+        assert!(matches!(next_event(&mut driver).await, SocketEvent::Fin));
     }
 
     #[tokio::test]
-    async fn data_after_the_half_close_is_a_loss() {
-        let (mut driver, _local, mut remote) = pair();
+    async fn data_after_the_half_close_is_a_failure() {
+        let (mut driver, _local, mut remote) = connected_sockets();
         send_and_half_close(&mut driver).await;
 
         remote.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::TalksBack)));
+        assert!(matches!(
+            next_event(&mut driver).await,
+            SocketEvent::Failed(ConnectionFailure::UnexpectedData)
+        ));
     }
 }

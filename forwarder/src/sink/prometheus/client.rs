@@ -8,34 +8,34 @@ use bytes::Bytes;
 use hyper::http::request::Builder;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
-use super::answer::{self, Answer};
-use super::connections::Exchange;
-use super::error::{ANSWER_WITHIN, Rejection, WriteError};
-use super::meaning::Meaning;
-use super::memory::TenantStatus;
-use super::success::{Responder, Signature};
-use super::waiting::{Sample, hash};
-use super::{LinkMemory, SampleFault};
-use crate::dial::passcode;
-use crate::dial::path::Progress;
+use super::connections::HttpTransport;
+use super::database_state::TenantStatus;
+use super::error::{REQUEST_TIMEOUT, RemoteWriteError, RequestRejectedError};
+use super::rejection_cause::RejectionCause;
+use super::response::{self, RemoteWriteOutcome};
+use super::scheduler::{OutgoingSample, fixed_seed_hash};
+use super::success::{ResponderKind, ResponseSignature};
+use super::{SampleError, SharedDatabaseState};
+use crate::connect::passcode;
+use crate::connect::path::SendProgressCallback;
 use crate::http::{HttpError, Request, Response, header};
-use crate::remote_write::{Sender, TENANT_HEADERS, Version, Writer};
+use crate::remote_write::{RemoteWriteEncoder, RemoteWriteSenderInfo, RemoteWriteVersion, TENANT_HEADERS};
 
 /// The Prometheus endpoints for remote write and remote read.
-const WRITE: &str = "/api/v1/write";
-const READ: &str = "/api/v1/read";
-const READ_WITHIN: Duration = Duration::from_secs(10);
+const REMOTE_WRITE_PATH: &str = "/api/v1/write";
+const REMOTE_READ_PATH: &str = "/api/v1/read";
+const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// An invalid snappy body. A database rejects it after checking the login.
-pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
+pub(super) const INVALID_REQUEST_BODY: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 /// The request timeout grows by one second per this many bytes, because a tunnel or proxy buffers the body and hides a
 /// slow path.
-const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
+const MIN_BYTES_PER_SECOND: u64 = 1000;
 /// Maximum attempts per request. A load balancer may route a retry to a healthy backend.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// The minimum and maximum number of series to check when verifying that the database stored a request whose response
 /// was lost.
-const WITNESSES_MIN: usize = 8;
-const WITNESSES_MAX: usize = 256;
+const MIN_WITNESS_SERIES: usize = 8;
+const MAX_WITNESS_SERIES: usize = 256;
 /// The statuses with which a database rejects a body that it cannot parse.
 const INVALID_BODY_STATUSES: &[u16] = &[400, 415, 422];
 /// The statuses with which a database or proxy throttles requests.
@@ -45,95 +45,100 @@ const GATEWAY_ERROR_STATUSES: &[u16] = &[502, 504];
 
 /// A database client for one sender.
 #[derive(Clone)]
-pub(super) struct Client {
+pub(super) struct RemoteWriteClient {
     pub(super) upstream: Arc<PrometheusUpstream>,
     authorization: Option<String>,
-    pub(super) memory: LinkMemory,
-    pub(super) progress: Progress,
-    pub(super) sender: Sender,
+    pub(super) database: SharedDatabaseState,
+    pub(super) progress: SendProgressCallback,
+    pub(super) sender: RemoteWriteSenderInfo,
     /// Whether the database may have received a request whose response was lost. The caller clears this flag.
-    pub(super) has_lost_answer: bool,
+    pub(super) has_lost_response: bool,
     /// The signature of the last response to a POST, if it had a 2xx status.
-    success: Option<Signature>,
-    connections: Arc<dyn Exchange>,
+    last_success: Option<ResponseSignature>,
+    transport: Arc<dyn HttpTransport>,
 }
 
-impl Client {
+impl RemoteWriteClient {
     /// Reads the passcode. The connection is opened by the first request.
     pub(super) async fn new(
         upstream: &PrometheusUpstream,
-        database: LinkMemory,
-        transport: Arc<dyn Exchange>,
-    ) -> Result<Self, WriteError> {
+        database: SharedDatabaseState,
+        transport: Arc<dyn HttpTransport>,
+    ) -> Result<Self, RemoteWriteError> {
         let authorization =
-            passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
+            passcode::load_authorization_header(upstream.login.as_deref(), upstream.passcode_file.as_deref())
+                .await?;
 
         Ok(Self {
             upstream: Arc::new(upstream.clone()),
             authorization,
-            memory: database,
-            progress: Progress::default(),
-            sender: Sender::default(),
-            has_lost_answer: false,
-            success: None,
-            connections: transport,
+            database,
+            progress: SendProgressCallback::default(),
+            sender: RemoteWriteSenderInfo::default(),
+            has_lost_response: false,
+            last_success: None,
+            transport,
         })
     }
 
     /// A client that writes the requests of `sender`.
-    pub(super) fn of(&self, sender: &Sender) -> Self {
+    pub(super) fn for_sender(&self, sender: &RemoteWriteSenderInfo) -> Self {
         Self { sender: sender.clone(), ..self.clone() }
     }
 
-    pub(super) fn tenant(&self) -> u64 {
-        hash(&self.sender.tenant)
+    pub(super) fn tenant_hash(&self) -> u64 {
+        fixed_seed_hash(&self.sender.tenant)
     }
 
-    pub(super) fn is_tenant_refused(&self) -> bool {
-        self.memory.lock().tenants.get(&self.tenant()) == Some(&TenantStatus::Rejected)
+    pub(super) fn is_tenant_rejected(&self) -> bool {
+        self.database.lock().tenants.get(&self.tenant_hash()) == Some(&TenantStatus::Rejected)
     }
 
     /// Whether characters that only some databases accept in names are replaced with `_`.
     pub(super) fn has_plain_names(&self) -> bool {
-        self.memory.lock().needs_plain_names
+        self.database.lock().needs_plain_names
             || self.upstream.labels.last() == Some(&LabelTemplate::whole_name())
     }
 
-    pub(super) async fn takes_empty_request(&mut self) -> bool {
-        matches!(self.write(&[]).await, Ok(Answer::Taken))
+    pub(super) async fn try_empty_request(&mut self) -> bool {
+        matches!(self.write_samples(&[]).await, Ok(RemoteWriteOutcome::Accepted))
     }
 
-    fn version(&self) -> Version {
-        if self.sender.is_version_2 && self.memory.lock().takes_version_2 {
-            Version::Two
+    fn protocol_version(&self) -> RemoteWriteVersion {
+        if self.sender.is_version_2 && self.database.lock().supports_version_2 {
+            RemoteWriteVersion::V2
         } else {
-            Version::One
+            RemoteWriteVersion::V1
         }
     }
 
     /// Whether the database stores the valid samples of a rejected request (a partial write). Always true for version
     /// 2.
-    pub(super) fn keeps_good(&self) -> bool {
-        self.version() == Version::Two || self.memory.lock().keeps_good
+    pub(super) fn has_partial_writes(&self) -> bool {
+        self.protocol_version() == RemoteWriteVersion::V2 || self.database.lock().has_partial_writes
     }
 
     /// Sends `samples` as one request, and retries if the response shows that the database needs plain names.
-    pub(super) async fn write(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
+    pub(super) async fn write_samples(
+        &mut self,
+        samples: &[&OutgoingSample],
+    ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
         loop {
-            let version = self.version();
+            let version = self.protocol_version();
             let used_plain_names = self.has_plain_names();
-            let mut writer = Writer::new(&self.sender, version, used_plain_names);
+            let mut writer = RemoteWriteEncoder::new(&self.sender, version, used_plain_names);
             for sample in samples {
-                writer.add(&sample.entry)?;
+                writer.add_entry(&sample.entry)?;
             }
 
             let mut outcome = self.post_verified(version, writer.finish()).await?;
-            if outcome.rejection_cause() == Some(Meaning::Note) {
-                outcome = self.repeat_bare(samples).await?;
+            if outcome.rejection_cause() == Some(RejectionCause::ExemplarOrMetadata) {
+                outcome = self.resend_without_metadata(samples).await?;
             }
 
             // Such a rejection has switched the link to plain names.
-            let should_retry = !used_plain_names && outcome.rejection_cause() == Some(Meaning::Name);
+            let should_retry =
+                !used_plain_names && outcome.rejection_cause() == Some(RejectionCause::InvalidName);
             if !should_retry {
                 return Ok(outcome);
             }
@@ -142,23 +147,27 @@ impl Client {
 
     /// Checks whether an exemplar or metadata error masks an error about `samples`. Resends the last sample of each
     /// series without exemplars or metadata. The database accepts it again if it has stored it.
-    async fn repeat_bare(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
+    async fn resend_without_metadata(
+        &mut self,
+        samples: &[&OutgoingSample],
+    ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
         let mut seen_series = HashSet::new();
-        let mut writer = Writer::new(&self.sender, self.version(), self.has_plain_names());
+        let mut writer =
+            RemoteWriteEncoder::new(&self.sender, self.protocol_version(), self.has_plain_names());
         for sample in samples.iter().rev().filter(|sample| sample.is_data_point()) {
             if seen_series.insert(sample.series) {
-                writer.add_bare(&sample.entry)?;
+                writer.add_sample_only(&sample.entry)?;
             }
         }
         if seen_series.is_empty() {
-            return Ok(Answer::Taken);
+            return Ok(RemoteWriteOutcome::Accepted);
         }
 
         // The database may have stored the samples even if this request fails.
-        let had_lost_response = self.has_lost_answer;
-        self.has_lost_answer = true;
-        let outcome = self.post_verified(self.version(), writer.finish()).await?;
-        self.has_lost_answer = had_lost_response;
+        let had_lost_response = self.has_lost_response;
+        self.has_lost_response = true;
+        let outcome = self.post_verified(self.protocol_version(), writer.finish()).await?;
+        self.has_lost_response = had_lost_response;
 
         Ok(outcome)
     }
@@ -166,8 +175,11 @@ impl Client {
     /// Checks whether the database stored a request whose response was lost. If it did, it accepts the last sample of
     /// each series again and rejects earlier samples (the witnesses) as out of order. Every batch needs a witness,
     /// because the database may have received some batches earlier.
-    pub(super) async fn was_taken(&mut self, request: &[&Sample]) -> Result<bool, WriteError> {
-        let mut by_series = BTreeMap::<_, Vec<&Sample>>::new();
+    pub(super) async fn probe_whether_stored(
+        &mut self,
+        request: &[&OutgoingSample],
+    ) -> Result<bool, RemoteWriteError> {
+        let mut by_series = BTreeMap::<_, Vec<&OutgoingSample>>::new();
         for sample in request.iter().filter(|sample| sample.is_data_point()) {
             by_series.entry(sample.series).or_default().push(sample);
         }
@@ -180,20 +192,20 @@ impl Client {
         }
 
         // If no series has earlier samples, the database simply accepts the request again.
-        let witnesses = witnesses(by_series.values(), &self.memory.lock().resumed);
+        let witnesses = choose_witness_samples(by_series.values(), &self.database.lock().resumed_series);
         if witnesses.is_empty() {
             return Ok(false);
         }
 
         for witness in witnesses {
-            let outcome = self.write(&[witness]).await?;
-            if outcome.rejection_cause() != Some(Meaning::Sample(SampleFault::OutOfOrder)) {
+            let outcome = self.write_samples(&[witness]).await?;
+            if outcome.rejection_cause() != Some(RejectionCause::Sample(SampleError::OutOfOrder)) {
                 return Ok(false);
             }
         }
 
-        let outcome = self.write(&last_samples).await?;
-        Ok(outcome == Answer::Taken)
+        let outcome = self.write_samples(&last_samples).await?;
+        Ok(outcome == RemoteWriteOutcome::Accepted)
     }
 
     /// Sends `body`, and returns success only if the response came from the database.
@@ -201,43 +213,50 @@ impl Client {
     /// A maintenance page may be gone by the time a probe arrives, so after an unfamiliar success the request is
     /// repeated between probes. The probe count varies so that a round-robin load balancer cannot hide the page from
     /// every probe.
-    async fn post_verified(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
+    async fn post_verified(
+        &mut self,
+        version: RemoteWriteVersion,
+        body: Bytes,
+    ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
         let mut previous_signature = None;
 
-        for attempt in 0..ATTEMPTS {
-            let outcome = self.post(version, body.clone()).await?;
-            let Some(signature) = self.success else { return Ok(outcome) };
+        for attempt in 0..MAX_ATTEMPTS {
+            let outcome = self.post_with_retries(version, body.clone()).await?;
+            let Some(signature) = self.last_success else { return Ok(outcome) };
 
-            let responder = self.memory.lock().successes.responder(signature);
+            let responder = self.database.lock().signatures.responder(signature);
             match responder {
-                Responder::Database => return Ok(outcome),
-                Responder::MaintenancePage => continue,
-                Responder::Plausible | Responder::Unknown => {}
+                ResponderKind::Database => return Ok(outcome),
+                ResponderKind::MaintenancePage => continue,
+                ResponderKind::ProbablyDatabase | ResponderKind::Unknown => {}
             }
 
             // The database may have the samples, and would then reject the repeat as out of order.
-            self.has_lost_answer = true;
-            self.probe(signature.probes() + attempt).await?;
+            self.has_lost_response = true;
+            self.verify_rejects_invalid_body(signature.required_probes() + attempt).await?;
 
-            if responder == Responder::Plausible || previous_signature == Some(signature) {
-                self.memory.lock().successes.trust(signature);
+            if responder == ResponderKind::ProbablyDatabase || previous_signature == Some(signature) {
+                self.database.lock().signatures.trust(signature);
                 return Ok(outcome);
             }
             previous_signature = Some(signature);
         }
 
-        Err(WriteError::TakesAnything)
+        Err(RemoteWriteError::AcceptsInvalidData)
     }
 
     /// Checks with this many probes that the server rejects a body that is not remote write.
-    pub(super) async fn probe(&mut self, probe_count: usize) -> Result<(), WriteError> {
+    pub(super) async fn verify_rejects_invalid_body(
+        &mut self,
+        probe_count: usize,
+    ) -> Result<(), RemoteWriteError> {
         for _ in 0..probe_count {
-            let is_accepted = self.takes(NO_REQUEST).await?;
+            let is_accepted = self.post_probe(INVALID_REQUEST_BODY).await?;
             if is_accepted {
-                if let Some(signature) = self.success {
-                    self.memory.lock().successes.distrust(signature);
+                if let Some(signature) = self.last_success {
+                    self.database.lock().signatures.distrust(signature);
                 }
-                return Err(WriteError::TakesAnything);
+                return Err(RemoteWriteError::AcceptsInvalidData);
             }
         }
 
@@ -245,20 +264,24 @@ impl Client {
     }
 
     /// Whether the server accepts `body`. A rejection for any reason other than content or tenant is an error.
-    pub(super) async fn takes(&mut self, body: Bytes) -> Result<bool, WriteError> {
-        match self.post(Version::One, body).await {
-            Ok(outcome) => Ok(outcome == Answer::Taken),
+    pub(super) async fn post_probe(&mut self, body: Bytes) -> Result<bool, RemoteWriteError> {
+        match self.post_with_retries(RemoteWriteVersion::V1, body).await {
+            Ok(outcome) => Ok(outcome == RemoteWriteOutcome::Accepted),
             Err(error) if error.has_status(INVALID_BODY_STATUSES) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Sends `body`, with retries.
-    pub(super) async fn post(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
+    pub(super) async fn post_with_retries(
+        &mut self,
+        version: RemoteWriteVersion,
+        body: Bytes,
+    ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
         let mut attempts = 1;
         loop {
             match self.post_once(version, body.clone()).await {
-                Err(error) if error.is_worth_repeating() && attempts < ATTEMPTS => {
+                Err(error) if error.is_retryable() && attempts < MAX_ATTEMPTS => {
                     tracing::debug!(attempts, "retrying a failed remote write request");
                     attempts += 1;
                 }
@@ -267,41 +290,55 @@ impl Client {
         }
     }
 
-    async fn post_once(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
+    async fn post_once(
+        &mut self,
+        version: RemoteWriteVersion,
+        body: Bytes,
+    ) -> Result<RemoteWriteOutcome, RemoteWriteError> {
         let (content_type, version_header) = match version {
-            Version::One => ("application/x-protobuf", "0.1.0"),
-            Version::Two => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
+            RemoteWriteVersion::V1 => ("application/x-protobuf", "0.1.0"),
+            RemoteWriteVersion::V2 => {
+                ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0")
+            }
         };
         let request = self
-            .request(&self.upstream.url.path, content_type)
+            .build_post_request(&self.upstream.url.path, content_type)
             .header("X-Prometheus-Remote-Write-Version", version_header);
-        let response = self.exchange(request, body, ANSWER_WITHIN).await?;
+        let response = self.send_request(request, body, REQUEST_TIMEOUT).await?;
 
-        self.memory.lock().ahead_ms = answer::ahead_ms(&response);
-        self.success = if response.status().is_success() { Some(Signature::of(&response)) } else { None };
+        self.database.lock().clock_skew_ms = response::clock_skew_ms(&response);
+        self.last_success = if response.status().is_success() {
+            Some(ResponseSignature::from_response(&response))
+        } else {
+            None
+        };
 
-        let result = answer::read(&response, version);
+        let result = response::parse_write_response(&response, version);
         self.adapt_to_response(&result, version);
         result
     }
 
     /// Records what a response shows about the database's capabilities and load.
-    fn adapt_to_response(&self, result: &Result<Answer, WriteError>, version: Version) {
+    fn adapt_to_response(
+        &self,
+        result: &Result<RemoteWriteOutcome, RemoteWriteError>,
+        version: RemoteWriteVersion,
+    ) {
         match result {
-            Ok(Answer::Refused(rejection)) => {
-                if rejection.keeps_good && version == Version::One {
-                    self.memory.lock().keeps_good = true;
+            Ok(RemoteWriteOutcome::Rejected(rejection)) => {
+                if rejection.is_partial_write && version == RemoteWriteVersion::V1 {
+                    self.database.lock().has_partial_writes = true;
                 }
-                if rejection.meaning == Meaning::Name {
-                    self.memory.use_plain_names();
+                if rejection.cause == RejectionCause::InvalidName {
+                    self.database.use_plain_names();
                 }
             }
-            Err(WriteError::Rejected(Rejection { status, retry_after, .. })) => {
+            Err(RemoteWriteError::Rejected(RequestRejectedError { status, retry_after, .. })) => {
                 // The backoff applies to the whole link, so a rejected tenant must not trigger it.
                 let is_throttled = retry_after.is_some() || THROTTLING_STATUSES.contains(&status.as_u16());
-                if is_throttled && !self.is_tenant_refused() {
+                if is_throttled && !self.is_tenant_rejected() {
                     tracing::debug!(status = status.as_u16(), "the database is throttling; slowing down");
-                    self.memory.slow_down(*retry_after);
+                    self.database.on_throttled(*retry_after);
                 }
             }
             _ => {}
@@ -309,16 +346,16 @@ impl Client {
     }
 
     /// Sends a remote read request, with retries. Returns the body of a successful response.
-    pub(super) async fn read(&mut self, body: Bytes) -> Option<Bytes> {
-        for _ in 0..ATTEMPTS {
+    pub(super) async fn remote_read(&mut self, body: Bytes) -> Option<Bytes> {
+        for _ in 0..MAX_ATTEMPTS {
             let request = self
-                .request(&self.endpoint(READ)?, "application/x-protobuf")
+                .build_post_request(&self.api_path(REMOTE_READ_PATH)?, "application/x-protobuf")
                 .header("X-Prometheus-Remote-Read-Version", "0.1.0");
 
-            let should_retry = match self.exchange(request, body.clone(), READ_WITHIN).await {
+            let should_retry = match self.send_request(request, body.clone(), REMOTE_READ_TIMEOUT).await {
                 Ok(response) if response.status().is_success() => return Some(response.into_body()),
                 Ok(response) => response.status().is_server_error(),
-                Err(error) => matches!(error, WriteError::Http(_)),
+                Err(error) => matches!(error, RemoteWriteError::Http(_)),
             };
             if !should_retry {
                 break;
@@ -329,14 +366,14 @@ impl Client {
     }
 
     /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of Prometheus.
-    pub(super) fn endpoint(&self, path: &str) -> Option<String> {
+    pub(super) fn api_path(&self, path: &str) -> Option<String> {
         let write_path = self.upstream.url.path.split('?').next()?;
-        let prefix = write_path.strip_suffix(WRITE)?;
+        let prefix = write_path.strip_suffix(REMOTE_WRITE_PATH)?;
         Some(format!("{prefix}{path}"))
     }
 
     /// Starts a POST request for the sender's tenant.
-    fn request(&self, path: &str, content_type: &str) -> Builder {
+    fn build_post_request(&self, path: &str, content_type: &str) -> Builder {
         let mut request = Request::post(path)
             .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_ENCODING, "snappy");
@@ -358,12 +395,12 @@ impl Client {
     }
 
     /// Sends one HTTP request with the link's headers, and records whether its response was lost.
-    pub(super) async fn exchange(
+    pub(super) async fn send_request(
         &mut self,
         mut request: Builder,
         body: Bytes,
         base_timeout: Duration,
-    ) -> Result<Response<Bytes>, WriteError> {
+    ) -> Result<Response<Bytes>, RemoteWriteError> {
         request = request.header(header::USER_AGENT, concat!("packetboat/", env!("CARGO_PKG_VERSION")));
         for (name, value) in &self.upstream.headers {
             request = request.header(name, value);
@@ -372,20 +409,23 @@ impl Client {
             request = request.header(header::AUTHORIZATION, authorization);
         }
 
-        let transfer_time = Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
+        let transfer_time = Duration::from_secs(body.len() as u64 / MIN_BYTES_PER_SECOND);
         let timeout = base_timeout + transfer_time;
         let request = request.body(body)?;
 
-        self.memory.turn().await;
-        let result = self.connections.exchange(request, timeout, self.progress.clone()).await;
+        self.database.wait_for_send_time().await;
+        let result = self.transport.send_request(request, timeout, self.progress.clone()).await;
 
         let is_response_lost = match &result {
             Ok(response) => GATEWAY_ERROR_STATUSES.contains(&response.status().as_u16()),
-            Err(WriteError::Silent | WriteError::Http(HttpError::Broken(_) | HttpError::Body(_))) => true,
+            Err(
+                RemoteWriteError::Timeout
+                | RemoteWriteError::Http(HttpError::ConnectionLost(_) | HttpError::Body(_)),
+            ) => true,
             Err(_) => false,
         };
         if is_response_lost {
-            self.has_lost_answer = true;
+            self.has_lost_response = true;
         }
 
         result
@@ -398,10 +438,10 @@ impl Client {
 /// for ever. The oldest samples therefore go first. Unless a series is in `resumed_series`, the database may have only
 /// the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many series are
 /// needed.
-fn witnesses<'a>(
-    series: impl Iterator<Item = &'a Vec<&'a Sample>>,
+fn choose_witness_samples<'a>(
+    series: impl Iterator<Item = &'a Vec<&'a OutgoingSample>>,
     resumed_series: &foldhash::HashSet<u64>,
-) -> Vec<&'a Sample> {
+) -> Vec<&'a OutgoingSample> {
     let mut oldest_samples = Vec::new();
     let mut per_batch_samples = Vec::new();
     let mut newest_samples = Vec::new();
@@ -410,12 +450,12 @@ fn witnesses<'a>(
     for samples in series.filter(|samples| !samples.is_empty()) {
         let mut new_batch_samples = Vec::new();
         for &sample in samples {
-            if covered_batches.insert(sample.batch) {
+            if covered_batches.insert(sample.batch_part) {
                 new_batch_samples.push(sample);
             }
         }
 
-        if oldest_samples.len() < WITNESSES_MIN || !new_batch_samples.is_empty() {
+        if oldest_samples.len() < MIN_WITNESS_SERIES || !new_batch_samples.is_empty() {
             oldest_samples.push(samples[0]);
             newest_samples.push(samples[samples.len() - 1]);
         }
@@ -424,10 +464,10 @@ fn witnesses<'a>(
         }
     }
 
-    if oldest_samples.len() > WITNESSES_MAX {
+    if oldest_samples.len() > MAX_WITNESS_SERIES {
         return Vec::new();
     }
-    per_batch_samples.sort_by_key(|sample| sample.order());
+    per_batch_samples.sort_by_key(|sample| sample.sort_key());
 
     // A sample may be in several of the lists.
     let mut seen_ids = HashSet::new();

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use topology::redact::Untrusted;
 
-use crate::dial::passcode::PasscodeError;
-use crate::duration::Rounded;
-use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::connect::passcode::PasscodeFileError;
+use crate::duration::RoundedDuration;
 use crate::http::{HttpError, StatusCode, format_reason};
-use crate::remote_write::Malformed;
-use crate::sink::SinkEnd;
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
+use crate::remote_write::MalformedProtobufError;
+use crate::sink::SinkError;
 
 /// The request timeout, the same as in Prometheus. It is suspended while bytes are being transferred.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Under this path, VictoriaMetrics responds to remote write with success but stores nothing.
 pub(super) const IMPORT_PATH: &str = "/api/v1/import";
 /// The statuses that one misconfigured backend of a load balancer may return while the others work.
@@ -20,31 +20,31 @@ const MISCONFIGURED_BACKEND_STATUSES: &[u16] = &[403, 404];
 
 /// Why a write to the database failed.
 #[derive(Debug, thiserror::Error)]
-pub enum WriteError {
+pub enum RemoteWriteError {
     /// The passcode cannot be read.
     #[error(transparent)]
-    Passcode(#[from] PasscodeError),
+    Passcode(#[from] PasscodeFileError),
     /// The connection failed or there was no response.
     #[error(transparent)]
     Http(#[from] HttpError),
     /// A topology value is not valid in an HTTP request.
     #[error("the URL path or an HTTP header in the topology is invalid")]
-    Request(#[from] hyper::http::Error),
+    InvalidRequest(#[from] hyper::http::Error),
     /// A batch cannot be written as a request.
     #[error(transparent)]
-    Batch(#[from] Malformed),
+    MalformedBatch(#[from] MalformedProtobufError),
     /// The database responded with an error.
     #[error(transparent)]
-    Rejected(#[from] Rejection),
+    Rejected(#[from] RequestRejectedError),
     /// The server also accepts data that is not remote write.
     #[error(
         "not a remote write endpoint: the server accepts arbitrary data; correct the path, or make the load balancer \
          return an error while the database is down"
     )]
-    TakesAnything,
+    AcceptsInvalidData,
     /// The server responded with success but did not confirm that it parsed version 2.
     #[error("the server no longer accepts remote write 2.0")]
-    OtherVersion,
+    Version2Unsupported,
     /// The path is an endpoint for other formats.
     #[error("{IMPORT_PATH} endpoints do not accept remote write; use /api/v1/write")]
     ImportPath,
@@ -55,61 +55,61 @@ pub enum WriteError {
          disk space and restart it",
         Untrusted(.0)
     )]
-    DamagedLog(String),
+    CorruptWal(String),
     /// The database's clock is so far behind that current samples are in its future.
-    #[error("clock skew: the database is {} behind this host; check time synchronization on both", Rounded(*.0))]
-    Behind(Duration),
+    #[error("clock skew: the database is {} behind this host; check time synchronization on both", RoundedDuration(*.0))]
+    ClockBehind(Duration),
     /// The request timed out.
-    #[error("the database did not respond within {}", Rounded(ANSWER_WITHIN))]
-    Silent,
+    #[error("the database did not respond within {}", RoundedDuration(REQUEST_TIMEOUT))]
+    Timeout,
 }
 
-impl WriteError {
+impl RemoteWriteError {
     /// Whether the database responded with one of these `statuses`.
     pub(super) fn has_status(&self, statuses: &[u16]) -> bool {
         matches!(self, Self::Rejected(rejection) if statuses.contains(&rejection.status.as_u16()))
     }
 
     /// Whether a sample could have caused this error, although the database or the network is more likely.
-    pub(super) fn may_be_of_request(&self) -> bool {
+    pub(super) fn may_be_caused_by_sample(&self) -> bool {
         match self {
-            Self::Rejected(Rejection { status, .. }) => {
+            Self::Rejected(RequestRejectedError { status, .. }) => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
-            Self::Http(error) => matches!(error, HttpError::Broken(_) | HttpError::Body(_)),
+            Self::Http(error) => matches!(error, HttpError::ConnectionLost(_) | HttpError::Body(_)),
             _ => false,
         }
     }
 
     /// Whether an immediate retry may succeed on another load balancer backend.
-    pub(super) fn is_worth_repeating(&self) -> bool {
-        if let Self::Rejected(Rejection { retry_after: Some(_), .. }) = self {
+    pub(super) fn is_retryable(&self) -> bool {
+        if let Self::Rejected(RequestRejectedError { retry_after: Some(_), .. }) = self {
             return false;
         }
 
-        self.may_be_of_request() || self.has_status(MISCONFIGURED_BACKEND_STATUSES)
+        self.may_be_caused_by_sample() || self.has_status(MISCONFIGURED_BACKEND_STATUSES)
     }
 }
 
-impl Fault for WriteError {
-    fn fault(&self) -> LinkFault {
+impl ClassifyLinkError for RemoteWriteError {
+    fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::Passcode(_) => FaultKind::Credentials.into(),
-            Self::Http(error) => error.fault(),
-            Self::Rejected(rejection) => FaultKind::Database(rejection.status.as_u16()).into(),
-            Self::DamagedLog(_) => FaultKind::Database(500).into(),
-            Self::ImportPath => FaultKind::WrongPath.into(),
-            _ => LinkFault::default(),
+            Self::Passcode(_) => LinkErrorKind::Credentials.into(),
+            Self::Http(error) => error.classify(),
+            Self::Rejected(rejection) => LinkErrorKind::Database(rejection.status.as_u16()).into(),
+            Self::CorruptWal(_) => LinkErrorKind::Database(500).into(),
+            Self::ImportPath => LinkErrorKind::WrongPath.into(),
+            _ => LinkErrorCause::default(),
         }
     }
 }
 
-impl From<WriteError> for SinkEnd {
-    fn from(error: WriteError) -> Self {
+impl From<RemoteWriteError> for SinkError {
+    fn from(error: RemoteWriteError) -> Self {
         match error {
-            WriteError::Silent => Self::Silent(ANSWER_WITHIN),
-            WriteError::Passcode(_) | WriteError::Http(_) => Self::Closed(error.to_string()),
-            _ => Self::Error(error.to_string(), error.fault().kind),
+            RemoteWriteError::Timeout => Self::Timeout(REQUEST_TIMEOUT),
+            RemoteWriteError::Passcode(_) | RemoteWriteError::Http(_) => Self::Closed(error.to_string()),
+            _ => Self::Upstream(error.to_string(), error.classify().kind),
         }
     }
 }
@@ -119,9 +119,9 @@ impl From<WriteError> for SinkEnd {
 #[error(
     "the database answers {status}{}{}",
     format_reason(text),
-    retry_after.map_or(String::new(), |pause| format!("; retry after {}", Rounded(pause)))
+    retry_after.map_or(String::new(), |pause| format!("; retry after {}", RoundedDuration(pause)))
 )]
-pub struct Rejection {
+pub struct RequestRejectedError {
     pub(super) status: StatusCode,
     pub(super) text: String,
     /// The delay requested with `Retry-After`.

@@ -9,61 +9,65 @@ use std::time::Duration;
 use foldhash::HashMap;
 use tokio::time::Instant;
 
-use super::SampleFault::{self, Duplicate, OutOfOrder, TooOld};
-use super::client::Client;
-use super::waiting::{AHEAD_MAX_MS, Sample};
+use super::SampleError::{self, Duplicate, OutOfOrder, TooOld};
+use super::client::RemoteWriteClient;
+use super::scheduler::{MAX_FUTURE_OFFSET_MS, OutgoingSample};
 use crate::clock::Clock;
-use crate::remote_write::compress;
-use crate::remote_write::protobuf::Fields;
-use crate::remote_write::read::{AbsentLabels, Query, Stored};
+use crate::remote_write::protobuf::ProtobufReader;
+use crate::remote_write::remote_read::{AbsentLabels, RemoteReadQuery, StoredSamples};
+use crate::remote_write::snappy_compress;
 
 /// The number of series in the first request, and in each later one. The first shows whether more are worthwhile.
-const FIRST_SERIES: usize = 16;
-const SERIES_MAX: usize = 2000;
+const SERIES_IN_FIRST_REQUEST: usize = 16;
+const MAX_SERIES_PER_REQUEST: usize = 2000;
 /// The first request contains this many of the oldest series. The others are chosen at random.
-const OLDEST_SERIES_IN_FIRST_REQUEST: usize = FIRST_SERIES / 2;
+const OLDEST_SERIES_IN_FIRST_REQUEST: usize = SERIES_IN_FIRST_REQUEST / 2;
 /// Later requests are sized for a decompressed response of about this size. A much larger one is an error.
-const RESPONSE_BYTES: usize = 2 << 20;
-const RESPONSE_BYTES_MAX: usize = 32 << 20;
+const TARGET_RESPONSE_BYTES: usize = 2 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// A query extends this far beyond the rejected samples, to find the later sample that makes them out of order. If
 /// there is none, a second query has no limit.
 const LOOK_AHEAD_MS: i64 = 15 * 60 * 1000;
 /// The pause after a failed lookup. A proxy may allow only writes.
-const RETRY_AFTER: Duration = Duration::from_secs(20);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(20);
 
 /// The result of looking up one sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum LookupFinding {
     Stored,
     /// The database does not have it, and would reject it.
-    Blocked(SampleFault),
+    WouldBeRejected(SampleError),
 }
 
 /// The findings by sample id. The database lacks the other samples, and may still accept them.
-pub(super) type Findings = HashMap<usize, Finding>;
+pub(super) type FindingsBySample = HashMap<usize, LookupFinding>;
 
 /// Whether a lookup can explain a rejection with this `error`.
-pub(super) fn explains(error: SampleFault) -> bool {
+pub(super) fn is_explainable_by_lookup(error: SampleError) -> bool {
     matches!(error, OutOfOrder | Duplicate | TooOld)
 }
 
 /// Looks up the samples of a request that was rejected with `error`. They must be in timestamp order. Returns `None` if
 /// the database cannot be read.
-pub(super) async fn look_up(client: &Client, samples: &[&Sample], error: SampleFault) -> Option<Findings> {
-    let readable_at = client.memory.lock().readable_at?;
+pub(super) async fn look_up_samples(
+    client: &RemoteWriteClient,
+    samples: &[&OutgoingSample],
+    error: SampleError,
+) -> Option<FindingsBySample> {
+    let readable_at = client.database.lock().readable_at?;
     if Instant::now() < readable_at {
         return None;
     }
 
-    let mut lookup = Lookup {
+    let mut lookup = SampleLookup {
         client: client.clone(),
-        fault: error,
-        absent: AbsentLabels::new(),
-        findings: Findings::default(),
+        error,
+        absent_labels: AbsentLabels::new(),
+        findings: FindingsBySample::default(),
     };
-    if lookup.run(by_series(samples)).await.is_none() {
+    if lookup.run(group_by_series(samples)).await.is_none() {
         tracing::debug!("remote read failed; pausing lookups of rejected samples");
-        client.memory.lock().readable_at = Some(Instant::now() + RETRY_AFTER);
+        client.database.lock().readable_at = Some(Instant::now() + LOOKUP_RETRY_DELAY);
         return None;
     }
 
@@ -71,7 +75,7 @@ pub(super) async fn look_up(client: &Client, samples: &[&Sample], error: SampleF
 }
 
 /// Groups samples by series. The first request gets some of the oldest series, and some that differ on each retry.
-fn by_series<'a>(samples: &[&'a Sample]) -> Vec<Vec<&'a Sample>> {
+fn group_by_series<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSample>> {
     let mut samples_by_series = HashMap::<_, Vec<_>>::default();
     for &sample in samples.iter().filter(|sample| sample.is_data_point()) {
         samples_by_series.entry(sample.series).or_default().push(sample);
@@ -86,100 +90,111 @@ fn by_series<'a>(samples: &[&'a Sample]) -> Vec<Vec<&'a Sample>> {
 }
 
 /// The remote read requests that explain one rejection.
-struct Lookup {
-    client: Client,
-    fault: SampleFault,
-    absent: AbsentLabels,
-    findings: Findings,
+struct SampleLookup {
+    client: RemoteWriteClient,
+    error: SampleError,
+    absent_labels: AbsentLabels,
+    findings: FindingsBySample,
 }
 
-impl Lookup {
+impl SampleLookup {
     /// Looks up the samples of each series. Returns `None` if a request fails.
-    async fn run(&mut self, mut series: Vec<Vec<&Sample>>) -> Option<()> {
-        self.read_all(&series, LOOK_AHEAD_MS).await?;
-        if self.fault != OutOfOrder {
+    async fn run(&mut self, mut series: Vec<Vec<&OutgoingSample>>) -> Option<()> {
+        self.query_in_chunks(&series, LOOK_AHEAD_MS).await?;
+        if self.error != OutOfOrder {
             return Some(());
         }
 
         // For a recent sample, the first query has already covered every timestamp that the database accepts.
-        let recent_ms = Clock::system().now_ms() + AHEAD_MAX_MS - LOOK_AHEAD_MS;
+        let recent_ms = Clock::system().now_ms() + MAX_FUTURE_OFFSET_MS - LOOK_AHEAD_MS;
         series.retain(|samples| {
             let Some(last_sample) = samples.last() else { return false };
             last_sample.time_ms < recent_ms && !self.findings.contains_key(&last_sample.id)
         });
-        self.read_all(&series, i64::MAX).await
+        self.query_in_chunks(&series, i64::MAX).await
     }
 
-    async fn read_all(&mut self, mut series: &[Vec<&Sample>], look_ahead_ms: i64) -> Option<()> {
-        let mut chunk_len = FIRST_SERIES;
+    async fn query_in_chunks(
+        &mut self,
+        mut series: &[Vec<&OutgoingSample>],
+        look_ahead_ms: i64,
+    ) -> Option<()> {
+        let mut chunk_len = SERIES_IN_FIRST_REQUEST;
         while !series.is_empty() {
             let (chunk, remainder) = series.split_at(chunk_len.min(series.len()));
             series = remainder;
 
             // Repeat the request if its response shows more labels that the queries must exclude.
-            let absent_label_count = self.absent.len();
-            let response_bytes = self.read(chunk, look_ahead_ms).await?;
-            if self.absent.len() > absent_label_count {
-                self.read(chunk, look_ahead_ms).await?;
+            let absent_label_count = self.absent_labels.len();
+            let response_bytes = self.query_series(chunk, look_ahead_ms).await?;
+            if self.absent_labels.len() > absent_label_count {
+                self.query_series(chunk, look_ahead_ms).await?;
             }
 
             // Samples that are too old are rarely repeats, and there may be hours of them.
-            if self.fault == TooOld && self.findings.is_empty() {
+            if self.error == TooOld && self.findings.is_empty() {
                 break;
             }
 
-            let series_per_response = chunk.len() * RESPONSE_BYTES / response_bytes.max(1);
-            chunk_len = series_per_response.clamp(1, SERIES_MAX);
+            let series_per_response = chunk.len() * TARGET_RESPONSE_BYTES / response_bytes.max(1);
+            chunk_len = series_per_response.clamp(1, MAX_SERIES_PER_REQUEST);
         }
 
         Some(())
     }
 
     /// Sends one request, and returns the size of the response.
-    async fn read(&mut self, series: &[Vec<&Sample>], look_ahead_ms: i64) -> Option<usize> {
+    async fn query_series(&mut self, series: &[Vec<&OutgoingSample>], look_ahead_ms: i64) -> Option<usize> {
         let has_plain_names = self.client.has_plain_names();
         let mut queries = Vec::new();
         let mut request = Vec::new();
         for samples in series {
             let start_ms = samples[0].time_ms;
             let end_ms = samples.last()?.time_ms.saturating_add(look_ahead_ms);
-            let query = Query::new(&samples[0].entry, has_plain_names, start_ms..=end_ms).ok()?;
-            query.write(&self.absent, &mut request);
+            let query = RemoteReadQuery::new(&samples[0].entry, has_plain_names, start_ms..=end_ms).ok()?;
+            query.append_to_request(&self.absent_labels, &mut request);
             queries.push(query);
         }
 
-        let body = self.client.read(compress(&request)).await?;
-        if snap::raw::decompress_len(&body).ok()? > RESPONSE_BYTES_MAX {
+        let body = self.client.remote_read(snappy_compress(&request)).await?;
+        if snap::raw::decompress_len(&body).ok()? > MAX_RESPONSE_BYTES {
             return None;
         }
         let response = snap::raw::Decoder::new().decompress_vec(&body).ok()?;
 
-        let mut results = Fields(&response);
+        let mut results = ProtobufReader(&response);
         let mut extra_labels = AbsentLabels::new();
         for (query, samples) in queries.iter().zip(series) {
-            let stored_series = query.read(&mut results, &self.absent, &mut extra_labels).ok()?;
+            let stored_series =
+                query.parse_result(&mut results, &self.absent_labels, &mut extra_labels).ok()?;
             for sample in samples {
-                if let Some(finding) = finding(sample, &stored_series, self.fault) {
+                if let Some(finding) = compare_with_stored(sample, &stored_series, self.error) {
                     self.findings.insert(sample.id, finding);
                 }
             }
         }
-        self.absent.append(&mut extra_labels);
+        self.absent_labels.append(&mut extra_labels);
 
         Some(response.len())
     }
 }
 
-fn finding(sample: &Sample, stored_series: &Stored<'_>, error: SampleFault) -> Option<Finding> {
-    let latest_ms = stored_series.latest_ms()?;
-    if stored_series.contains(&sample.entry) {
-        return Some(Finding::Stored);
+fn compare_with_stored(
+    sample: &OutgoingSample,
+    stored_series: &StoredSamples<'_>,
+    error: SampleError,
+) -> Option<LookupFinding> {
+    let latest_ms = stored_series.latest_timestamp_ms()?;
+    if stored_series.contains_entry(&sample.entry) {
+        return Some(LookupFinding::Stored);
     }
 
     match error {
-        OutOfOrder | Duplicate if sample.time_ms == latest_ms => Some(Finding::Blocked(Duplicate)),
+        OutOfOrder | Duplicate if sample.time_ms == latest_ms => {
+            Some(LookupFinding::WouldBeRejected(Duplicate))
+        }
         // Only this error shows that the database has no out-of-order window.
-        OutOfOrder if sample.time_ms < latest_ms => Some(Finding::Blocked(OutOfOrder)),
+        OutOfOrder if sample.time_ms < latest_ms => Some(LookupFinding::WouldBeRejected(OutOfOrder)),
         _ => None,
     }
 }

@@ -15,157 +15,166 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
 
-use super::SampleFault::{self, Duplicate, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
-use super::answer::{Answer, Refusal};
-use super::client::Client;
-use super::error::WriteError;
-use super::lookup::{self, Finding};
-use super::meaning::Meaning;
-use super::memory::{FailedSearch, TenantStatus};
-use super::waiting::{Sample, hash};
+use super::SampleError::{self, Duplicate, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
+use super::client::RemoteWriteClient;
+use super::database_state::{FailedSearch, TenantStatus};
+use super::error::RemoteWriteError;
+use super::lookup::{self, LookupFinding};
+use super::rejection_cause::RejectionCause;
+use super::response::{RemoteWriteOutcome, SampleRejection};
+use super::scheduler::{OutgoingSample, fixed_seed_hash};
 use crate::clock::Clock;
-use crate::remote_write::Kind;
+use crate::remote_write::ChunkEntryKind;
 
 /// Maximum splits per request, in total and since the last success. Isolating one sample among 100,000 takes 17.
-const CUTS_MAX: Cuts = Cuts { all: 100, fruitless: 20 };
+const MAX_SPLITS: SplitCounts = SplitCounts { total: 100, since_success: 20 };
 /// The limits for persistent per-series errors. The affected series are isolated once and then remembered.
-const LASTING_CUTS_MAX: Cuts = Cuts { all: 256, fruitless: 128 };
+const MAX_PERSISTENT_ERROR_SPLITS: SplitCounts = SplitCounts { total: 256, since_success: 128 };
 /// After an unsuccessful search, that sender's rejections are not searched for this long.
-const FRUITLESS_FOR: Duration = Duration::from_secs(10);
+const SEARCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// If a group is too old, the cutoff advances by the age of its oldest sample divided by this.
-const AGE_SHARE: i64 = 8;
+const CUTOFF_AGE_DIVISOR: i64 = 8;
 /// Prometheus accepts samples from the last hour even without an out-of-order window.
 const HOUR_MS: i64 = 3_600_000;
 /// The number of subgroups into which a group is split by batch.
-const BATCH_CUTS: usize = 8;
+const BATCH_SPLIT_FANOUT: usize = 8;
 /// The statuses that indicate a problem with the request content. A filtering proxy responds with 403.
-const OF_REQUEST: &[u16] = &[400, 403, 409, 422];
+const CONTENT_ERROR_STATUSES: &[u16] = &[400, 403, 409, 422];
 
 /// The state of a sample in a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    Open,
+pub(super) enum SampleState {
+    Pending,
     /// The sample was sent, and the response is pending or lost.
-    Unanswered,
-    Taken,
-    Refused(SampleFault),
+    Unconfirmed,
+    Accepted,
+    Rejected(SampleError),
 }
 
 /// The samples of one request in timestamp order, followed by exemplar and metadata entries.
-type Part<'a> = Vec<&'a Sample>;
+type SampleGroup<'a> = Vec<&'a OutgoingSample>;
 
 /// Counts the splits in a search.
 #[derive(Clone, Copy, Default)]
-struct Cuts {
-    all: usize,
+struct SplitCounts {
+    total: usize,
     /// Splits since the last success.
-    fruitless: usize,
+    since_success: usize,
 }
 
 /// The requests for the samples of one job.
-pub(super) struct Search {
-    pub(super) client: Client,
+pub(super) struct RejectedSampleSearch {
+    pub(super) client: RemoteWriteClient,
     /// Indexed by sample id.
-    pub(super) fates: Vec<Fate>,
+    pub(super) states: Vec<SampleState>,
     /// The last response text for each kind of error.
-    pub(super) said: BTreeMap<SampleFault, String>,
+    pub(super) response_texts: BTreeMap<SampleError, String>,
     /// The samples that have been looked up, by id and the error that prompted it.
-    looked_up: HashSet<(usize, SampleFault)>,
+    looked_up: HashSet<(usize, SampleError)>,
     /// Whether the job has been failing for a long time. If so, nearly every error is treated as a rejection.
     is_failing: bool,
     /// An error that is treated as a rejection although it may be an outage.
-    doubt: Option<WriteError>,
+    ambiguous_error: Option<RemoteWriteError>,
     /// The time of that error, or the start of the search. Only a later success proves that the database is working.
-    in_doubt_since: Instant,
-    cuts: Cuts,
+    unverified_since: Instant,
+    splits: SplitCounts,
     /// The series that were found to be out of order since the last success.
     unconfirmed_suspects: Vec<u64>,
 }
 
-impl Search {
-    pub(super) fn new(client: Client, states: Vec<Fate>) -> Self {
+impl RejectedSampleSearch {
+    pub(super) fn new(client: RemoteWriteClient, states: Vec<SampleState>) -> Self {
         Self {
             client,
-            fates: states,
-            said: BTreeMap::new(),
+            states,
+            response_texts: BTreeMap::new(),
             looked_up: HashSet::default(),
             is_failing: false,
-            doubt: None,
-            in_doubt_since: Instant::now(),
-            cuts: Cuts::default(),
+            ambiguous_error: None,
+            unverified_since: Instant::now(),
+            splits: SplitCounts::default(),
             unconfirmed_suspects: Vec::new(),
         }
     }
 
     /// Sends requests until each of the pending `samples` is accepted or rejected.
-    pub(super) async fn run(&mut self, samples: Part<'_>, is_failing: bool) -> Result<(), WriteError> {
+    pub(super) async fn run(
+        &mut self,
+        samples: SampleGroup<'_>,
+        is_failing: bool,
+    ) -> Result<(), RemoteWriteError> {
         self.is_failing = is_failing;
 
         // After a recent unsuccessful search, start at the limit. The first success resets the count.
         let recent_failure = self.take_recent_failed_search();
-        self.cuts.fruitless = if recent_failure.is_some() { CUTS_MAX.fruitless } else { 0 };
+        self.splits.since_success = if recent_failure.is_some() { MAX_SPLITS.since_success } else { 0 };
 
-        for request in requests(samples, &mut self.fates, self.client.keeps_good()) {
-            self.settle(&request).await?;
+        for request in group_into_requests(samples, &mut self.states, self.client.has_partial_writes()) {
+            self.resolve_request(&request).await?;
         }
 
-        if self.cuts.fruitless >= CUTS_MAX.fruitless {
+        if self.splits.since_success >= MAX_SPLITS.since_success {
             // An earlier failure keeps its time, so that searching resumes eventually.
             let new_failure = FailedSearch { sender_id: self.client.sender.id, ended_at: Instant::now() };
-            self.client.memory.lock().fruitless = Some(recent_failure.unwrap_or(new_failure));
+            self.client.database.lock().last_failed_search = Some(recent_failure.unwrap_or(new_failure));
         }
         Ok(())
     }
 
     /// Removes the record of this sender's last unsuccessful search, and returns it unless it has expired.
     fn take_recent_failed_search(&self) -> Option<FailedSearch> {
-        let mut database = self.client.memory.lock();
-        let failure = database.fruitless.take_if(|failure| failure.sender_id == self.client.sender.id);
-        failure.filter(|failure| failure.ended_at.elapsed() < FRUITLESS_FOR)
+        let mut database = self.client.database.lock();
+        let failure =
+            database.last_failed_search.take_if(|failure| failure.sender_id == self.client.sender.id);
+        failure.filter(|failure| failure.ended_at.elapsed() < SEARCH_RETRY_DELAY)
     }
 
     /// Determines the outcome of each sample in `request`. An unrecognized error is attributed to samples only if it
     /// recurs after the database has accepted others.
-    async fn settle(&mut self, request: &[&Sample]) -> Result<(), WriteError> {
-        self.cuts.all = 0;
-        self.send(request, Fate::Open).await?;
-        if self.doubt.is_none() {
+    async fn resolve_request(&mut self, request: &[&OutgoingSample]) -> Result<(), RemoteWriteError> {
+        self.splits.total = 0;
+        self.send_and_bisect(request, SampleState::Pending).await?;
+        if self.ambiguous_error.is_none() {
             return Ok(());
         }
 
         // Resend the affected samples, without further bisection, to see whether the error recurs.
-        let has_accepted_others = self.has_worked();
-        self.doubt = None;
-        self.cuts.all = usize::MAX;
-        self.send(request, Fate::Refused(Unknown)).await?;
+        let has_accepted_others = self.has_recent_success();
+        self.ambiguous_error = None;
+        self.splits.total = usize::MAX;
+        self.send_and_bisect(request, SampleState::Rejected(Unknown)).await?;
 
-        match self.doubt.take() {
+        match self.ambiguous_error.take() {
             // A database with failing storage may still accept an empty request.
-            Some(error) if !has_accepted_others && !error.has_status(OF_REQUEST) => Err(error),
+            Some(error) if !has_accepted_others && !error.has_status(CONTENT_ERROR_STATUSES) => Err(error),
             _ => Ok(()),
         }
     }
 
     /// Whether the database has recently accepted this tenant's samples from any job.
-    fn has_worked(&self) -> bool {
-        match self.client.memory.lock().tenants.get(&self.client.tenant()) {
-            Some(TenantStatus::AcceptedAt(time)) => *time >= self.in_doubt_since,
+    fn has_recent_success(&self) -> bool {
+        match self.client.database.lock().tenants.get(&self.client.tenant_hash()) {
+            Some(TenantStatus::AcceptedAt(time)) => *time >= self.unverified_since,
             Some(TenantStatus::Rejected) | None => false,
         }
     }
 
     /// Sends the samples in `request` that are in this `state`, and any subgroups that result from rejections.
-    async fn send(&mut self, request: &[&Sample], state: Fate) -> Result<(), WriteError> {
+    async fn send_and_bisect(
+        &mut self,
+        request: &[&OutgoingSample],
+        state: SampleState,
+    ) -> Result<(), RemoteWriteError> {
         // Groups are pushed in reverse, so that they are sent in order.
-        let mut stack = self.suspects_last(self.filter_by_state(request, state));
+        let mut stack = self.separate_suspects(self.filter_by_state(request, state));
         stack.reverse();
 
         while let Some(group) = stack.pop() {
             // Separate this search's suspects only after a success has shown that they are the exception.
             let mut subgroups =
-                if self.cuts.fruitless == 0 { self.suspects_last(group) } else { vec![group] };
+                if self.splits.since_success == 0 { self.separate_suspects(group) } else { vec![group] };
             if let [whole_group] = &subgroups[..] {
-                subgroups = self.send_one(whole_group).await?;
+                subgroups = self.send_group(whole_group).await?;
             }
 
             stack.extend(subgroups.into_iter().filter(|subgroup| !subgroup.is_empty()).rev());
@@ -175,182 +184,201 @@ impl Search {
     }
 
     /// Sends one `group`. Returns the subgroups that the database may still accept.
-    async fn send_one<'a>(&mut self, group: &[&'a Sample]) -> Result<Vec<Part<'a>>, WriteError> {
+    async fn send_group<'a>(
+        &mut self,
+        group: &[&'a OutgoingSample],
+    ) -> Result<Vec<SampleGroup<'a>>, RemoteWriteError> {
         // This state remains if the session closes during the request.
-        self.mark(group, Fate::Unanswered);
-        self.client.has_lost_answer = false;
-        let result = self.client.write(group).await;
-        if !self.client.has_lost_answer {
-            self.mark(group, Fate::Open);
+        self.set_state(group, SampleState::Unconfirmed);
+        self.client.has_lost_response = false;
+        let result = self.client.write_samples(group).await;
+        if !self.client.has_lost_response {
+            self.set_state(group, SampleState::Pending);
         }
 
         let rejection = match result {
-            Ok(Answer::Taken) => {
-                self.taken(group);
+            Ok(RemoteWriteOutcome::Accepted) => {
+                self.on_accepted(group);
                 return Ok(Vec::new());
             }
-            Ok(Answer::Refused(rejection)) => rejection,
+            Ok(RemoteWriteOutcome::Rejected(rejection)) => rejection,
             Err(error) => {
-                let rejection = self.blame(group, error).await?;
-                return Ok(self.refused(group, rejection));
+                let rejection = self.attribute_error_to_samples(group, error).await?;
+                return Ok(self.on_rejected(group, rejection));
             }
         };
 
         // The database also rejects samples that it already has.
-        if let Some(remainder) = self.look_up(group, &rejection).await {
+        if let Some(remainder) = self.resolve_by_lookup(group, &rejection).await {
             if remainder.len() < group.len() {
                 return Ok(vec![remainder]);
             }
-        } else if self.client.has_lost_answer {
-            let was_stored = self.client.was_taken(group).await?;
+        } else if self.client.has_lost_response {
+            let was_stored = self.client.probe_whether_stored(group).await?;
             if was_stored {
                 tracing::debug!(samples = group.len(), "an earlier attempt has stored the rejected request");
-                self.taken(group);
+                self.on_accepted(group);
                 return Ok(Vec::new());
             }
         }
 
-        Ok(self.refused(group, rejection))
+        Ok(self.on_rejected(group, rejection))
     }
 
     /// Resolves the samples of a rejected `group` that the database has or would reject, and returns the others.
     /// Returns `None` if a lookup cannot explain the `rejection`.
-    async fn look_up<'a>(&mut self, group: &[&'a Sample], rejection: &Refusal) -> Option<Part<'a>> {
-        let error = rejection.meaning.fault();
-        if !lookup::explains(error) {
+    async fn resolve_by_lookup<'a>(
+        &mut self,
+        group: &[&'a OutgoingSample],
+        rejection: &SampleRejection,
+    ) -> Option<SampleGroup<'a>> {
+        let error = rejection.cause.sample_error();
+        if !lookup::is_explainable_by_lookup(error) {
             return None;
         }
 
         // Another lookup is useful only if the database may have stored more samples since the last one.
-        let may_have_changed = self.client.has_lost_answer || rejection.keeps_good;
+        let may_have_changed = self.client.has_lost_response || rejection.is_partial_write;
         if !may_have_changed && group.iter().all(|sample| self.looked_up.contains(&(sample.id, error))) {
             return None;
         }
 
-        let findings = lookup::look_up(&self.client, group, error).await?;
+        let findings = lookup::look_up_samples(&self.client, group, error).await?;
         self.looked_up.extend(group.iter().map(|sample| (sample.id, error)));
-        self.said.insert(error, rejection.text.clone());
+        self.response_texts.insert(error, rejection.text.clone());
 
-        let mut database = self.client.memory.lock();
+        let mut database = self.client.database.lock();
         for sample in group {
-            self.fates[sample.id] = match findings.get(&sample.id) {
-                None => Fate::Open,
-                Some(Finding::Stored) => Fate::Taken,
-                Some(&Finding::Blocked(sample_error)) => {
-                    database.suspects.insert(sample.series, sample_error);
-                    Fate::Refused(sample_error)
+            self.states[sample.id] = match findings.get(&sample.id) {
+                None => SampleState::Pending,
+                Some(LookupFinding::Stored) => SampleState::Accepted,
+                Some(&LookupFinding::WouldBeRejected(sample_error)) => {
+                    database.suspect_series.insert(sample.series, sample_error);
+                    SampleState::Rejected(sample_error)
                 }
             };
         }
 
-        Some(self.filter_by_state(group, Fate::Open))
+        Some(self.filter_by_state(group, SampleState::Pending))
     }
 
     /// Treats `error` as a rejection of `group` if a sample may have caused it and the database is working.
-    async fn blame(&mut self, group: &[&Sample], error: WriteError) -> Result<Refusal, WriteError> {
-        let is_suspect = self.are_suspects(group, Unknown);
+    async fn attribute_error_to_samples(
+        &mut self,
+        group: &[&OutgoingSample],
+        error: RemoteWriteError,
+    ) -> Result<SampleRejection, RemoteWriteError> {
+        let is_suspect = self.are_all_suspects(group, Unknown);
         let is_recurring = self.is_failing || is_suspect;
-        let may_be_sample_error = error.has_status(OF_REQUEST)
+        let may_be_sample_error = error.has_status(CONTENT_ERROR_STATUSES)
             || error.has_status(&[500])
-            || (is_recurring && error.may_be_of_request());
+            || (is_recurring && error.may_be_caused_by_sample());
         if !may_be_sample_error {
             return Err(error);
         }
 
         // These series have failed in isolation before, and the database accepts others.
-        if is_suspect && self.has_worked() {
-            return Ok(Refusal::unexplained(&error));
+        if is_suspect && self.has_recent_success() {
+            return Ok(SampleRejection::with_unknown_cause(&error));
         }
 
-        let is_database_up = self.client.takes_empty_request().await;
+        let is_database_up = self.client.try_empty_request().await;
         if !is_database_up {
             return Err(error);
         }
 
         // The error may still be an outage, so it must recur before it counts.
-        let rejection = Refusal::unexplained(&error);
-        if self.doubt.is_none() {
-            self.in_doubt_since = Instant::now();
+        let rejection = SampleRejection::with_unknown_cause(&error);
+        if self.ambiguous_error.is_none() {
+            self.unverified_since = Instant::now();
         }
-        self.doubt = Some(error);
+        self.ambiguous_error = Some(error);
         Ok(rejection)
     }
 
-    fn taken(&mut self, group: &[&Sample]) {
-        self.mark(group, Fate::Taken);
-        self.cuts.fruitless = 0;
+    fn on_accepted(&mut self, group: &[&OutgoingSample]) {
+        self.set_state(group, SampleState::Accepted);
+        self.splits.since_success = 0;
         self.unconfirmed_suspects.clear();
 
-        let mut database = self.client.memory.lock();
-        database.tenants.insert(self.client.tenant(), TenantStatus::AcceptedAt(Instant::now()));
+        let mut database = self.client.database.lock();
+        database.tenants.insert(self.client.tenant_hash(), TenantStatus::AcceptedAt(Instant::now()));
 
         // The lowest series is enough, because it is the first witness after a lost response.
         if let Some(lowest_series) = data_points(group).map(|sample| sample.series).min() {
-            database.resumed.insert(lowest_series);
+            database.resumed_series.insert(lowest_series);
         }
 
         for sample in data_points(group) {
-            database.suspects.remove(&sample.series);
+            database.suspect_series.remove(&sample.series);
         }
     }
 
     /// Records the rejection of `group`, and returns the subgroups that the database may still accept.
-    fn refused<'a>(&mut self, group: &[&'a Sample], rejection: Refusal) -> Vec<Part<'a>> {
-        let error = rejection.meaning.fault();
-        self.mark(group, Fate::Refused(error));
-        self.said.insert(error, rejection.text);
+    fn on_rejected<'a>(
+        &mut self,
+        group: &[&'a OutgoingSample],
+        rejection: SampleRejection,
+    ) -> Vec<SampleGroup<'a>> {
+        let error = rejection.cause.sample_error();
+        self.set_state(group, SampleState::Rejected(error));
+        self.response_texts.insert(error, rejection.text);
 
-        if let Some(written_samples) = rejection.written
-            && written_samples.saturating_add(rejection.too_old) == data_points(group).count()
+        if let Some(written_samples) = rejection.written_samples
+            && written_samples.saturating_add(rejection.too_old_samples) == data_points(group).count()
         {
             // Only exemplars, metadata or the oldest samples were rejected.
-            self.mark(&group[rejection.too_old..], Fate::Taken);
+            self.set_state(&group[rejection.too_old_samples..], SampleState::Accepted);
             return Vec::new();
         }
 
         let affects_all_samples =
-            error == NoTenant || (error.is_of_series() && self.are_suspects(group, error));
+            error == NoTenant || (error.affects_whole_series() && self.are_all_suspects(group, error));
         if affects_all_samples {
             return Vec::new();
         }
 
         if error == TooLarge {
             let request_bytes = group.iter().map(|sample| sample.entry.len()).sum();
-            self.client.memory.too_large(request_bytes);
+            self.client.database.on_request_too_large(request_bytes);
         }
 
-        if let Some(subgroups) = cut_by_meaning(group, rejection.meaning) {
+        if let Some(subgroups) = split_by_cause(group, rejection.cause) {
             return subgroups;
         }
 
         // After a partial write, the database would reject all but the last stored sample of each series.
-        if rejection.keeps_good && repeats_a_series(group) {
+        if rejection.is_partial_write && has_repeated_series(group) {
             return Vec::new();
         }
 
-        self.halves(group.to_vec(), error)
+        self.split_rejected_group(group.to_vec(), error)
     }
 
     /// Splits a group by batch or series, or by sample if it contains only one series. Returns no subgroups if the
     /// search gives up.
-    fn halves<'a>(&mut self, group: Part<'a>, error: SampleFault) -> Vec<Part<'a>> {
+    fn split_rejected_group<'a>(
+        &mut self,
+        group: SampleGroup<'a>,
+        error: SampleError,
+    ) -> Vec<SampleGroup<'a>> {
         // A batch that is late, or that the database already has, must not take the other batches with it.
-        let has_several_batches = group.iter().any(|sample| sample.batch != group[0].batch);
+        let has_several_batches = group.iter().any(|sample| sample.batch_part != group[0].batch_part);
         if has_several_batches && matches!(error, OutOfOrder | Duplicate) {
-            if !self.are_suspects(&group, error) {
+            if !self.are_all_suspects(&group, error) {
                 return split_by_batch(group);
             }
 
             // Only the splits of series that keep being rejected count against the limit.
-            if self.cuts.all < CUTS_MAX.all {
-                self.cuts.all += BATCH_CUTS;
+            if self.splits.total < MAX_SPLITS.total {
+                self.splits.total += BATCH_SPLIT_FANOUT;
                 return split_by_batch(group);
             }
         }
 
-        let is_persistent = error.is_of_series() || error == Unknown;
-        let limits = if is_persistent { LASTING_CUTS_MAX } else { CUTS_MAX };
-        let is_unsuccessful = self.cuts.fruitless >= limits.fruitless;
+        let is_persistent = error.affects_whole_series() || error == Unknown;
+        let limits = if is_persistent { MAX_PERSISTENT_ERROR_SPLITS } else { MAX_SPLITS };
+        let is_unsuccessful = self.splits.since_success >= limits.since_success;
 
         let is_one_series = group.iter().all(|sample| sample.series == group[0].series);
         if is_one_series {
@@ -365,7 +393,7 @@ impl Search {
         if is_isolated {
             return Vec::new();
         }
-        if is_unsuccessful || self.cuts.all >= limits.all {
+        if is_unsuccessful || self.splits.total >= limits.total {
             tracing::debug!(
                 samples = group.len(),
                 reason = error.name(),
@@ -374,71 +402,73 @@ impl Search {
             return Vec::new();
         }
 
-        self.cuts.all += 1;
-        self.cuts.fruitless += 1;
+        self.splits.total += 1;
+        self.splits.since_success += 1;
         if is_one_series {
-            return cut(group, 2, |sample| (sample.order(), sample.id));
+            return split_by_key(group, 2, |sample| (sample.sort_key(), sample.id));
         }
 
         // Each job splits differently, so that a series that has recovered does not stay grouped with rejected ones.
         // An odd multiplier keeps different series distinct.
-        let salt = hash(group[group.len() - 1].time_ms) | 1;
-        cut(group, 2, |sample| sample.series.wrapping_mul(salt))
+        let salt = fixed_seed_hash(group[group.len() - 1].time_ms) | 1;
+        split_by_key(group, 2, |sample| sample.series.wrapping_mul(salt))
     }
 
     /// Records that the database has rejected `series` in isolation.
-    fn add_suspect(&mut self, series: u64, error: SampleFault) {
-        self.client.memory.lock().suspects.insert(series, error);
+    fn add_suspect(&mut self, series: u64, error: SampleError) {
+        self.client.database.lock().suspect_series.insert(series, error);
         if error == OutOfOrder {
             self.unconfirmed_suspects.push(series);
         }
     }
 
     fn remove_unconfirmed_suspects(&mut self) {
-        let mut database = self.client.memory.lock();
+        let mut database = self.client.database.lock();
         for series in self.unconfirmed_suspects.drain(..) {
-            database.suspects.remove(&series);
+            database.suspect_series.remove(&series);
         }
     }
 
     /// Separates the series that were previously rejected in isolation, grouped by error, so that the rest need only
     /// one request.
-    fn suspects_last<'a>(&self, group: Part<'a>) -> Vec<Part<'a>> {
-        let database = self.client.memory.lock();
+    fn separate_suspects<'a>(&self, group: SampleGroup<'a>) -> Vec<SampleGroup<'a>> {
+        let database = self.client.database.lock();
 
         // The other series have the key `None`, which sorts first.
-        cut(group, usize::MAX, |sample| database.suspects.get(&sample.series))
+        split_by_key(group, usize::MAX, |sample| database.suspect_series.get(&sample.series))
     }
 
-    fn are_suspects(&self, group: &[&Sample], error: SampleFault) -> bool {
-        let database = self.client.memory.lock();
-        group.iter().all(|sample| database.suspects.get(&sample.series) == Some(&error))
+    fn are_all_suspects(&self, group: &[&OutgoingSample], error: SampleError) -> bool {
+        let database = self.client.database.lock();
+        group.iter().all(|sample| database.suspect_series.get(&sample.series) == Some(&error))
     }
 
-    fn filter_by_state<'a>(&self, group: &[&'a Sample], state: Fate) -> Part<'a> {
-        group.iter().copied().filter(|sample| self.fates[sample.id] == state).collect()
+    fn filter_by_state<'a>(&self, group: &[&'a OutgoingSample], state: SampleState) -> SampleGroup<'a> {
+        group.iter().copied().filter(|sample| self.states[sample.id] == state).collect()
     }
 
-    fn mark(&mut self, group: &[&Sample], state: Fate) {
+    fn set_state(&mut self, group: &[&OutgoingSample], state: SampleState) {
         for sample in group {
-            self.fates[sample.id] = state;
+            self.states[sample.id] = state;
         }
     }
 }
 
-fn data_points<'a>(group: &[&'a Sample]) -> impl Iterator<Item = &'a Sample> {
+fn data_points<'a>(group: &[&'a OutgoingSample]) -> impl Iterator<Item = &'a OutgoingSample> {
     group.iter().copied().filter(|sample| sample.is_data_point())
 }
 
 /// Separates the samples that a rejection with this `cause` probably refers to. Returns the subgroups worth resending,
 /// or `None` if the cause does not distinguish between the samples.
-fn cut_by_meaning<'a>(group: &[&'a Sample], cause: Meaning) -> Option<Vec<Part<'a>>> {
-    let (mut candidates, remainder): (Part<'_>, Part<'_>) = match cause.fault() {
+fn split_by_cause<'a>(group: &[&'a OutgoingSample], cause: RejectionCause) -> Option<Vec<SampleGroup<'a>>> {
+    let (mut candidates, remainder): (SampleGroup<'_>, SampleGroup<'_>) = match cause.sample_error() {
         TooOld => {
-            let cutoff_ms = old_until_ms(group[0].time_ms, Clock::system().now_ms());
+            let cutoff_ms = too_old_cutoff_ms(group[0].time_ms, Clock::system().now_ms());
             group.iter().partition(|sample| sample.is_data_point() && sample.time_ms <= cutoff_ms)
         }
-        Histograms => group.iter().partition(|sample| sample.is_data_point() && sample.kind != Kind::Float),
+        Histograms => {
+            group.iter().partition(|sample| sample.is_data_point() && sample.kind != ChunkEntryKind::Float)
+        }
         TooLarge => {
             let (first_half, second_half) = group.split_at(group.len() / 2);
             (first_half.to_vec(), second_half.to_vec())
@@ -449,13 +479,14 @@ fn cut_by_meaning<'a>(group: &[&'a Sample], cause: Meaning) -> Option<Vec<Part<'
         return None;
     }
 
-    let affects_all_candidates = matches!(cause, Meaning::AllTooOld | Meaning::Sample(Histograms));
+    let affects_all_candidates =
+        matches!(cause, RejectionCause::AllTooOld | RejectionCause::Sample(Histograms));
     if affects_all_candidates {
         // These samples stay rejected, except for floats mixed with histograms: Prometheus 2 reports a histogram as too
         // old even if its out-of-order window accepts floats.
-        let has_histograms = candidates.iter().any(|sample| sample.kind != Kind::Float);
+        let has_histograms = candidates.iter().any(|sample| sample.kind != ChunkEntryKind::Float);
         if has_histograms {
-            candidates.retain(|sample| sample.kind == Kind::Float);
+            candidates.retain(|sample| sample.kind == ChunkEntryKind::Float);
         } else {
             candidates.clear();
         }
@@ -467,7 +498,7 @@ fn cut_by_meaning<'a>(group: &[&'a Sample], cause: Meaning) -> Option<Vec<Part<'
 }
 
 /// Whether a series has several samples in `group`.
-fn repeats_a_series(group: &[&Sample]) -> bool {
+fn has_repeated_series(group: &[&OutgoingSample]) -> bool {
     let mut seen_series = HashSet::default();
     for sample in data_points(group) {
         if !seen_series.insert(sample.series) {
@@ -477,12 +508,16 @@ fn repeats_a_series(group: &[&Sample]) -> bool {
     false
 }
 
-fn split_by_batch(group: Part<'_>) -> Vec<Part<'_>> {
-    cut(group, BATCH_CUTS, |sample| sample.batch)
+fn split_by_batch(group: SampleGroup<'_>) -> Vec<SampleGroup<'_>> {
+    split_by_key(group, BATCH_SPLIT_FANOUT, |sample| sample.batch_part)
 }
 
 /// Splits a group into at most `max_subgroups`, in key order. Samples with equal keys stay together.
-fn cut<K: Ord>(group: Part<'_>, max_subgroups: usize, key: impl Fn(&Sample) -> K) -> Vec<Part<'_>> {
+fn split_by_key<K: Ord>(
+    group: SampleGroup<'_>,
+    max_subgroups: usize,
+    key: impl Fn(&OutgoingSample) -> K,
+) -> Vec<SampleGroup<'_>> {
     let mut keys: Vec<K> = group.iter().map(|sample| key(sample)).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -503,14 +538,14 @@ fn cut<K: Ord>(group: Part<'_>, max_subgroups: usize, key: impl Fn(&Sample) -> K
 /// are therefore sorted by timestamp, and the last value for a timestamp wins, as in Graphite. Before 3.7, Prometheus
 /// stores a request one sample kind at a time, so a series continues in the next request when its kind changes. With
 /// `has_partial_writes`, a series also continues in the next request after its first sample.
-pub(super) fn requests<'a>(
-    mut samples: Part<'a>,
-    states: &mut [Fate],
+pub(super) fn group_into_requests<'a>(
+    mut samples: SampleGroup<'a>,
+    states: &mut [SampleState],
     has_partial_writes: bool,
-) -> Vec<Part<'a>> {
-    samples.sort_by_key(|sample| sample.order());
+) -> Vec<SampleGroup<'a>> {
+    samples.sort_by_key(|sample| sample.sort_key());
 
-    let mut requests = BTreeMap::<u32, Part<'_>>::new();
+    let mut requests = BTreeMap::<u32, SampleGroup<'_>>::new();
     let mut latest_by_series = HashMap::default();
     for sample in samples {
         let (previous, request_index) = latest_by_series.entry(sample.series).or_insert((sample, 0));
@@ -519,7 +554,7 @@ pub(super) fn requests<'a>(
         if continues_series {
             // A superseded value is not sent.
             if sample.time_ms == previous.time_ms {
-                states[previous.id] = Fate::Taken;
+                states[previous.id] = SampleState::Accepted;
             }
 
             let follows_first_sample = *request_index == 0 && sample.time_ms > previous.time_ms;
@@ -537,9 +572,9 @@ pub(super) fn requests<'a>(
 
 /// Estimates the timestamp up to which samples are too old, given that the sample at `oldest_ms` is. The exact limit
 /// cannot be probed: once the database accepts a later sample, the earlier ones are out of order.
-fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
+fn too_old_cutoff_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
-    let cutoff_ms = oldest_ms.saturating_add(age_ms / AGE_SHARE);
+    let cutoff_ms = oldest_ms.saturating_add(age_ms / CUTOFF_AGE_DIVISOR);
     if age_ms >= HOUR_MS { cutoff_ms.min(now_ms - HOUR_MS) } else { cutoff_ms }
 }
 
@@ -549,7 +584,7 @@ mod tests {
 
     #[test]
     fn no_sample_of_the_last_hour_is_given_up_with_an_older_one() {
-        let cutoff_age_minutes = |age: i64| -old_until_ms(-age * 60_000, 0) / 60_000;
+        let cutoff_age_minutes = |age: i64| -too_old_cutoff_ms(-age * 60_000, 0) / 60_000;
         assert_eq!([160, 68, 64, 60, 40].map(cutoff_age_minutes), [140, 60, 60, 60, 35]);
     }
 }

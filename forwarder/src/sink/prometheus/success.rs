@@ -1,18 +1,18 @@
 //! Distinguishes a database's success responses from a load balancer's maintenance page.
 //!
-//! A success is a receipt only if it matches a verified response. [`Client::write`](super::client::Client::write)
+//! A success is a receipt only if it matches a verified response. [`Client::write_samples`](super::client::Client::write_samples)
 //! verifies an unfamiliar response with probes that a database rejects and a maintenance page accepts.
 
 use bytes::Bytes;
 use foldhash::HashMap;
 
-use super::waiting::hash;
+use super::scheduler::fixed_seed_hash;
 use crate::http::{Response, StatusCode, header};
 
 /// A signature covers this many words of the body. Mimir names the replicas after them.
-const WORDS: usize = 6;
+const SIGNATURE_WORDS: usize = 6;
 /// The table is cleared at this size, which only costs new probes.
-const SIGNATURES_MAX: usize = 64;
+const MAX_SIGNATURES: usize = 64;
 /// The number of probes that verify a response that is typical of a database.
 const TYPICAL_RESPONSE_PROBES: usize = 2;
 /// Any other response needs many probes, to find a page that only one backend of a pool serves.
@@ -20,7 +20,7 @@ const ATYPICAL_RESPONSE_PROBES: usize = 32;
 
 /// The parts of a response that stay the same from one request to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Signature {
+pub(super) struct ResponseSignature {
     hash: u64,
     has_body: bool,
     /// Whether it has the status 204 or a sample count, which maintenance pages hardly ever have.
@@ -29,20 +29,20 @@ pub(super) struct Signature {
 
 /// The sender of a success response, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Responder {
+pub(super) enum ResponderKind {
     Database,
     MaintenancePage,
     /// The response is the link's first success and has no body, like the responses of all common databases.
-    Plausible,
+    ProbablyDatabase,
     Unknown,
 }
 
 /// The success responses that a link has verified.
 #[derive(Debug, Default)]
-pub(super) struct Successes(HashMap<Signature, Responder>);
+pub(super) struct SuccessSignatures(HashMap<ResponseSignature, ResponderKind>);
 
-impl Signature {
-    pub(super) fn of(response: &Response<Bytes>) -> Self {
+impl ResponseSignature {
+    pub(super) fn from_response(response: &Response<Bytes>) -> Self {
         let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
 
         // Words with digits are usually counts, timestamps or request ids.
@@ -50,9 +50,9 @@ impl Signature {
             .body()
             .split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-')
             .filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit))
-            .take(WORDS)
+            .take(SIGNATURE_WORDS)
             .collect();
-        let hash = hash((response.status(), headers, words));
+        let hash = fixed_seed_hash((response.status(), headers, words));
 
         let is_typical = response.status() == StatusCode::NO_CONTENT
             || response.headers().contains_key("x-prometheus-remote-write-samples-written");
@@ -60,39 +60,42 @@ impl Signature {
     }
 
     /// The number of probes that verify this signature.
-    pub(super) fn probes(self) -> usize {
+    pub(super) fn required_probes(self) -> usize {
         if self.is_typical { TYPICAL_RESPONSE_PROBES } else { ATYPICAL_RESPONSE_PROBES }
     }
 }
 
-impl Successes {
-    pub(super) fn responder(&self, signature: Signature) -> Responder {
+impl SuccessSignatures {
+    pub(super) fn responder(&self, signature: ResponseSignature) -> ResponderKind {
         match self.0.get(&signature) {
             Some(responder) => *responder,
-            None if self.0.is_empty() && !signature.has_body => Responder::Plausible,
-            None => Responder::Unknown,
+            None if self.0.is_empty() && !signature.has_body => ResponderKind::ProbablyDatabase,
+            None => ResponderKind::Unknown,
         }
     }
 
     /// Records that a response with this `signature` has passed the verification.
-    pub(super) fn trust(&mut self, signature: Signature) {
-        self.insert(signature, Responder::Database);
+    pub(super) fn trust(&mut self, signature: ResponseSignature) {
+        self.insert(signature, ResponderKind::Database);
     }
 
     /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the
     /// signature is not ruled out, but must be verified again.
-    pub(super) fn distrust(&mut self, signature: Signature) {
+    pub(super) fn distrust(&mut self, signature: ResponseSignature) {
         let differs_from_database = match self.0.get(&signature) {
-            Some(responder) => *responder == Responder::MaintenancePage,
-            None => signature.has_body || self.0.values().any(|responder| *responder == Responder::Database),
+            Some(responder) => *responder == ResponderKind::MaintenancePage,
+            None => {
+                signature.has_body || self.0.values().any(|responder| *responder == ResponderKind::Database)
+            }
         };
 
-        let responder = if differs_from_database { Responder::MaintenancePage } else { Responder::Unknown };
+        let responder =
+            if differs_from_database { ResponderKind::MaintenancePage } else { ResponderKind::Unknown };
         self.insert(signature, responder);
     }
 
-    fn insert(&mut self, signature: Signature, responder: Responder) {
-        if self.0.len() >= SIGNATURES_MAX {
+    fn insert(&mut self, signature: ResponseSignature, responder: ResponderKind) {
+        if self.0.len() >= MAX_SIGNATURES {
             self.0.clear();
         }
         self.0.insert(signature, responder);

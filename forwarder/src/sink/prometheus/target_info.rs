@@ -10,14 +10,14 @@ const LOOKBACK_MS: i64 = 5 * 60 * 1000;
 
 /// The latest period in which queries find a stored sample of a series.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Coverage {
+pub(super) struct SeriesCoverage {
     first_ms: i64,
     last_ms: i64,
 }
 
-impl Coverage {
+impl SeriesCoverage {
     /// Records a stored sample. Only the recent past is remembered, so that a replay writes the series again.
-    pub(super) fn add(&mut self, time_ms: i64) {
+    pub(super) fn record_sample(&mut self, time_ms: i64) {
         let follows_gap = time_ms > self.last_ms + LOOKBACK_MS;
         if follows_gap {
             self.first_ms = time_ms;
@@ -47,9 +47,9 @@ mod tests {
 
     #[test]
     fn a_sample_covers_only_the_time_after_it() {
-        let mut coverage = Coverage::default();
+        let mut coverage = SeriesCoverage::default();
         for time_ms in [1_000_000, 2_000_000, 2_060_000] {
-            coverage.add(time_ms);
+            coverage.record_sample(time_ms);
         }
         assert!(!coverage.contains(1_999_999));
         assert!(coverage.contains(2_045_000));

@@ -10,38 +10,40 @@ use tokio::time::Instant;
 use topology::Topology;
 use topology::model::{Database, Upstream};
 
-use super::client::NO_REQUEST;
+use super::client::INVALID_REQUEST_BODY;
 use super::*;
-use crate::batch::{Batch, Encoding, LeaseKey, LeaseOwner};
+use crate::batch::{Batch, BatchEncoding, LeaseKey, LeaseOwner};
 use crate::clock::Clock;
-use crate::fault::FaultKind;
-use crate::remote_write::{Item, Message, NAME, Sender, Version};
+use crate::link_error::LinkErrorKind;
+use crate::remote_write::{
+    NAME_LABEL, RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion,
+};
 
-mod chance;
 mod order;
+mod transient_failures;
 
-struct Nobody;
+struct NoopLeaseOwner;
 
-impl LeaseOwner for Nobody {
+impl LeaseOwner for NoopLeaseOwner {
     fn release(&self, _: LeaseKey) {}
 }
 
-fn lease(key: u64, lines: &str) -> Lease {
-    let batch = Batch { label: None, encoding: Encoding::Plain, parts: Vec::new(), accepted_ms: 0..=0 };
-    let mut lease = Lease::new(LeaseKey(key), batch, Arc::new(Nobody));
-    lease.leave(lines.into());
+fn new_lease(key: u64, lines: &str) -> Lease {
+    let batch = Batch { origin: None, encoding: BatchEncoding::Plain, parts: Vec::new(), accepted_ms: 0..=0 };
+    let mut lease = Lease::new(LeaseKey(key), batch, Arc::new(NoopLeaseOwner));
+    lease.reduce_to(lines.into());
     lease
 }
 
 /// Sends `batches` at once. Returns the lines that are set aside.
-async fn set_aside(sink: &mut PrometheusSink, batches: &[String]) -> Result<Vec<String>, SinkEnd> {
+async fn send_batches(sink: &mut PrometheusSink, batches: &[String]) -> Result<Vec<String>, SinkError> {
     for (key, lines) in (0..).zip(batches) {
-        sink.send(lease(key, lines)).await?;
+        sink.send(new_lease(key, lines)).await?;
     }
 
     let mut rejected_lines = Vec::new();
     for _ in batches {
-        if let Event::PutOff { lease, .. } = sink.event().await? {
+        if let SinkEvent::PartiallyAccepted { lease, .. } = sink.next_event().await? {
             lease.batch().append_lines(&mut rejected_lines).unwrap();
         }
     }
@@ -50,27 +52,27 @@ async fn set_aside(sink: &mut PrometheusSink, batches: &[String]) -> Result<Vec<
 }
 
 #[derive(Default)]
-struct Refused(Mutex<Vec<(u64, SampleFault)>>);
+struct RejectionRecorder(Mutex<Vec<(u64, SampleError)>>);
 
-impl Refusals for Refused {
-    fn refused(&self, samples: u64, error: SampleFault, _: &str) {
+impl SampleRejectionObserver for RejectionRecorder {
+    fn on_samples_rejected(&self, samples: u64, error: SampleError, _: &str) {
         self.0.lock().push((samples, error));
     }
 }
 
-const TAKEN: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+const SUCCESS_RESPONSE: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
-fn answer(status: u16, headers: &str, text: &str) -> String {
+fn http_response(status: u16, headers: &str, text: &str) -> String {
     format!("HTTP/1.1 {status} X\r\n{headers}Content-Length: {}\r\n\r\n{text}", text.len())
 }
 
 /// The samples of a request, each as `name value seconds`, or just the name for a native histogram. `None` if the body
 /// is not a valid request.
-type Samples = Option<Vec<String>>;
+type ReceivedSamples = Option<Vec<String>>;
 
 /// Reads the next version 1 remote write request, and rejects any other request. Returns `None` if the client closed
 /// the connection. `posts` counts the requests that a database would log.
-async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Samples> {
+async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<ReceivedSamples> {
     loop {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -85,22 +87,22 @@ async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Sam
 
         if head.starts_with("post") && !head.contains("write.v2") {
             posts.fetch_add(1, Ordering::Relaxed);
-            let samples = if body == NO_REQUEST { None } else { Some(samples(&body)) };
+            let samples = if body == INVALID_REQUEST_BODY { None } else { Some(parse_samples(&body)) };
             return Some(samples);
         }
-        stream.write_all(answer(415, "", "").as_bytes()).await.ok()?;
+        stream.write_all(http_response(415, "", "").as_bytes()).await.ok()?;
     }
 }
 
-fn samples(body: &[u8]) -> Vec<String> {
+fn parse_samples(body: &[u8]) -> Vec<String> {
     let message = snap::raw::Decoder::new().decompress_vec(body).unwrap();
-    let mut message = Message::new(&message, Version::One).unwrap();
+    let mut message = RemoteWriteParser::new(&message, RemoteWriteVersion::V1).unwrap();
 
     let mut samples = Vec::new();
-    while let Some(Item::Series(series)) = message.next_item().unwrap() {
-        let name = series.labels.iter().find(|(label, _)| *label == NAME).unwrap().1.escape_ascii();
+    while let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() {
+        let name = series.labels.iter().find(|(label, _)| *label == NAME_LABEL).unwrap().1.escape_ascii();
         let point = &series.points[0];
-        samples.push(match point.float {
+        samples.push(match point.float_bits {
             Some(bits) => format!("{name} {} {}", f64::from_bits(bits), point.time_ms / 1000),
             None => name.to_string(),
         });
@@ -108,16 +110,16 @@ fn samples(body: &[u8]) -> Vec<String> {
     samples
 }
 
-struct Fixture {
+struct ScriptedWriteServer {
     upstream: PrometheusUpstream,
-    refused: Arc<Refused>,
-    memory: LinkMemory,
+    recorder: Arc<RejectionRecorder>,
+    database_state: SharedDatabaseState,
     requests: Arc<AtomicUsize>,
 }
 
-impl Fixture {
+impl ScriptedWriteServer {
     /// Starts a server. An empty response makes it close the connection.
-    async fn new(respond: impl FnMut(Samples) -> String + Send + 'static) -> Self {
+    async fn start(respond: impl FnMut(ReceivedSamples) -> String + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
         let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ name: p, to: '{to}' }} }} }}");
@@ -144,39 +146,39 @@ impl Fixture {
             }
         });
 
-        Self { upstream, refused: Arc::default(), memory: LinkMemory::default(), requests }
+        Self { upstream, recorder: Arc::default(), database_state: SharedDatabaseState::default(), requests }
     }
 
     /// Starts a server that rejects malformed requests, like a real database.
-    async fn database(mut respond: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
-        Self::new(move |samples| match samples {
+    async fn start_database(mut respond: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
+        Self::start(move |samples| match samples {
             Some(samples) if samples == ["packetboat.probe"] => {
-                answer(500, "", "native histograms are disabled")
+                http_response(500, "", "native histograms are disabled")
             }
             Some(samples) => respond(samples),
-            None => answer(400, "", "snappy: corrupt input"),
+            None => http_response(400, "", "snappy: corrupt input"),
         })
         .await
     }
 
-    async fn open(&self) -> Result<PrometheusSink, WriteError> {
-        let observer = Arc::<Refused>::clone(&self.refused);
-        PrometheusSink::open(&self.upstream, self.memory.clone(), observer).await
+    async fn open_sink(&self) -> Result<PrometheusSink, RemoteWriteError> {
+        let observer = Arc::<RejectionRecorder>::clone(&self.recorder);
+        PrometheusSink::open(&self.upstream, self.database_state.clone(), observer).await
     }
 
     /// Sends these lines as one batch. Returns the sink's error, or the reason if the batch was deferred.
-    async fn send(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkEnd> {
-        sink.send(lease(1, lines)).await?;
-        match sink.event().await? {
-            Event::Confirmed(..) => Ok(None),
-            Event::PutOff { reason, .. } => Ok(Some(reason)),
+    async fn send_batch(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkError> {
+        sink.send(new_lease(1, lines)).await?;
+        match sink.next_event().await? {
+            SinkEvent::Confirmed(..) => Ok(None),
+            SinkEvent::PartiallyAccepted { reason, .. } => Ok(Some(reason)),
             other => panic!("{other:?}"),
         }
     }
 
     /// Makes the failing jobs look as if they had been failing for 30 s longer.
     fn backdate_failures(&self) {
-        for failing_since in self.memory.lock().failing.values_mut() {
+        for failing_since in self.database_state.lock().failing_jobs.values_mut() {
             *failing_since -= Duration::from_secs(30);
         }
     }
@@ -185,81 +187,92 @@ impl Fixture {
         self.requests.load(Ordering::Relaxed)
     }
 
-    fn refused(&self) -> Vec<(u64, SampleFault)> {
-        self.refused.0.lock().clone()
+    fn rejections(&self) -> Vec<(u64, SampleError)> {
+        self.recorder.0.lock().clone()
     }
 }
 
 /// Rejects a request if one of its samples starts with `prefix`.
-fn unless(prefix: &'static str, rejection: String) -> impl FnMut(Vec<String>) -> String {
+fn reject_prefix(prefix: &'static str, rejection: String) -> impl FnMut(Vec<String>) -> String {
     move |samples| {
         if samples.iter().any(|sample| sample.starts_with(prefix)) {
             rejection.clone()
         } else {
-            TAKEN.to_owned()
+            SUCCESS_RESPONSE.to_owned()
         }
     }
 }
 
-fn lines(names: impl Iterator<Item = String>, second: u32) -> String {
+fn format_lines(names: impl Iterator<Item = String>, second: u32) -> String {
     names.map(|name| format!("{name} 1 {second}\n")).collect()
 }
 
 #[tokio::test]
 async fn a_status_of_success_is_a_receipt() {
-    let server = Fixture::database(unless("bad", answer(400, "", "out of order sample\n"))).await;
-    let mut sink = server.open().await.unwrap();
-    assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+    let server = ScriptedWriteServer::start_database(reject_prefix(
+        "bad",
+        http_response(400, "", "out of order sample\n"),
+    ))
+    .await;
+    let mut sink = server.open_sink().await.unwrap();
+    assert_eq!(server.send_batch(&mut sink, "a 1 1\n").await, Ok(None));
 
     for _ in 0..2 {
-        assert_eq!(set_aside(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()]).await.unwrap(), ["bad 1 2"]);
+        assert_eq!(send_batches(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()]).await.unwrap(), ["bad 1 2"]);
     }
-    assert_eq!(server.refused(), [(1, SampleFault::OutOfOrder)], "a sample counts once");
+    assert_eq!(server.rejections(), [(1, SampleError::OutOfOrder)], "a sample counts once");
 
-    let standby = Fixture::database(|_| answer(202, "", "replicas did not match")).await;
-    assert_eq!(standby.send(&mut standby.open().await.unwrap(), "a 1 1\n").await, Ok(None));
+    let standby =
+        ScriptedWriteServer::start_database(|_| http_response(202, "", "replicas did not match")).await;
+    assert_eq!(standby.send_batch(&mut standby.open_sink().await.unwrap(), "a 1 1\n").await, Ok(None));
 }
 
 #[tokio::test]
 async fn a_server_that_closes_between_two_requests_does_no_harm() {
-    let server = Fixture::database(|_| answer(200, "Connection: close\r\n", "")).await;
-    let mut sink = server.open().await.unwrap();
+    let server =
+        ScriptedWriteServer::start_database(|_| http_response(200, "Connection: close\r\n", "")).await;
+    let mut sink = server.open_sink().await.unwrap();
 
     for _ in 1..3 {
-        assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+        assert_eq!(server.send_batch(&mut sink, "a 1 1\n").await, Ok(None));
     }
 }
 
 #[tokio::test]
 async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
-    let unauthorized_server = Fixture::new(|_| answer(401, "", "who are you")).await;
-    let error = unauthorized_server.open().await.err().unwrap();
+    let unauthorized_server = ScriptedWriteServer::start(|_| http_response(401, "", "who are you")).await;
+    let error = unauthorized_server.open_sink().await.err().unwrap();
     assert_eq!(error.to_string(), "the database answers 401 Unauthorized: \"who are you\"");
 
-    let busy_server = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
-    let error = busy_server.send(&mut busy_server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    let busy_server =
+        ScriptedWriteServer::start_database(|_| http_response(429, "Retry-After: 1\r\n", "slowly")).await;
+    let error =
+        busy_server.send_batch(&mut busy_server.open_sink().await.unwrap(), "a 1 1\n").await.unwrap_err();
     let text = "the database answers 429 Too Many Requests: \"slowly\"; retry after 1s";
-    assert_eq!(error, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
-    assert!(busy_server.refused().is_empty());
+    assert_eq!(error, SinkError::Upstream(text.to_owned(), LinkErrorKind::Database(429)));
+    assert!(busy_server.rejections().is_empty());
 
     let start = Instant::now();
-    busy_server.memory.turn().await;
+    busy_server.database_state.wait_for_send_time().await;
     assert!(start.elapsed() > Duration::from_millis(500), "the server asked for a second");
 
-    let closing_server = Fixture::database(|_| String::new()).await;
-    let result = closing_server.send(&mut closing_server.open().await.unwrap(), "a 1 1\n").await;
-    assert!(matches!(result, Err(SinkEnd::Closed(_))));
+    let closing_server = ScriptedWriteServer::start_database(|_| String::new()).await;
+    let result = closing_server.send_batch(&mut closing_server.open_sink().await.unwrap(), "a 1 1\n").await;
+    assert!(matches!(result, Err(SinkError::Closed(_))));
 }
 
 /// A load balancer responds instead of its backend.
 #[tokio::test]
 async fn a_load_balancer_response_is_not_a_receipt() {
-    let permissive_server = Fixture::new(|_| TAKEN.to_owned()).await;
-    assert!(matches!(permissive_server.open().await.err().unwrap(), WriteError::TakesAnything));
+    let permissive_server = ScriptedWriteServer::start(|_| SUCCESS_RESPONSE.to_owned()).await;
+    assert!(matches!(
+        permissive_server.open_sink().await.err().unwrap(),
+        RemoteWriteError::AcceptsInvalidData
+    ));
 
-    let page = answer(200, "Content-Type: text/html\r\n", "back soon");
-    let server = Fixture::database(move |_| page.clone()).await;
-    server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    let page = http_response(200, "Content-Type: text/html\r\n", "back soon");
+    let server = ScriptedWriteServer::start_database(move |_| page.clone()).await;
+    server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n").await.unwrap_err();
 }
 
 /// The page appears on an open connection: permanently, for one request, or from one of several backends.
@@ -276,10 +289,10 @@ async fn a_maintenance_page_is_never_a_receipt() {
     ];
 
     for (database_response, page) in [
-        (TAKEN.to_owned(), answer(200, plain_text, "We are back soon")),
-        (TAKEN.to_owned(), answer(202, "", "")),
-        (answer(200, "", ""), answer(200, "Server: nginx\r\n", "")),
-        (answer(200, plain_text, "ok"), answer(200, plain_text, "maintenance")),
+        (SUCCESS_RESPONSE.to_owned(), http_response(200, plain_text, "We are back soon")),
+        (SUCCESS_RESPONSE.to_owned(), http_response(202, "", "")),
+        (http_response(200, "", ""), http_response(200, "Server: nginx\r\n", "")),
+        (http_response(200, plain_text, "ok"), http_response(200, plain_text, "maintenance")),
     ] {
         for is_page in schedules {
             let stored_samples = Arc::<Mutex<Vec<String>>>::default();
@@ -287,7 +300,7 @@ async fn a_maintenance_page_is_never_a_receipt() {
             let page = page.clone();
             let store = Arc::clone(&stored_samples);
             let mut request_index = None;
-            let server = Fixture::new(move |samples| {
+            let server = ScriptedWriteServer::start(move |samples| {
                 // The schedule starts with the first request for the second batch.
                 if let Some(index) = &mut request_index {
                     *index += 1;
@@ -301,7 +314,7 @@ async fn a_maintenance_page_is_never_a_receipt() {
                 }
 
                 match samples {
-                    None => answer(400, "", "snappy: corrupt input"),
+                    None => http_response(400, "", "snappy: corrupt input"),
                     Some(samples) => {
                         store.lock().extend(samples);
                         database_response.clone()
@@ -310,10 +323,10 @@ async fn a_maintenance_page_is_never_a_receipt() {
             })
             .await;
 
-            let mut sink = server.open().await.unwrap();
-            assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+            let mut sink = server.open_sink().await.unwrap();
+            assert_eq!(server.send_batch(&mut sink, "a 1 1\n").await, Ok(None));
 
-            let is_confirmed = server.send(&mut sink, "b 1 1\n").await == Ok(None);
+            let is_confirmed = server.send_batch(&mut sink, "b 1 1\n").await == Ok(None);
             assert_eq!(is_confirmed, stored_samples.lock().contains(&"b 1 1".to_owned()));
         }
     }
@@ -323,7 +336,11 @@ async fn a_maintenance_page_is_never_a_receipt() {
 #[tokio::test]
 async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one() {
     let error = |text| {
-        answer(400, "", &format!("send data to ingesters: failed pushing to ingester i: user=u: {text}"))
+        http_response(
+            400,
+            "",
+            &format!("send data to ingesters: failed pushing to ingester i: user=u: {text}"),
+        )
     };
 
     for (lines, expected_reason) in
@@ -331,24 +348,26 @@ async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one()
     {
         let mut first_response = Some(error("err: out of order exemplar. timestamp=1"));
         let mut respond =
-            unless("late", error("the sample has been rejected (err-mimir-sample-out-of-order)"));
-        let server =
-            Fixture::database(move |samples| first_response.take().unwrap_or_else(|| respond(samples))).await;
+            reject_prefix("late", error("the sample has been rejected (err-mimir-sample-out-of-order)"));
+        let server = ScriptedWriteServer::start_database(move |samples| {
+            first_response.take().unwrap_or_else(|| respond(samples))
+        })
+        .await;
 
-        let reason = server.send(&mut server.open().await.unwrap(), lines).await.unwrap();
+        let reason = server.send_batch(&mut server.open_sink().await.unwrap(), lines).await.unwrap();
         assert_eq!(reason.as_deref(), expected_reason);
     }
 }
 
 #[tokio::test]
 async fn a_batch_costs_one_request() {
-    let server = Fixture::database(|_| TAKEN.to_owned()).await;
-    let mut sink = server.open().await.unwrap();
-    assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+    let server = ScriptedWriteServer::start_database(|_| SUCCESS_RESPONSE.to_owned()).await;
+    let mut sink = server.open_sink().await.unwrap();
+    assert_eq!(server.send_batch(&mut sink, "a 1 1\n").await, Ok(None));
 
     let earlier_requests = server.request_count();
     for second in 2..12 {
-        assert_eq!(server.send(&mut sink, &format!("a 1 {second}\n")).await, Ok(None));
+        assert_eq!(server.send_batch(&mut sink, &format!("a 1 {second}\n")).await, Ok(None));
     }
 
     assert_eq!(server.request_count() - earlier_requests, 10);
@@ -357,56 +376,66 @@ async fn a_batch_costs_one_request() {
 /// The samples are valid, but the database has stored a sample with a future timestamp.
 #[tokio::test]
 async fn a_database_that_rejects_current_samples_loses_nothing() {
-    let rejection = answer(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
-    let server = Fixture::new(move |_| rejection.clone()).await;
+    let rejection = http_response(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
+    let server = ScriptedWriteServer::start(move |_| rejection.clone()).await;
 
-    let result = server.send(&mut server.open().await.unwrap(), "a 1 1797883190\n").await;
-    assert_eq!(result, Ok(Some(SampleFault::TooOld.reason())));
+    let result = server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1797883190\n").await;
+    assert_eq!(result, Ok(Some(SampleError::TooOld.reason())));
 }
 
 /// A proxy that expects TLS responds this way, for example.
 #[tokio::test]
 async fn a_server_that_rejects_everything_loses_nothing() {
-    let server = Fixture::new(|_| answer(400, "", "The plain HTTP request was sent to HTTPS port")).await;
+    let server = ScriptedWriteServer::start(|_| {
+        http_response(400, "", "The plain HTTP request was sent to HTTPS port")
+    })
+    .await;
 
     for _ in 0..5 {
-        let error = server.send(&mut server.open().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
-        assert!(matches!(error, SinkEnd::Error(text, _) if text.contains("HTTPS port")));
+        let error =
+            server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
+        assert!(matches!(error, SinkError::Upstream(text, _) if text.contains("HTTPS port")));
     }
 
-    assert!(server.refused().is_empty());
-    assert!(try_out(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
+    assert!(server.rejections().is_empty());
+    assert!(check_database(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
 }
 
 /// The sink cannot determine which clock is skewed.
 #[tokio::test]
 async fn a_database_with_a_late_clock_loses_nothing() {
-    let server = Fixture::new(|_| answer(400, "Date: Mon, 21 Dec 2026 08:00:00 GMT\r\n", "")).await;
+    let server =
+        ScriptedWriteServer::start(|_| http_response(400, "Date: Mon, 21 Dec 2026 08:00:00 GMT\r\n", ""))
+            .await;
     let line = format!("a 1 {}\n", Clock::system().now_seconds());
 
-    let error = server.send(&mut server.open().await.unwrap(), &line).await.unwrap_err();
-    assert!(matches!(error, SinkEnd::Error(text, _) if text.contains("behind this host")));
-    assert!(server.refused().is_empty());
+    let error = server.send_batch(&mut server.open_sink().await.unwrap(), &line).await.unwrap_err();
+    assert!(matches!(error, SinkError::Upstream(text, _) if text.contains("behind this host")));
+    assert!(server.rejections().is_empty());
 }
 
 /// The cause is a filtering proxy or an error that the sink does not recognize.
 #[tokio::test]
 async fn a_sample_that_gets_an_error_holds_up_no_other() {
-    for rejection in [answer(403, "", "blocked by rule 7"), answer(500, "", ""), answer(400, "", "what")] {
-        let server = Fixture::database(unless("bad", rejection)).await;
-        let mut sink = server.open().await.unwrap();
+    for rejection in [
+        http_response(403, "", "blocked by rule 7"),
+        http_response(500, "", ""),
+        http_response(400, "", "what"),
+    ] {
+        let server = ScriptedWriteServer::start_database(reject_prefix("bad", rejection)).await;
+        let mut sink = server.open_sink().await.unwrap();
         let names = || (0..99).map(|number| format!("m{number}"));
 
         for second in 1..4 {
-            assert_eq!(server.send(&mut sink, &lines(names(), second)).await, Ok(None));
-            let mixed_batch = lines(names().chain(["bad".to_owned()]), second + 10);
+            assert_eq!(server.send_batch(&mut sink, &format_lines(names(), second)).await, Ok(None));
+            let mixed_batch = format_lines(names().chain(["bad".to_owned()]), second + 10);
             assert_eq!(
-                set_aside(&mut sink, &[mixed_batch]).await.unwrap(),
+                send_batches(&mut sink, &[mixed_batch]).await.unwrap(),
                 [format!("bad 1 {}", second + 10)]
             );
         }
 
-        assert_eq!(server.refused(), [(1, SampleFault::Unknown); 3]);
+        assert_eq!(server.rejections(), [(1, SampleError::Unknown); 3]);
     }
 }
 
@@ -415,54 +444,65 @@ async fn a_sample_that_gets_an_error_holds_up_no_other() {
 async fn on_a_full_disk_every_sample_waits() {
     let is_full = Arc::<AtomicBool>::default();
     let is_disk_full = Arc::clone(&is_full);
-    let server = Fixture::database(move |samples| {
+    let server = ScriptedWriteServer::start_database(move |samples| {
         if !is_disk_full.load(Ordering::Relaxed) {
-            TAKEN.to_owned()
+            SUCCESS_RESPONSE.to_owned()
         } else if samples == ["a 1 1"] {
-            answer(400, "", "out of order sample")
+            http_response(400, "", "out of order sample")
         } else {
-            answer(500, "", "write to WAL: no space left on device")
+            http_response(500, "", "write to WAL: no space left on device")
         }
     })
     .await;
     let names = || (0..99).map(|number| format!("m{number}"));
-    assert_eq!(server.send(&mut server.open().await.unwrap(), "a 1 1\n").await, Ok(None));
+    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n").await, Ok(None));
 
     is_full.store(true, Ordering::Relaxed);
     for _ in 0..5 {
-        let error = server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await.unwrap_err();
-        assert!(matches!(&error, SinkEnd::Error(text, _) if text.contains("no space")), "{error}");
+        let error = server
+            .send_batch(&mut server.open_sink().await.unwrap(), &format_lines(names(), 2))
+            .await
+            .unwrap_err();
+        assert!(matches!(&error, SinkError::Upstream(text, _) if text.contains("no space")), "{error}");
     }
 
     is_full.store(false, Ordering::Relaxed);
-    assert_eq!(server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await, Ok(None));
-    assert!(server.refused().is_empty());
+    assert_eq!(
+        server.send_batch(&mut server.open_sink().await.unwrap(), &format_lines(names(), 2)).await,
+        Ok(None)
+    );
+    assert!(server.rejections().is_empty());
 }
 
 /// A response such as 503 usually applies to every sample, so the sink waits first.
 #[tokio::test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long() {
-    let rejections = [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()];
+    let rejections =
+        [http_response(503, "", "busy"), http_response(429, "Retry-After: 1\r\n", ""), String::new()];
     futures_util::future::join_all(rejections.map(async |rejection| {
-        let server = Fixture::database(unless("bad", rejection)).await;
+        let server = ScriptedWriteServer::start_database(reject_prefix("bad", rejection)).await;
         let batches = ["a 1 2\nbad 1 2\n".to_owned()];
-        set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap_err();
+        send_batches(&mut server.open_sink().await.unwrap(), &batches).await.unwrap_err();
 
         server.backdate_failures();
-        assert_eq!(set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap(), ["bad 1 2"]);
+        assert_eq!(
+            send_batches(&mut server.open_sink().await.unwrap(), &batches).await.unwrap(),
+            ["bad 1 2"]
+        );
     }))
     .await;
 }
 
 #[tokio::test]
 async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
-    let server =
-        Fixture::database(|samples| if samples.is_empty() { TAKEN.to_owned() } else { answer(500, "", "") })
-            .await;
+    let server = ScriptedWriteServer::start_database(|samples| {
+        if samples.is_empty() { SUCCESS_RESPONSE.to_owned() } else { http_response(500, "", "") }
+    })
+    .await;
 
     for _ in 0..3 {
-        server.send(&mut server.open().await.unwrap(), "a 1 2\nb 1 2\n").await.unwrap_err();
+        server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 2\nb 1 2\n").await.unwrap_err();
         server.backdate_failures();
     }
 }
@@ -470,27 +510,32 @@ async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
 /// A proxy may have a lower size limit than the database.
 #[tokio::test]
 async fn a_request_that_is_too_large_is_split_in_half() {
-    let server =
-        Fixture::database(|samples| if samples.len() > 100 { answer(413, "", "") } else { TAKEN.to_owned() })
-            .await;
-    let batch = lines((0..1000).map(|number| format!("m{number}")), 1);
+    let server = ScriptedWriteServer::start_database(|samples| {
+        if samples.len() > 100 { http_response(413, "", "") } else { SUCCESS_RESPONSE.to_owned() }
+    })
+    .await;
+    let batch = format_lines((0..1000).map(|number| format!("m{number}")), 1);
 
-    assert_eq!(server.send(&mut server.open().await.unwrap(), &batch).await, Ok(None));
+    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), &batch).await, Ok(None));
 }
 
 #[tokio::test]
 async fn floats_are_delivered_when_native_histograms_are_rejected() {
-    let server = Fixture::database(unless("h", answer(500, "", "native histograms are disabled"))).await;
-    let mut sink = server.open().await.unwrap();
-    let mut lease = lease(1, "");
-    lease.leave(crate::remote_write::tests::piece(&Sender::default()));
+    let server = ScriptedWriteServer::start_database(reject_prefix(
+        "h",
+        http_response(500, "", "native histograms are disabled"),
+    ))
+    .await;
+    let mut sink = server.open_sink().await.unwrap();
+    let mut lease = new_lease(1, "");
+    lease.reduce_to(crate::remote_write::tests::example_chunk(&RemoteWriteSenderInfo::default()));
 
     sink.send(lease).await.unwrap();
-    let Ok(Event::PutOff { lease, reason, taken_lines: accepted_lines }) = sink.event().await else {
+    let Ok(SinkEvent::PartiallyAccepted { lease, reason, accepted_lines }) = sink.next_event().await else {
         panic!("nothing was deferred")
     };
 
-    assert_eq!(reason, SampleFault::Histograms.reason());
+    assert_eq!(reason, SampleError::Histograms.reason());
     assert_eq!(accepted_lines, 1);
     assert_eq!(lease.batch().append_lines(&mut Vec::new()).unwrap().histograms, 1);
 }
@@ -499,28 +544,28 @@ async fn floats_are_delivered_when_native_histograms_are_rejected() {
 #[tokio::test]
 async fn a_rate_limit_slows_the_link_down_and_defers_nothing() {
     let mut last_request_at: Option<Instant> = None;
-    let server = Fixture::new(move |samples| {
+    let server = ScriptedWriteServer::start(move |samples| {
         let is_early = last_request_at.is_some_and(|time| time.elapsed() < Duration::from_millis(40));
         last_request_at = Some(Instant::now());
         if is_early {
-            return answer(503, "", "too many requests");
+            return http_response(503, "", "too many requests");
         }
 
         match samples {
-            None => answer(400, "", "snappy: corrupt input"),
-            Some(_) => TAKEN.to_owned(),
+            None => http_response(400, "", "snappy: corrupt input"),
+            Some(_) => SUCCESS_RESPONSE.to_owned(),
         }
     })
     .await;
 
     for _ in 0..20 {
-        let Ok(mut sink) = server.open().await else { continue };
-        match server.send(&mut sink, "a 1 1\nb 1 1\n").await {
+        let Ok(mut sink) = server.open_sink().await else { continue };
+        match server.send_batch(&mut sink, "a 1 1\nb 1 1\n").await {
             Ok(reason) => {
                 assert_eq!(reason, None);
                 return;
             }
-            Err(error) => assert!(matches!(error, SinkEnd::Error(..)), "{error}"),
+            Err(error) => assert!(matches!(error, SinkError::Upstream(..)), "{error}"),
         }
     }
     panic!("the server accepted nothing");
@@ -529,14 +574,15 @@ async fn a_rate_limit_slows_the_link_down_and_defers_nothing() {
 /// Prometheus responds with 503 during startup. After an agent crash, it then rejects each duplicate individually.
 #[tokio::test]
 async fn rejected_samples_reset_the_request_backoff() {
-    let server = Fixture::database(|_| answer(400, "", "out of order sample\n")).await;
-    let mut sink = server.open().await.unwrap();
-    server.memory.slow_down(None);
+    let server =
+        ScriptedWriteServer::start_database(|_| http_response(400, "", "out of order sample\n")).await;
+    let mut sink = server.open_sink().await.unwrap();
+    server.database_state.on_throttled(None);
 
-    server.send(&mut sink, "a 1 1\nb 1 1\n").await.unwrap();
+    server.send_batch(&mut sink, "a 1 1\nb 1 1\n").await.unwrap();
 
-    server.memory.turn().await;
-    assert_eq!(futures_util::FutureExt::now_or_never(server.memory.turn()), Some(()));
+    server.database_state.wait_for_send_time().await;
+    assert_eq!(futures_util::FutureExt::now_or_never(server.database_state.wait_for_send_time()), Some(()));
 }
 
 /// Mimir stores samples of existing series, and responds with 429 for new series.
@@ -544,16 +590,26 @@ async fn rejected_samples_reset_the_request_backoff() {
 async fn a_series_limit_blocks_only_new_series() {
     let text = "the request has been rejected because the tenant exceeded the active series limit, set to 1. 1 series were \
                 rejected from this request of a total of 9 (err-mimir-max-active-series). To adjust";
-    let server = Fixture::database(unless("new", answer(429, "Retry-After: 60\r\n", text))).await;
-    let mut sink = server.open().await.unwrap();
+    let server = ScriptedWriteServer::start_database(reject_prefix(
+        "new",
+        http_response(429, "Retry-After: 60\r\n", text),
+    ))
+    .await;
+    let mut sink = server.open_sink().await.unwrap();
     let names = |kind: &'static str, count| (0..count).map(move |number| format!("{kind}{number}"));
-    let mixed_batch = |second| lines(names("old", 500).chain(names("new", 20)), second);
-    assert_eq!(server.send(&mut sink, &mixed_batch(1)).await, Ok(Some(SampleFault::SeriesLimit.reason())));
+    let mixed_batch = |second| format_lines(names("old", 500).chain(names("new", 20)), second);
+    assert_eq!(
+        server.send_batch(&mut sink, &mixed_batch(1)).await,
+        Ok(Some(SampleError::SeriesLimit.reason()))
+    );
 
     let earlier_requests = server.request_count();
     for second in 2..12 {
-        assert_eq!(set_aside(&mut sink, &[mixed_batch(second)]).await.unwrap().len(), 20);
-        assert_eq!(server.send(&mut sink, &lines(names("old", 500), second + 20)).await, Ok(None));
+        assert_eq!(send_batches(&mut sink, &[mixed_batch(second)]).await.unwrap().len(), 20);
+        assert_eq!(
+            server.send_batch(&mut sink, &format_lines(names("old", 500), second + 20)).await,
+            Ok(None)
+        );
     }
 
     let requests = server.request_count() - earlier_requests;
@@ -565,21 +621,21 @@ async fn a_series_limit_blocks_only_new_series() {
 async fn a_database_without_dotted_names_gets_plain_ones() {
     let stored_samples = Arc::<Mutex<Vec<String>>>::default();
     let store = Arc::clone(&stored_samples);
-    let server = Fixture::database(move |samples| {
+    let server = ScriptedWriteServer::start_database(move |samples| {
         store.lock().extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
         if let Some(bad) = samples.iter().find(|sample| sample.contains('.')) {
             let text = format!(
                 "received a series with invalid metric name: '{bad}' (err-mimir-metric-name-invalid)"
             );
-            return answer(400, "", &text);
+            return http_response(400, "", &text);
         }
-        TAKEN.to_owned()
+        SUCCESS_RESPONSE.to_owned()
     })
     .await;
 
     for second in 1..3 {
         let lines = format!("mail.queue.too-old 1 {second}\nplain;host=a.b 1 {second}\n");
-        assert_eq!(server.send(&mut server.open().await.unwrap(), &lines).await, Ok(None));
+        assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), &lines).await, Ok(None));
     }
 
     let mut stored_samples = std::mem::take(&mut *stored_samples.lock());
@@ -589,7 +645,7 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
         stored_samples,
         ["mail_queue_too_old 1 1", "mail_queue_too_old 1 2", "plain 1 1", "plain 1 2"]
     );
-    assert!(server.refused().is_empty());
+    assert!(server.rejections().is_empty());
 }
 
 /// Prometheus 2.46 to 2.55 report success for such series. A proxy that forwards only remote write hides the version.
@@ -597,23 +653,25 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
 async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
     let stored_samples = Arc::<Mutex<Vec<String>>>::default();
     let store = Arc::clone(&stored_samples);
-    let server = Fixture::new(move |samples| match samples {
-        None => answer(400, "", "snappy: corrupt input"),
-        Some(samples) if samples == ["packetboat_probe"] => answer(500, "", "native histograms are disabled"),
+    let server = ScriptedWriteServer::start(move |samples| match samples {
+        None => http_response(400, "", "snappy: corrupt input"),
+        Some(samples) if samples == ["packetboat_probe"] => {
+            http_response(500, "", "native histograms are disabled")
+        }
         Some(samples) => {
             store.lock().extend(samples.into_iter().filter(|sample| !sample.contains('.')));
-            TAKEN.to_owned()
+            SUCCESS_RESPONSE.to_owned()
         }
     })
     .await;
 
-    assert_eq!(server.send(&mut server.open().await.unwrap(), "cpu.load 1 1\n").await, Ok(None));
+    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), "cpu.load 1 1\n").await, Ok(None));
     assert_eq!(*stored_samples.lock(), ["cpu_load 1 1"]);
 }
 
 #[tokio::test]
 async fn a_victoriametrics_import_path_is_rejected() {
-    let mut server = Fixture::database(|_| TAKEN.to_owned()).await;
+    let mut server = ScriptedWriteServer::start_database(|_| SUCCESS_RESPONSE.to_owned()).await;
     server.upstream.url.path = "/api/v1/import/prometheus".to_owned();
-    assert!(matches!(server.open().await, Err(WriteError::ImportPath)));
+    assert!(matches!(server.open_sink().await, Err(RemoteWriteError::ImportPath)));
 }

@@ -11,49 +11,49 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use super::queue::put_declaration;
-use crate::stomp::{Connected, Connection, Version};
+use super::queue::send_declaration;
+use crate::stomp::{ConnectedFrame, StompClientConnection, StompVersion};
 
 /// The session is replaced after this many names, because the plugin retains them until the session closes and logs
 /// them all if it crashes.
-const NAMES_MAX: u64 = 2000;
+const MAX_DECLARATIONS_PER_SESSION: u64 = 2000;
 
 /// The declarations of one session.
-pub(super) struct Declarations {
+pub(super) struct QueueRedeclarer {
     count: u64,
-    /// Cancelled after [`NAMES_MAX`] declarations.
-    pub(super) used_up: CancellationToken,
+    /// Cancelled after [`MAX_DECLARATIONS_PER_SESSION`] declarations.
+    pub(super) limit_reached: CancellationToken,
 }
 
-impl Declarations {
+impl QueueRedeclarer {
     /// Returns `None` unless the upstream is known to strip line endings. Other brokers might create one queue per
     /// name.
-    pub(super) fn of(handshake: &Connected, destination: &str) -> Option<Self> {
+    pub(super) fn for_session(handshake: &ConnectedFrame, destination: &str) -> Option<Self> {
         let broker_version = handshake.rabbitmq_version()?;
         let strips_line_endings = ((3, 8)..(4, 4)).contains(&broker_version);
         let is_queue = destination.starts_with("/queue/") || !destination.contains('/');
-        if !strips_line_endings || handshake.version != Version::V1_2 || !is_queue {
+        if !strips_line_endings || handshake.version != StompVersion::V1_2 || !is_queue {
             return None;
         }
 
-        Some(Self { count: 0, used_up: CancellationToken::new() })
+        Some(Self { count: 0, limit_reached: CancellationToken::new() })
     }
 
     /// Queues the frames that redeclare the queue. `headers` are the link's SEND headers.
-    pub(super) fn put<S: AsyncRead + AsyncWrite + Unpin>(
+    pub(super) fn redeclare<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        connection: &mut Connection<S>,
+        connection: &mut StompClientConnection<S>,
         destination: &str,
         headers: &[(String, String)],
     ) {
         let name = self.next_name(destination);
-        put_declaration(connection, &name, headers);
+        send_declaration(connection, &name, headers);
     }
 
     fn next_name(&mut self, destination: &str) -> String {
         self.count += 1;
-        if self.count == NAMES_MAX {
-            self.used_up.cancel();
+        if self.count == MAX_DECLARATIONS_PER_SESSION {
+            self.limit_reached.cancel();
         }
 
         // The suffix is the count in binary, with CR and LF as its digits.
@@ -67,11 +67,11 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
-    use crate::stomp::peer::session;
+    use crate::stomp::mock_peer::open_mock_session;
 
-    async fn declarations(server: &str, destination: &str) -> Option<Declarations> {
-        let (connection, _peer) = session(&format!("CONNECTED\nversion:1.2\n{server}\n\n\0")).await;
-        Declarations::of(connection.connected(), destination)
+    async fn redeclarer_for(server: &str, destination: &str) -> Option<QueueRedeclarer> {
+        let (connection, _peer) = open_mock_session(&format!("CONNECTED\nversion:1.2\n{server}\n\n\0")).await;
+        QueueRedeclarer::for_session(connection.connected_frame(), destination)
     }
 
     #[tokio::test]
@@ -86,22 +86,26 @@ mod tests {
             ("server:ActiveMQ/5.17.2", "/queue/graphite", false),
             ("session:nameless", "/queue/graphite", false),
         ] {
-            assert_eq!(declarations(server, destination).await.is_some(), expected, "{server} {destination}");
+            assert_eq!(
+                redeclarer_for(server, destination).await.is_some(),
+                expected,
+                "{server} {destination}"
+            );
         }
     }
 
     #[tokio::test]
     async fn each_name_is_new_until_the_session_is_used_up() {
-        let mut declarations = declarations("server:RabbitMQ/4.0.5", "a").await.unwrap();
+        let mut declarations = redeclarer_for("server:RabbitMQ/4.0.5", "a").await.unwrap();
         let mut names = HashSet::from(["a".to_owned()]);
 
-        for _ in 0..NAMES_MAX {
-            assert!(!declarations.used_up.is_cancelled());
+        for _ in 0..MAX_DECLARATIONS_PER_SESSION {
+            assert!(!declarations.limit_reached.is_cancelled());
             let name = declarations.next_name("a");
             assert_eq!(name.replace(['\r', '\n'], ""), "a");
             assert!(names.insert(name));
         }
 
-        assert!(declarations.used_up.is_cancelled());
+        assert!(declarations.limit_reached.is_cancelled());
     }
 }

@@ -1,7 +1,7 @@
 //! Ensures that a link's destination queue exists in RabbitMQ.
 //!
 //! RabbitMQ confirms and then drops a message for a queue that does not exist. It creates the queue for `/queue/NAME`
-//! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare`] and [`find`] therefore
+//! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare_queue`] and [`check_queue_exists`] therefore
 //! each consume a dedicated session.
 
 use std::time::Duration;
@@ -10,70 +10,72 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{CLOSE_TIMEOUT, borrow_headers};
-use crate::fault::{BrokerFault, Fault as _, FaultKind};
-use crate::stomp::{Connection, StompEnd, refusal};
+use crate::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
+use crate::stomp::{StompClientConnection, StompSessionError, error_text};
 
 /// How long to wait for an ERROR after a declaration. RabbitMQ does not respond on success.
-const REFUSED_WITHIN: Duration = Duration::from_secs(1);
+const DECLARATION_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for looking up an `/amq/queue/` destination.
-const FOUND_WITHIN: Duration = Duration::from_secs(10);
+const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the queue if it does not exist, without publishing a message. `headers` are the link's SEND headers.
-/// [`StompEnd::Error`] means that the broker rejects SENDs with these headers.
-pub async fn declare<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: Connection<S>,
+/// [`StompSessionError::ErrorFrame`] means that the broker rejects SENDs with these headers.
+pub async fn declare_queue<S: AsyncRead + AsyncWrite + Unpin>(
+    mut connection: StompClientConnection<S>,
     destination: &str,
     headers: &[(String, String)],
-) -> Result<(), StompEnd> {
-    put_declaration(&mut connection, destination, headers);
+) -> Result<(), StompSessionError> {
+    send_declaration(&mut connection, destination, headers);
 
-    match timeout(REFUSED_WITHIN, connection.next()).await {
+    match timeout(DECLARATION_ERROR_TIMEOUT, connection.next_frame()).await {
         Ok(Err(error)) => Err(error),
         Ok(Ok(_)) | Err(_) => connection.close(CLOSE_TIMEOUT).await,
     }
 }
 
 /// Queues a SEND in an aborted transaction. RabbitMQ creates the queue when it reads the SEND.
-pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Connection<S>,
+pub(super) fn send_declaration<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut StompClientConnection<S>,
     destination: &str,
     headers: &[(String, String)],
 ) {
     let headers = [("persistent", "true")].into_iter().chain(borrow_headers(headers));
-    connection.send_aborted(destination, headers);
+    connection.send_in_aborted_transaction(destination, headers);
 }
 
 /// The result of looking up an `/amq/queue/` destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum QueueExistence {
     /// The queue exists.
-    Yes,
+    Exists,
     /// The queue does not exist, so RabbitMQ drops what is sent to it.
-    No,
+    Missing,
     /// The user lacks read permission, so it is unknown whether the queue exists.
     Forbidden,
 }
 
 /// Checks whether the queue exists, without consuming a message.
-pub async fn find<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: Connection<S>,
+pub async fn check_queue_exists<S: AsyncRead + AsyncWrite + Unpin>(
+    mut connection: StompClientConnection<S>,
     destination: &str,
-) -> Result<Found, StompEnd> {
+) -> Result<QueueExistence, StompSessionError> {
     // Only streams support this option, and they retain delivered messages. RabbitMQ rejects it for other queue types,
     // but checks first that the queue exists.
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
 
-    let Ok(response) = timeout(FOUND_WITHIN, connection.next()).await else {
-        return Err(StompEnd::Silent(FOUND_WITHIN));
+    let Ok(response) = timeout(QUEUE_LOOKUP_TIMEOUT, connection.next_frame()).await else {
+        return Err(StompSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT));
     };
 
     match response {
-        Err(StompEnd::Error(text)) if refusal::is_not_found(&text) => Ok(Found::No),
-        Err(error) if error.fault().kind == FaultKind::Broker(BrokerFault::AccessRefused) => {
-            Ok(Found::Forbidden)
+        Err(StompSessionError::ErrorFrame(text)) if error_text::is_queue_not_found(&text) => {
+            Ok(QueueExistence::Missing)
         }
-        Ok(_) | Err(StompEnd::Error(_)) => Ok(Found::Yes),
+        Err(error) if error.classify().kind == LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
+            Ok(QueueExistence::Forbidden)
+        }
+        Ok(_) | Err(StompSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
         Err(error) => Err(error),
     }
 }
@@ -81,7 +83,7 @@ pub async fn find<S: AsyncRead + AsyncWrite + Unpin>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stomp::peer::{CONNECTED, session};
+    use crate::stomp::mock_peer::{CONNECTED, open_mock_session};
 
     /// Both responses match RabbitMQ 3.10 and 4.0.
     #[tokio::test]
@@ -89,46 +91,46 @@ mod tests {
         let rejection =
             "ERROR\nmessage:precondition_failed\n\nPRECONDITION_FAILED - inequivalent arg 'x-queue-type'\0";
         for (response, is_rejected) in [("RECEIPT\nreceipt-id:disconnect\n\n\0", false), (rejection, true)] {
-            let (connection, mut peer) = session(CONNECTED).await;
+            let (connection, mut peer) = open_mock_session(CONNECTED).await;
             let headers = [("x-queue-type".to_owned(), "quorum".to_owned())];
             let broker = async {
-                let begin = peer.frame().await.unwrap();
-                let send = peer.frame().await.unwrap();
+                let begin = peer.read_frame().await.unwrap();
+                let send = peer.read_frame().await.unwrap();
                 assert_eq!(begin.command(), "BEGIN");
                 assert_eq!(begin.header("transaction"), send.header("transaction"));
                 assert_eq!(send.command(), "SEND");
                 assert_eq!(send.header("destination"), Some("/queue/graphite"));
                 assert_eq!(send.header("x-queue-type"), Some("quorum"));
 
-                assert_eq!(peer.frame().await.unwrap().command(), "ABORT");
+                assert_eq!(peer.read_frame().await.unwrap().command(), "ABORT");
                 if !is_rejected {
-                    assert_eq!(peer.frame().await.unwrap().command(), "DISCONNECT");
+                    assert_eq!(peer.read_frame().await.unwrap().command(), "DISCONNECT");
                 }
-                peer.say(response).await;
+                peer.send_bytes(response).await;
             };
 
-            let (result, ()) = tokio::join!(declare(connection, "/queue/graphite", &headers), broker);
-            assert_eq!(matches!(result, Err(StompEnd::Error(_))), is_rejected, "{result:?}");
+            let (result, ()) = tokio::join!(declare_queue(connection, "/queue/graphite", &headers), broker);
+            assert_eq!(matches!(result, Err(StompSessionError::ErrorFrame(_))), is_rejected, "{result:?}");
         }
     }
 
     #[tokio::test]
     async fn the_subscribe_response_shows_whether_a_queue_exists() {
         for (response, expected) in [
-            ("ERROR\nmessage:not_found\n\nNOT_FOUND - no queue 'a' in vhost '/'\0", Found::No),
+            ("ERROR\nmessage:not_found\n\nNOT_FOUND - no queue 'a' in vhost '/'\0", QueueExistence::Missing),
             (
                 "ERROR\nmessage:precondition_failed\n\nPRECONDITION_FAILED - invalid arg 'x-stream-offset'\0",
-                Found::Yes,
+                QueueExistence::Exists,
             ),
-            ("RECEIPT\nreceipt-id:found\n\n\0", Found::Yes),
+            ("RECEIPT\nreceipt-id:found\n\n\0", QueueExistence::Exists),
             (
                 "ERROR\nmessage:access_refused\n\nACCESS_REFUSED - access to queue 'a' refused\0",
-                Found::Forbidden,
+                QueueExistence::Forbidden,
             ),
         ] {
-            let (connection, mut peer) = session(CONNECTED).await;
-            peer.say(response).await;
-            assert_eq!(find(connection, "/amq/queue/a").await, Ok(expected));
+            let (connection, mut peer) = open_mock_session(CONNECTED).await;
+            peer.send_bytes(response).await;
+            assert_eq!(check_queue_exists(connection, "/amq/queue/a").await, Ok(expected));
         }
     }
 }

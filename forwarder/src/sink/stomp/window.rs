@@ -7,32 +7,32 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::batch::Lane;
-use crate::window::{Answer, FIRST_BYTES, Window};
+use crate::window::{AckSample, FlowControlWindow, INITIAL_WINDOW_BYTES};
 
 /// The round-trip time is an exponential moving average over about this many receipts.
-const MEAN_OF: u32 = 4;
+const ROUND_TRIP_SAMPLES: u32 = 4;
 /// With a large window, fast receipts lower the estimate more slowly, because a single fsync may be much faster than
 /// the rest.
-const SLOW_MEAN_OF: u32 = 1024;
+const LARGE_WINDOW_ROUND_TRIP_SAMPLES: u32 = 1024;
 /// A longer round-trip time indicates a low-bandwidth path, which one batch saturates.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 /// With at most this many bytes in flight, a receipt measures the path rather than our own queue.
-const MAX_UNQUEUED_BYTES: usize = 2 * FIRST_BYTES;
+const MAX_UNQUEUED_BYTES: usize = 2 * INITIAL_WINDOW_BYTES;
 /// The queueing delay allowed per lane. The backlog yields first under congestion.
 const MAX_FRESH_QUEUE_DELAY: Duration = Duration::from_millis(800);
 const MAX_BACKLOG_QUEUE_DELAY: Duration = Duration::from_millis(200);
 
 /// The window of one lane. Clones share it, so it outlives a session.
 #[derive(Debug, Clone)]
-pub struct LaneWindow(Arc<Mutex<Measured>>);
+pub struct LaneWindow(Arc<Mutex<LaneWindowState>>);
 
 #[derive(Debug)]
-struct Measured {
-    window: Window,
+struct LaneWindowState {
+    window: FlowControlWindow,
     /// The receipt latency of a batch that is not queued behind our other batches.
     round_trip: Option<Duration>,
     /// The queueing delay allowed on top of the round-trip time.
-    queued_max: Duration,
+    max_queue_delay: Duration,
 }
 
 impl LaneWindow {
@@ -43,36 +43,37 @@ impl LaneWindow {
             Lane::Backlog => MAX_BACKLOG_QUEUE_DELAY,
         };
 
-        let state = Measured { window: Window::default(), round_trip: None, queued_max: max_queue_delay };
+        let state =
+            LaneWindowState { window: FlowControlWindow::default(), round_trip: None, max_queue_delay };
         Self(Arc::new(Mutex::new(state)))
     }
 
     /// The window size. It always fits a full batch, because a message cannot be split.
     pub(super) fn bytes(&self) -> usize {
-        self.0.lock().window.bytes().max(FIRST_BYTES)
+        self.0.lock().window.bytes().max(INITIAL_WINDOW_BYTES)
     }
 
-    pub(super) fn answered(&self, sample: Answer) {
+    pub(super) fn on_ack(&self, sample: AckSample) {
         let mut state = self.0.lock();
-        let latency = sample.took.min(ROUND_TRIP_MAX);
+        let latency = sample.latency.min(MAX_ROUND_TRIP);
         let estimate = state.round_trip.unwrap_or(latency);
 
         let round_trip = if sample.in_flight <= MAX_UNQUEUED_BYTES {
-            (estimate * (MEAN_OF - 1) + latency) / MEAN_OF
+            (estimate * (ROUND_TRIP_SAMPLES - 1) + latency) / ROUND_TRIP_SAMPLES
         } else {
             // With a large window, slow receipts reflect our own queueing. Counting that as path latency would let the
             // window grow without bound.
-            estimate - estimate.saturating_sub(latency) / SLOW_MEAN_OF
+            estimate - estimate.saturating_sub(latency) / LARGE_WINDOW_ROUND_TRIP_SAMPLES
         };
         state.round_trip = Some(round_trip);
 
-        let target_latency = round_trip + state.queued_max;
-        state.window.answered(sample, target_latency);
+        let target_latency = round_trip + state.max_queue_delay;
+        state.window.on_ack(sample, target_latency);
     }
 
     /// Resets the window to its initial size after the next hop has timed out.
-    pub(super) fn restart(&self) {
-        self.0.lock().window = Window::default();
+    pub(super) fn reset(&self) {
+        self.0.lock().window = FlowControlWindow::default();
     }
 }
 
@@ -82,11 +83,11 @@ mod tests {
 
     use super::*;
 
-    const BATCH: usize = 60_000;
+    const BATCH_BYTES: usize = 60_000;
 
     /// Sends batches of `bytes` over a path that needs `send_time` to transmit each. Returns the number delivered in a
     /// minute and the latency of the last batch.
-    fn carry(bytes: usize, send_time: Duration, round_trip: Duration) -> (u32, Duration) {
+    fn simulate_path(bytes: usize, send_time: Duration, round_trip: Duration) -> (u32, Duration) {
         let window = LaneWindow::new(Lane::Backlog);
         let mut now = Duration::ZERO;
         let mut path_free_at = Duration::ZERO;
@@ -104,7 +105,7 @@ mod tests {
             deliveries += 1;
 
             let latency = now - sent_at;
-            window.answered(Answer { bytes, in_flight: bytes_in_flight, took: latency });
+            window.on_ack(AckSample { bytes, in_flight: bytes_in_flight, latency });
             if now >= Duration::from_secs(60) {
                 return (deliveries, latency);
             }
@@ -114,12 +115,12 @@ mod tests {
     #[test]
     fn any_path_is_saturated_without_a_long_queue() {
         for (bytes, send_time_us, round_trip_ms) in
-            [(BATCH, 50_000, 100), (BATCH, 1000, 90), (600, 100, 300), (600, 5000, 1)]
+            [(BATCH_BYTES, 50_000, 100), (BATCH_BYTES, 1000, 90), (600, 100, 300), (600, 5000, 1)]
         {
             let send_time = Duration::from_micros(send_time_us);
             let round_trip = Duration::from_millis(round_trip_ms);
 
-            let (deliveries, latency) = carry(bytes, send_time, round_trip);
+            let (deliveries, latency) = simulate_path(bytes, send_time, round_trip);
 
             assert!(send_time * deliveries > Duration::from_secs(57), "{deliveries} of {bytes} bytes");
             assert!(latency < round_trip + Duration::from_millis(1500), "{latency:?} for {bytes} bytes");
@@ -134,8 +135,8 @@ mod tests {
 
         for fsync in 0..600 {
             let latency = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
-            for batch in 1..=window.bytes().div_ceil(BATCH) {
-                window.answered(Answer { bytes: BATCH, in_flight: batch * BATCH, took: latency });
+            for batch in 1..=window.bytes().div_ceil(BATCH_BYTES) {
+                window.on_ack(AckSample { bytes: BATCH_BYTES, in_flight: batch * BATCH_BYTES, latency });
                 if fsync >= 300 {
                     deliveries += 1;
                 }

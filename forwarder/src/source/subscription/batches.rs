@@ -11,11 +11,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::MessageKey;
-use crate::batch::{Batch, FRESH_PER_BACKLOG, Lane, Lease, LeaseKey, LeaseOwner};
+use crate::batch::{Batch, FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, LeaseKey, LeaseOwner};
 use crate::source::{BackoffPolicy, RetryQueue};
 
 /// A batch with its message and lane.
-struct Unanswered {
+struct UnconfirmedBatch {
     message: MessageKey,
     lane: Lane,
     batch: Batch,
@@ -24,148 +24,148 @@ struct Unanswered {
 }
 
 /// The unconfirmed batches. Keys are assigned in arrival order and never change.
-pub(super) struct Batches {
+pub(super) struct UnconfirmedBatches {
     fresh_first: bool,
     /// Unleased batches per [`Lane`]. Strict ordering uses only the first lane.
-    waiting: [BTreeMap<LeaseKey, Unanswered>; 2],
+    queued: [BTreeMap<LeaseKey, UnconfirmedBatch>; 2],
     /// Batches that are leased or in retry backoff. Boxed to keep the map's empty slots small.
-    leased: HashMap<LeaseKey, Box<Unanswered>>,
+    leased: HashMap<LeaseKey, Box<UnconfirmedBatch>>,
     /// Suspected poison batches in retry backoff.
-    resting: RetryQueue<()>,
+    retry_queue: RetryQueue<()>,
     /// Number of fresh lines leased since the last backlog batch.
     fresh_lines: u64,
     next_key: u64,
-    returned: Arc<ReturnedLeases>,
+    dropped_leases: Arc<DroppedLeases>,
 }
 
 /// The leases that were dropped.
 #[derive(Default)]
-struct ReturnedLeases {
+struct DroppedLeases {
     keys: Mutex<Vec<LeaseKey>>,
     changed: Notify,
 }
 
-impl LeaseOwner for ReturnedLeases {
+impl LeaseOwner for DroppedLeases {
     fn release(&self, key: LeaseKey) {
         self.keys.lock().push(key);
         self.changed.notify_one();
     }
 }
 
-impl Batches {
+impl UnconfirmedBatches {
     pub(super) fn new(fresh_first: bool) -> Self {
         let policy = if fresh_first { BackoffPolicy::LINK } else { BackoffPolicy::IN_ORDER };
         Self {
             fresh_first,
-            waiting: Default::default(),
+            queued: Default::default(),
             leased: HashMap::new(),
-            resting: RetryQueue::new(policy),
+            retry_queue: RetryQueue::new(policy),
             fresh_lines: 0,
             next_key: 0,
-            returned: Arc::default(),
+            dropped_leases: Arc::default(),
         }
     }
 
     /// Appends the batches of a message to their lane.
-    pub(super) fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
+    pub(super) fn add_message(&mut self, message: MessageKey, batches: Vec<Batch>) {
         let last_index = batches.len().saturating_sub(1);
         for (index, batch) in batches.into_iter().enumerate() {
             let key = LeaseKey(self.next_key);
             self.next_key += 1;
 
-            let lane = match &batch.label {
+            let lane = match &batch.origin {
                 Some(origin) if self.fresh_first => origin.lane,
                 _ => Lane::Fresh,
             };
             let ends_message = index == last_index;
-            self.wait(key, Unanswered { message, lane, batch, ends_message });
+            self.enqueue(key, UnconfirmedBatch { message, lane, batch, ends_message });
         }
     }
 
     /// Leases the next batch. Also returns whether this is the first lease of its message's last batch.
     pub(super) fn lease(&mut self, now: Instant) -> Option<(Lease, bool)> {
-        self.take_back(now);
+        self.requeue_due_batches(now);
 
-        let (key, mut entry) = self.next_waiting()?;
+        let (key, mut entry) = self.dequeue()?;
         let ends_message = std::mem::take(&mut entry.ends_message);
-        let lease = Lease::new(key, entry.batch.clone(), self.returned.clone());
+        let lease = Lease::new(key, entry.batch.clone(), self.dropped_leases.clone());
 
-        entry.batch.forget_plain();
+        entry.batch.drop_plain_content();
         self.leased.insert(key, Box::new(entry));
         Some((lease, ends_message))
     }
 
     /// Completes once a lease was dropped. Cancel-safe.
-    pub(super) async fn returned(&self) {
-        self.returned.changed.notified().await;
+    pub(super) async fn wait_for_dropped_lease(&self) {
+        self.dropped_leases.changed.notified().await;
     }
 
     /// When the next backoff expires.
-    pub(super) fn next_due(&self) -> Option<Instant> {
-        self.resting.next_due()
+    pub(super) fn next_retry_at(&self) -> Option<Instant> {
+        self.retry_queue.next_retry_at()
     }
 
     /// Whether any batches are in flight to the next hop.
-    pub(super) fn has_leases(&mut self, now: Instant) -> bool {
-        self.take_back(now);
-        self.leased.len() > self.resting.len()
+    pub(super) fn poll_has_leases(&mut self, now: Instant) -> bool {
+        self.requeue_due_batches(now);
+        self.leased.len() > self.retry_queue.len()
     }
 
     /// Puts a leased batch into retry backoff, or requeues it immediately if too many batches are in backoff.
     pub(super) fn back_off(&mut self, lease: Lease, now: Instant) {
         let key = lease.end();
-        if self.resting.back_off(key, (), now).is_err() {
+        if self.retry_queue.back_off(key, (), now).is_err() {
             tracing::debug!(batch = key.0, "retrying the batch without backoff");
-            self.wait_again(key);
+            self.requeue(key);
         }
     }
 
     /// Records that the next hop accepted a batch.
-    pub(super) fn confirmed(&mut self, key: LeaseKey, now: Instant) {
-        self.resting.answered(key, now);
+    pub(super) fn on_confirmed(&mut self, key: LeaseKey, now: Instant) {
+        self.retry_queue.on_response(key, now);
     }
 
     /// Removes a finished batch. Returns its message, or `None` if the batch is not leased.
-    pub(super) fn done(&mut self, key: LeaseKey) -> Option<MessageKey> {
+    pub(super) fn remove_leased(&mut self, key: LeaseKey) -> Option<MessageKey> {
         self.leased.remove(&key).map(|batch| batch.message)
     }
 
     /// Whether `message` has batches that are not done.
     pub(super) fn has_batches_of(&self, message: MessageKey) -> bool {
-        let queued_batches = self.waiting.iter().flat_map(BTreeMap::values);
+        let queued_batches = self.queued.iter().flat_map(BTreeMap::values);
         let leased_batches = self.leased.values().map(Box::as_ref);
         queued_batches.chain(leased_batches).any(|batch| batch.message == message)
     }
 
     /// Requeues the batches whose lease was dropped or whose backoff has expired.
-    fn take_back(&mut self, now: Instant) {
-        let dropped_leases = std::mem::take(&mut *self.returned.keys.lock());
+    fn requeue_due_batches(&mut self, now: Instant) {
+        let dropped_leases = std::mem::take(&mut *self.dropped_leases.keys.lock());
         for key in dropped_leases {
-            self.wait_again(key);
+            self.requeue(key);
         }
 
-        while let Some((key, ())) = self.resting.take_due(now) {
-            self.wait_again(key);
+        while let Some((key, ())) = self.retry_queue.take_due(now) {
+            self.requeue(key);
         }
     }
 
-    fn wait_again(&mut self, key: LeaseKey) {
+    fn requeue(&mut self, key: LeaseKey) {
         if let Some(batch) = self.leased.remove(&key) {
-            self.wait(key, *batch);
+            self.enqueue(key, *batch);
         }
     }
 
-    fn wait(&mut self, key: LeaseKey, batch: Unanswered) {
-        self.waiting[batch.lane as usize].insert(key, batch);
+    fn enqueue(&mut self, key: LeaseKey, batch: UnconfirmedBatch) {
+        self.queued[batch.lane as usize].insert(key, batch);
     }
 
     /// The next batch to lease. Fresh batches have priority, because a broker may have pushed a large backlog. The
     /// backlog's one-tenth share is counted in lines, because its batches are often much larger.
-    fn next_waiting(&mut self) -> Option<(LeaseKey, Unanswered)> {
-        let [fresh, backlog] = &mut self.waiting;
+    fn dequeue(&mut self) -> Option<(LeaseKey, UnconfirmedBatch)> {
+        let [fresh, backlog] = &mut self.queued;
 
         if let Some((_, oldest)) = backlog.first_key_value() {
-            let fresh_quota = u64::from(FRESH_PER_BACKLOG) * oldest.batch.lines();
+            let fresh_quota = u64::from(FRESH_BATCHES_PER_BACKLOG_BATCH) * oldest.batch.lines();
             if fresh.is_empty() || self.fresh_lines >= fresh_quota {
                 self.fresh_lines = 0;
                 return backlog.pop_first();

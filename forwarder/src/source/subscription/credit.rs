@@ -9,59 +9,66 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The interval over which the throughput of the next hop is measured.
-const STEP: Duration = Duration::from_millis(500);
+const THROUGHPUT_INTERVAL: Duration = Duration::from_millis(500);
 /// While too many messages are buffered, the next hop must accept this many to earn one credit.
 const ACCEPTED_MESSAGES_PER_CREDIT: u64 = 2;
 
 /// Measures the rate at which the next hop accepts messages.
 #[derive(Debug)]
-pub(super) struct Credit {
+pub(super) struct CreditController {
     /// The prefetch of the first SUBSCRIBE.
-    first: usize,
+    initial_prefetch: usize,
     /// Total messages accepted by the next hop.
-    taken: u64,
+    total_accepted: u64,
     interval_started_at: Instant,
     /// The total at the start of the current interval.
     total_at_interval_start: u64,
     /// Messages accepted in the last complete interval.
-    last_step: u64,
+    accepted_in_last_interval: u64,
 }
 
-impl Credit {
+impl CreditController {
     pub(super) fn new(initial_prefetch: usize, now: Instant) -> Self {
         Self {
-            first: initial_prefetch,
-            taken: 0,
+            initial_prefetch,
+            total_accepted: 0,
             interval_started_at: now,
             total_at_interval_start: 0,
-            last_step: 0,
+            accepted_in_last_interval: 0,
         }
     }
 
     /// How many messages may be buffered or in transit: enough for half a second.
-    pub(super) fn messages_max(&self) -> usize {
-        let accepted_in_interval = self.taken - self.total_at_interval_start;
-        let throughput = self.last_step.max(accepted_in_interval);
-        usize::try_from(throughput).unwrap_or(usize::MAX).max(self.first)
+    pub(super) fn max_pending_messages(&self) -> usize {
+        let accepted_in_interval = self.total_accepted - self.total_at_interval_start;
+        let throughput = self.accepted_in_last_interval.max(accepted_in_interval);
+        usize::try_from(throughput).unwrap_or(usize::MAX).max(self.initial_prefetch)
     }
 
     /// Returns how many more messages to allow while `pending_messages` are buffered or in transit. `total_accepted` is
     /// the total that the next hop has accepted.
-    pub(super) fn more(&mut self, pending_messages: usize, total_accepted: u64, now: Instant) -> usize {
-        let elapsed_intervals = (now - self.interval_started_at).as_millis() / STEP.as_millis();
+    pub(super) fn grant_credit(
+        &mut self,
+        pending_messages: usize,
+        total_accepted: u64,
+        now: Instant,
+    ) -> usize {
+        let elapsed_intervals =
+            (now - self.interval_started_at).as_millis() / THROUGHPUT_INTERVAL.as_millis();
         if elapsed_intervals > 0 {
             let accepted_messages = total_accepted - self.total_at_interval_start;
-            self.last_step = accepted_messages / u64::try_from(elapsed_intervals).unwrap_or(u64::MAX);
+            self.accepted_in_last_interval =
+                accepted_messages / u64::try_from(elapsed_intervals).unwrap_or(u64::MAX);
             self.interval_started_at = now;
             self.total_at_interval_start = total_accepted;
         }
 
         // Dividing the totals carries the remainder over to the next call.
-        let earned_credit =
-            total_accepted / ACCEPTED_MESSAGES_PER_CREDIT - self.taken / ACCEPTED_MESSAGES_PER_CREDIT;
-        self.taken = total_accepted;
+        let earned_credit = total_accepted / ACCEPTED_MESSAGES_PER_CREDIT
+            - self.total_accepted / ACCEPTED_MESSAGES_PER_CREDIT;
+        self.total_accepted = total_accepted;
 
-        let free_capacity = self.messages_max().saturating_sub(pending_messages);
+        let free_capacity = self.max_pending_messages().saturating_sub(pending_messages);
         free_capacity.max(usize::try_from(earned_credit).unwrap_or(usize::MAX))
     }
 }
@@ -73,8 +80,8 @@ mod tests {
     #[test]
     fn the_credit_covers_half_a_second_of_throughput() {
         let start = Instant::now();
-        let mut credit = Credit::new(8, start);
-        let mut grant_at = |ms, total| credit.more(0, total, start + Duration::from_millis(ms));
+        let mut credit = CreditController::new(8, start);
+        let mut grant_at = |ms, total| credit.grant_credit(0, total, start + Duration::from_millis(ms));
 
         assert_eq!(grant_at(0, 0), 8);
         assert_eq!(grant_at(100, 20), 20, "the next hop is fast");
@@ -88,9 +95,9 @@ mod tests {
     #[test]
     fn while_too_many_are_buffered_two_accepted_messages_earn_one_credit() {
         let start = Instant::now();
-        let mut credit = Credit::new(8, start);
+        let mut credit = CreditController::new(8, start);
 
-        assert_eq!(credit.more(8, 0, start), 0);
-        assert_eq!([1, 2, 2, 6].map(|total| credit.more(100, total, start)), [0, 1, 0, 2]);
+        assert_eq!(credit.grant_credit(8, 0, start), 0);
+        assert_eq!([1, 2, 2, 6].map(|total| credit.grant_credit(100, total, start)), [0, 1, 0, 2]);
     }
 }

@@ -13,72 +13,75 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::checker::{Checked, MessageChecker, Outcome};
-use super::credit::Credit;
-use super::duplicates::InFlight;
-use super::places::{Places, WINDOW_BYTES_MAX, Window};
+use super::checker::{CheckedMessage, MessageAction, MessageChecker};
+use super::credit::CreditController;
+use super::duplicates::BatchDeduplicator;
+use super::prefetch::{MAX_PREFETCH_BYTES, PrefetchSlots, SubscribeWindow};
 use super::{
-    Answer, InspectError, MessageGuard, MessageKey, Numbers, Shared, SubscriptionHooks, SubscriptionSettings,
+    LeasedBatchOutcome, MessageGuard, MessageKey, MessageRecord, SetAsideError, SharedSubscriptionState,
+    SubscriptionHooks, SubscriptionSettings,
 };
 use crate::batch::Batch;
-use crate::duration::Rounded;
-use crate::fault::Fault as _;
-use crate::source::SourceEnd;
-use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
-use crate::window::UNCONFIRMED_BYTES_MAX;
-use crate::wire::{BACKLOG, Envelope, LANE, OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
+use crate::duration::RoundedDuration;
+use crate::link_error::ClassifyLinkError as _;
+use crate::source::SourceError;
+use crate::stomp::{AckToken, IncomingFrame, MessageFrame, StompClientConnection, StompSessionError};
+use crate::window::MAX_UNCONFIRMED_BYTES;
+use crate::wire::{
+    BACKLOG_LANE, ForeignMeshLogger, LANE_HEADER, MessageEnvelope, PREFETCH_BYTES_HEADER, WIRE_VERSION,
+};
 
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
 const SUBSCRIPTION_ID: &str = "0";
 /// Tells Artemis whether the consumers of a queue share its messages.
-const SUBSCRIPTION_TYPE: &str = "subscription-type";
+const SUBSCRIPTION_TYPE_HEADER: &str = "subscription-type";
 /// Maximum extra subscriptions per session that compensate for messages with a newer wire version. An agent allows 64
 /// subscriptions in total.
-const EXTRA_SUBSCRIPTIONS_MAX: usize = 60;
+const MAX_EXTRA_SUBSCRIPTIONS: usize = 60;
 /// The session stops reading once unacknowledged bodies reach this size. The prefetch only counts messages, which may
 /// be 4 MiB each. The limit grows with the prefetch, up to the in-flight limit of a Graphite pool.
-pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(super) const INITIAL_MAX_UNACKED_BYTES: usize = 16 * 1024 * 1024;
 /// When the prefetch grows, the memory limit grows to this multiple of the memory in use.
 const MEMORY_LIMIT_GROWTH_FACTOR: usize = 4;
 /// The prefetch grows only while unacknowledged messages use at most this much memory.
-const MAX_BYTES_FOR_PREFETCH_GROWTH: usize = UNCONFIRMED_BYTES_MAX / 2;
+const MAX_BYTES_FOR_PREFETCH_GROWTH: usize = MAX_UNCONFIRMED_BYTES / 2;
 /// A subscription is closed if pushed messages stay unread for this long. While its writes are blocked, RabbitMQ reads
 /// neither ACKs nor heartbeats, and it drops the session after 30 s.
-pub(super) const UNREAD_MAX: Duration = Duration::from_secs(5);
+pub(super) const READ_PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum ACK delay. RabbitMQ disconnects a consumer that holds a message for 30 minutes.
-const ACK_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
+const MAX_ACK_DELAY: Duration = Duration::from_secs(5 * 60);
 /// The queue is considered empty if no message arrives for this long although the upstream has credit.
-const QUIET_AFTER: Duration = Duration::from_secs(1);
+const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The idle timeout for RabbitMQ 3 sessions. If a classic queue is deleted and a link immediately recreates it,
 /// RabbitMQ 3 may stop delivering to its subscribers without an ERROR, and only a new session receives messages.
 /// Metrics that arrive once per minute keep the session open.
-pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
+pub(super) const RABBITMQ_3_IDLE_TIMEOUT: Duration = Duration::from_secs(70);
 /// The idle timeout for a session that has carried an agent's backlog. Closing it frees the series dictionary at both
 /// ends, whose memory the session for fresh metrics needs.
-const BACKLOG_DONE_AFTER: Duration = Duration::from_secs(10);
+const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the session recalculates its credit.
-const TICK: Duration = Duration::from_millis(50);
+const CREDIT_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of acknowledgements that are written together.
-const ANSWERS_AT_ONCE: usize = 256;
+const MAX_ACKS_PER_WRITE: usize = 256;
 /// Maximum number of watermarks waiting for earlier messages. Any excess is dropped, because later watermarks supersede
 /// it.
-const WATERMARKS_MAX: usize = 1024;
+const MAX_PENDING_WATERMARKS: usize = 1024;
 /// How long closing the session may take.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a subscription's session ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DriverEnd {
+pub enum SubscriptionExit {
     /// The subscription was dropped, and the upstream has all ACKs.
     #[error("the subscription was closed")]
     Closed,
     /// The session failed.
     #[error(transparent)]
-    Stomp(#[from] StompEnd),
+    Stomp(#[from] StompSessionError),
     /// A message stayed unacknowledged for too long and returns to the upstream.
-    #[error("a message was not acknowledged within {} and was requeued", Rounded(*.0))]
-    Overdue(Duration),
+    #[error("a message was not acknowledged within {} and was requeued", RoundedDuration(*.0))]
+    AckTimeout(Duration),
     /// The next hop accepted nothing, and another consumer's next hop may be working.
     #[error("the next hop is not accepting batches, so the messages were requeued")]
     HandedOver,
@@ -87,43 +90,45 @@ pub enum DriverEnd {
     Idle,
     /// Invalid lines could not be saved.
     #[error("a message could not be set aside: {0}")]
-    Inspect(#[from] InspectError),
+    SetAsideFailed(#[from] SetAsideError),
 }
 
-impl DriverEnd {
+impl SubscriptionExit {
     /// Whether the session was closed only to return its messages.
-    pub(super) fn gives_back(&self) -> bool {
-        matches!(self, Self::Overdue(_) | Self::HandedOver | Self::Idle)
+    pub(super) fn is_requeue(&self) -> bool {
+        matches!(self, Self::AckTimeout(_) | Self::HandedOver | Self::Idle)
     }
 }
 
-impl From<DriverEnd> for SourceEnd {
-    fn from(exit: DriverEnd) -> Self {
-        if exit.gives_back() {
+impl From<SubscriptionExit> for SourceError {
+    fn from(exit: SubscriptionExit) -> Self {
+        if exit.is_requeue() {
             return Self::Closed;
         }
 
         match &exit {
-            DriverEnd::Stomp(error @ StompEnd::Error(_)) => Self::Error(exit.to_string(), error.fault().kind),
-            _ => Self::Lost(exit.to_string()),
+            SubscriptionExit::Stomp(error @ StompSessionError::ErrorFrame(_)) => {
+                Self::Upstream(exit.to_string(), error.classify().kind)
+            }
+            _ => Self::Failed(exit.to_string()),
         }
     }
 }
 
 /// An unacknowledged message.
-struct Unacked {
+struct UnackedMessage {
     token: AckToken,
     /// When the message arrived or, once it is done, when its ACK delay began.
-    since: Instant,
+    waiting_since: Instant,
     frame_bytes: usize,
     /// The memory that the message uses: initially its body, later only its invalid lines.
-    memory: usize,
+    memory_bytes: usize,
     /// Number of unfinished batches, plus the unfinished messages whose batches it duplicates.
-    batches: usize,
+    pending_batches: usize,
     /// The size of its invalid lines, until they are durable.
-    bad_bytes: Option<usize>,
+    dead_letter_bytes: Option<usize>,
     /// Its sequence numbers, until recording starts. Boxed, because the many small producer messages have none.
-    numbers: Option<Box<Numbers>>,
+    record: Option<Box<MessageRecord>>,
     _guard: Option<MessageGuard>,
 }
 
@@ -131,7 +136,7 @@ struct Unacked {
 /// receive one.
 struct PendingSubscription {
     id: String,
-    window: Window,
+    window: SubscribeWindow,
 }
 
 /// A period in which the memory limit keeps the session from reading what the upstream has pushed.
@@ -142,114 +147,114 @@ struct ReadPause {
 }
 
 /// Maintains the session of one subscription. Run it concurrently with the pump that drains the subscription.
-pub struct ConnectionDriver<S> {
-    connection: Connection<S>,
+pub struct SubscriptionDriver<S> {
+    connection: StompClientConnection<S>,
     checker: MessageChecker,
-    checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
-    answers: mpsc::Receiver<(MessageKey, Answer)>,
+    messages: mpsc::Sender<(MessageKey, Vec<Batch>)>,
+    outcomes: mpsc::Receiver<(MessageKey, LeasedBatchOutcome)>,
     settings: SubscriptionSettings,
-    shared: Arc<Shared>,
+    shared: Arc<SharedSubscriptionState>,
 
     /// The combined prefetch of all subscriptions that are receiving messages.
-    places: Places,
-    added: Option<PendingSubscription>,
-    credit: Credit,
+    prefetch_slots: PrefetchSlots,
+    pending_subscription: Option<PendingSubscription>,
+    credit: CreditController,
     /// The first message to arrive after the last prefetch increase.
-    round: MessageKey,
+    first_after_increase: MessageKey,
     /// Messages that are done. Their ACKs are delayed, so that the upstream pushes less.
-    delayed_acks: VecDeque<Unacked>,
+    delayed_acks: VecDeque<UnackedMessage>,
     /// Number of messages left unacknowledged because they have a newer wire version.
-    later: usize,
+    unreadable_messages: usize,
 
     /// Unacknowledged messages, oldest first.
-    unacked: BTreeMap<MessageKey, Unacked>,
+    unacked: BTreeMap<MessageKey, UnackedMessage>,
     /// The memory that those messages use, and its limit.
     unacked_bytes: usize,
-    unacked_bytes_max: usize,
+    max_unacked_bytes: usize,
 
     /// Pending writes of invalid lines.
-    bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
+    dead_letter_writes: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), SetAsideError>)>>,
     /// The messages whose sequence numbers are being recorded.
-    recording: FuturesUnordered<BoxFuture<'static, MessageKey>>,
+    pending_records: FuturesUnordered<BoxFuture<'static, MessageKey>>,
     /// The outcomes that duplicates inherit from their finished originals.
-    duplicate_answers: Vec<(MessageKey, Answer)>,
+    duplicate_outcomes: Vec<(MessageKey, LeasedBatchOutcome)>,
     /// Watermarks that are waiting for earlier messages.
     watermarks: VecDeque<(MessageKey, Bytes)>,
 
     next_message: u64,
     /// When the last message arrived.
-    arrived_at: Instant,
-    unread: Option<ReadPause>,
+    last_arrival_at: Instant,
+    read_pause: Option<ReadPause>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     pub(super) fn subscribe(
-        connection: Connection<S>,
+        connection: StompClientConnection<S>,
         settings: SubscriptionSettings,
         hooks: SubscriptionHooks,
         messages: mpsc::Sender<(MessageKey, Vec<Batch>)>,
-        outcomes: mpsc::Receiver<(MessageKey, Answer)>,
-        shared: Arc<Shared>,
+        outcomes: mpsc::Receiver<(MessageKey, LeasedBatchOutcome)>,
+        shared: Arc<SharedSubscriptionState>,
     ) -> Self {
         let prefetch = settings.prefetch.max(1);
         let now = Instant::now();
-        let prefetch_slots = Places::new(connection.connected().is_artemis());
+        let prefetch_slots = PrefetchSlots::new(connection.connected_frame().is_artemis());
         let checker = MessageChecker {
             hooks,
-            from_node: connection.connected().is_node(),
+            is_upstream_node: connection.connected_frame().is_packetboat_node(),
             mesh: settings.mesh.clone(),
-            other_meshes: OtherMeshes::default(),
-            sender: format!("{} at {}", settings.queue, connection.peer()),
+            foreign_mesh_logger: ForeignMeshLogger::default(),
+            source_description: format!("{} at {}", settings.queue, connection.peer()),
             clock: settings.clock.clone(),
-            in_flight: InFlight::default(),
-            has_warned_of_later: false,
+            deduplicator: BatchDeduplicator::default(),
+            has_warned_of_newer_version: false,
         };
 
         let mut driver = Self {
             connection,
             checker,
-            checked: messages,
-            answers: outcomes,
+            messages,
+            outcomes,
             settings,
             shared,
-            places: prefetch_slots,
-            added: None,
-            credit: Credit::new(prefetch.into(), now),
+            prefetch_slots,
+            pending_subscription: None,
+            credit: CreditController::new(prefetch.into(), now),
             // The prefetch may grow only after the first message is done.
-            round: MessageKey(1),
+            first_after_increase: MessageKey(1),
             delayed_acks: VecDeque::new(),
-            later: 0,
+            unreadable_messages: 0,
             unacked: BTreeMap::new(),
             unacked_bytes: 0,
-            unacked_bytes_max: UNANSWERED_BYTES_MAX,
-            bad_lines: FuturesUnordered::new(),
-            recording: FuturesUnordered::new(),
-            duplicate_answers: Vec::new(),
+            max_unacked_bytes: INITIAL_MAX_UNACKED_BYTES,
+            dead_letter_writes: FuturesUnordered::new(),
+            pending_records: FuturesUnordered::new(),
+            duplicate_outcomes: Vec::new(),
             watermarks: VecDeque::new(),
             next_message: 0,
-            arrived_at: now,
-            unread: None,
+            last_arrival_at: now,
+            read_pause: None,
         };
 
-        let window = driver.subscribe_as(SUBSCRIPTION_ID, prefetch);
-        driver.places.add(window);
+        let window = driver.send_subscribe(SUBSCRIPTION_ID, prefetch);
+        driver.prefetch_slots.add_window(window);
         driver
     }
 
     /// Runs until the subscription is dropped or the session is lost. Unacknowledged messages return to the upstream.
     /// If the next hop takes too long, they are returned immediately, but this still waits for the subscription to be
     /// dropped.
-    pub async fn run(mut self) -> DriverEnd {
-        let exit = self.carry().await;
+    pub async fn run(mut self) -> SubscriptionExit {
+        let exit = self.run_event_loop().await;
 
         // The reason is set before the channels close, so that tasks that wait on them find it.
-        self.shared.end.get_or_init(|| exit.clone());
-        self.close_answers().await;
+        self.shared.driver_exit.get_or_init(|| exit.clone());
+        self.drain_outcomes().await;
 
-        if exit == DriverEnd::Closed {
+        if exit == SubscriptionExit::Closed {
             return self.disconnect().await;
         }
-        if exit.gives_back() {
+        if exit.is_requeue() {
             let closing = self.shared.closing.clone();
             // The pending ACKs are still valid. It does not matter whether this close succeeds.
             self.disconnect().await;
@@ -259,44 +264,44 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     }
 
     /// Handles the remaining outcomes. The subscription takes over the messages that the sink may still write.
-    async fn close_answers(&mut self) {
-        self.answers.close();
+    async fn drain_outcomes(&mut self) {
+        self.outcomes.close();
         self.apply_duplicate_outcomes();
-        while let Ok((key, outcome)) = self.answers.try_recv() {
-            self.answer(key, outcome);
+        while let Ok((key, outcome)) = self.outcomes.try_recv() {
+            self.apply_outcome(key, outcome);
             self.apply_duplicate_outcomes();
         }
 
-        self.shared.orphans.get_or_init(|| self.unfinished_records());
+        self.shared.unfinished_records.get_or_init(|| self.unfinished_records());
 
-        while let Some(key) = self.recording.next().await {
+        while let Some(key) = self.pending_records.next().await {
             self.acknowledge_if_done(key);
         }
     }
 
     /// What to record for each unfinished message if the sink still writes it.
-    fn unfinished_records(&self) -> HashMap<MessageKey, Numbers> {
+    fn unfinished_records(&self) -> HashMap<MessageKey, MessageRecord> {
         let mut records = HashMap::new();
         for (&key, message) in &self.unacked {
             // A message whose invalid lines were not saved must be read again.
-            if message.bad_bytes.is_some() {
+            if message.dead_letter_bytes.is_some() {
                 continue;
             }
-            let Some(record) = message.numbers.as_deref() else { continue };
+            let Some(record) = message.record.as_deref() else { continue };
 
             // The send sequence number also covers the duplicates, so only the redelivered message may record it.
-            let parts = self.checker.in_flight.owned_by(key, &record.parts);
-            records.insert(key, Numbers { parts, send_seq: None, ..record.clone() });
+            let parts = self.checker.deduplicator.batches_owned_by(key, &record.parts);
+            records.insert(key, MessageRecord { parts, send_seq: None, ..record.clone() });
         }
         records
     }
 
-    fn subscribe_as(&mut self, id: &str, prefetch: u16) -> Window {
+    fn send_subscribe(&mut self, id: &str, prefetch: u16) -> SubscribeWindow {
         let SubscriptionSettings { queue, subscribe_headers, .. } = &self.settings;
-        let window = self.places.window(prefetch);
+        let window = self.prefetch_slots.window_for(prefetch);
         let prefetch = prefetch.to_string();
         let window_bytes = window.bytes.to_string();
-        let max_window_bytes = WINDOW_BYTES_MAX.to_string();
+        let max_window_bytes = MAX_PREFETCH_BYTES.to_string();
 
         // Each broker supports one of these headers, and pushes without limit if it is missing.
         let mut headers = vec![
@@ -307,17 +312,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
             // With this header, an agent sends batches as they are stored.
             ("packetboat-wire", WIRE_VERSION),
         ];
-        if self.connection.connected().is_node() {
-            headers.push((PREFETCH_BYTES, &max_window_bytes));
+        if self.connection.connected_frame().is_packetboat_node() {
+            headers.push((PREFETCH_BYTES_HEADER, &max_window_bytes));
         }
         for (name, value) in subscribe_headers {
             headers.push((name, value));
         }
 
         // Without this header, Artemis multicasts every message to all consumers, and disconnected consumers miss it.
-        let has_subscription_type = subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE);
+        let has_subscription_type =
+            subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE_HEADER);
         if !has_subscription_type {
-            headers.push((SUBSCRIPTION_TYPE, "ANYCAST"));
+            headers.push((SUBSCRIPTION_TYPE_HEADER, "ANYCAST"));
         }
 
         self.connection.subscribe(queue, id, headers.into_iter());
@@ -326,40 +332,44 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 
     /// Adds prefetch to compensate for messages that this node cannot acknowledge until it is upgraded. They keep their
     /// prefetch slots and would otherwise block other messages.
-    fn make_room_for_others(&mut self) {
-        self.later += 1;
+    fn on_unreadable_message(&mut self) {
+        self.unreadable_messages += 1;
 
         // Add a subscription each time that these messages have used another half of the prefetch.
         let half_prefetch = usize::from(self.settings.prefetch).div_ceil(2).max(1);
-        let subscriptions = self.later / half_prefetch;
-        if self.later.is_multiple_of(half_prefetch) && subscriptions <= EXTRA_SUBSCRIPTIONS_MAX {
+        let subscriptions = self.unreadable_messages / half_prefetch;
+        if self.unreadable_messages.is_multiple_of(half_prefetch) && subscriptions <= MAX_EXTRA_SUBSCRIPTIONS
+        {
             let id = format!("later-{subscriptions}");
             let prefetch = self.settings.prefetch.max(1);
-            let window = self.subscribe_as(&id, prefetch);
-            self.places.add(window);
+            let window = self.send_subscribe(&id, prefetch);
+            self.prefetch_slots.add_window(window);
         }
     }
 
     /// Adjusts how many messages the upstream may push, by delaying ACKs or adding subscriptions.
     fn adjust_credit(&mut self) {
         let now = Instant::now();
-        let leased_messages = self.shared.taken.load(Ordering::Relaxed);
+        let leased_messages = self.shared.leased_messages.load(Ordering::Relaxed);
         let buffered_messages = usize::try_from(self.next_message - leased_messages).unwrap_or(usize::MAX);
         // Messages that are buffered here or that the upstream may still push.
-        let pending_messages = self.places.free() + buffered_messages;
-        let credit = self.credit.more(pending_messages, leased_messages, now);
+        let pending_messages = self.prefetch_slots.available() + buffered_messages;
+        let credit = self.credit.grant_credit(pending_messages, leased_messages, now);
 
-        let is_queue_empty = self.unacked.is_empty() && now >= self.arrived_at + QUIET_AFTER;
-        let allowed_acks = if self.connection.connected().is_node() || is_queue_empty {
+        let is_queue_empty = self.unacked.is_empty() && now >= self.last_arrival_at + EMPTY_QUEUE_TIMEOUT;
+        let allowed_acks = if self.connection.connected_frame().is_packetboat_node() || is_queue_empty {
             // An agent queues fresh messages separately.
             self.delayed_acks.len()
         } else {
-            self.widen(pending_messages);
+            self.grow_prefetch_if_needed(pending_messages);
             credit
         };
 
-        let overdue_acks =
-            self.delayed_acks.iter().take_while(|message| now >= message.since + ACK_DELAY_MAX).count();
+        let overdue_acks = self
+            .delayed_acks
+            .iter()
+            .take_while(|message| now >= message.waiting_since + MAX_ACK_DELAY)
+            .count();
         self.write_acks(allowed_acks.max(overdue_acks));
     }
 
@@ -369,9 +379,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     /// A large initial prefetch would queue fresh messages behind the backlog. RabbitMQ also reads neither ACKs nor
     /// heartbeats until it has written everything it may push, so with a large prefetch and a slow Graphite it would
     /// consider this client dead.
-    fn widen(&mut self, pending_messages: usize) {
-        let max_pending = self.credit.messages_max();
-        let headroom = usize::from(self.settings.prefetch_max).saturating_sub(self.places.all());
+    fn grow_prefetch_if_needed(&mut self, pending_messages: usize) {
+        let max_pending = self.credit.max_pending_messages();
+        let headroom = usize::from(self.settings.max_prefetch).saturating_sub(self.prefetch_slots.capacity());
         let increase = u16::try_from(max_pending.min(headroom)).unwrap_or(u16::MAX);
 
         let needs_messages = self.delayed_acks.is_empty() && pending_messages <= max_pending / 2;
@@ -382,48 +392,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
         }
 
         let id = format!("more-{}", self.next_message);
-        let window = self.subscribe_as(&id, increase);
-        self.added = Some(PendingSubscription { id, window });
-        self.round = MessageKey(self.next_message);
+        let window = self.send_subscribe(&id, increase);
+        self.pending_subscription = Some(PendingSubscription { id, window });
+        self.first_after_increase = MessageKey(self.next_message);
 
         let memory_limit = MEMORY_LIMIT_GROWTH_FACTOR * self.unacked_bytes;
-        self.unacked_bytes_max = memory_limit.clamp(self.unacked_bytes_max, UNCONFIRMED_BYTES_MAX);
+        self.max_unacked_bytes = memory_limit.clamp(self.max_unacked_bytes, MAX_UNCONFIRMED_BYTES);
     }
 
     /// Whether the last added subscription is in use, and the oldest unfinished message arrived after it was added.
     fn has_last_increase_settled(&self) -> bool {
         // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
-        let oldest = self.unacked.iter().find(|(_, message)| message.bad_bytes.is_none());
-        self.added.is_none() && oldest.is_some_and(|(key, _)| *key >= self.round)
+        let oldest = self.unacked.iter().find(|(_, message)| message.dead_letter_bytes.is_none());
+        self.pending_subscription.is_none()
+            && oldest.is_some_and(|(key, _)| *key >= self.first_after_increase)
     }
 
     fn is_at_memory_limit(&self) -> bool {
-        self.unacked_bytes >= self.unacked_bytes_max
+        self.unacked_bytes >= self.max_unacked_bytes
     }
 
     /// Reports to the subscription whether delivery is blocked until some messages are acknowledged.
-    fn tell_full(&self) {
-        let is_prefetch_exhausted = self.delayed_acks.is_empty() && self.places.are_used_up();
+    fn report_blocked_state(&self) {
+        let is_prefetch_exhausted = self.delayed_acks.is_empty() && self.prefetch_slots.is_exhausted();
         let is_blocked = is_prefetch_exhausted || self.is_at_memory_limit();
-        self.shared.is_full.store(is_blocked, Ordering::Relaxed);
+        self.shared.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Reports an overrun if the upstream has pushed more than the session can read in time.
-    fn tell_overrun(&mut self) {
-        if let Some(pause) = &self.unread {
-            let has_freed_memory = self.unacked_bytes <= self.unacked_bytes_max / 2;
+    fn detect_overrun(&mut self) {
+        if let Some(pause) = &self.read_pause {
+            let has_freed_memory = self.unacked_bytes <= self.max_unacked_bytes / 2;
             let has_caught_up = self.next_message >= pause.credit_end;
             if has_freed_memory || has_caught_up {
-                self.unread = None;
+                self.read_pause = None;
             }
         }
         if !self.is_at_memory_limit() {
             return;
         }
 
-        let credit_end = self.next_message + self.places.free() as u64;
-        let pause = self.unread.get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
-        if pause.started_at.elapsed() >= UNREAD_MAX {
+        let credit_end = self.next_message + self.prefetch_slots.available() as u64;
+        let pause = self.read_pause.get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
+        if pause.started_at.elapsed() >= READ_PAUSE_TIMEOUT {
             let safe_prefetch = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
             let is_first_report = self.shared.overrun.0.set(safe_prefetch).is_ok();
             if is_first_report {
@@ -439,25 +450,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
     fn write_acks(&mut self, count: usize) {
         for message in self.delayed_acks.drain(..count.min(self.delayed_acks.len())) {
             self.connection.ack(&message.token);
-            self.places.answered(message.frame_bytes);
+            self.prefetch_slots.on_ack(message.frame_bytes);
         }
     }
 
     /// Handles frames, outcomes and timers until the session must end.
-    async fn carry(&mut self) -> DriverEnd {
-        let is_for_backlog =
-            self.settings.subscribe_headers.iter().any(|(name, lane)| name == LANE && lane == BACKLOG);
-        let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
+    async fn run_event_loop(&mut self) -> SubscriptionExit {
+        let is_for_backlog = self
+            .settings
+            .subscribe_headers
+            .iter()
+            .any(|(name, lane)| name == LANE_HEADER && lane == BACKLOG_LANE);
+        let is_rabbitmq_3 = matches!(self.connection.connected_frame().rabbitmq_version(), Some((3, _)));
 
         loop {
             self.apply_duplicate_outcomes();
             self.adjust_credit();
-            self.tell_full();
-            self.tell_overrun();
-            self.pass_watermarks();
+            self.report_blocked_state();
+            self.detect_overrun();
+            self.apply_ready_watermarks();
 
             let oldest = self.unacked.values().next();
-            let ack_deadline = oldest.map(|message| message.since + self.settings.unacked_max);
+            let ack_deadline = oldest.map(|message| message.waiting_since + self.settings.unacked_timeout);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
             let has_carried_backlog = is_for_backlog && self.next_message > 0;
             let has_memory = !self.is_at_memory_limit();
@@ -465,103 +479,105 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 
             tokio::select! {
                 biased;
-                () = self.shared.closing.cancelled() => return DriverEnd::Closed,
-                () = self.shared.hands_over.cancelled() => return DriverEnd::HandedOver,
+                () = self.shared.closing.cancelled() => return SubscriptionExit::Closed,
+                () = self.shared.handover.cancelled() => return SubscriptionExit::HandedOver,
 
-                1.. = self.answers.recv_many(&mut outcomes, ANSWERS_AT_ONCE) => {
+                1.. = self.outcomes.recv_many(&mut outcomes, MAX_ACKS_PER_WRITE) => {
                     for (key, outcome) in outcomes {
-                        self.answer(key, outcome);
+                        self.apply_outcome(key, outcome);
                     }
                 }
-                Some(key) = self.recording.next() => self.acknowledge_if_done(key),
-                Some((key, result)) = self.bad_lines.next() => match result {
+                Some(key) = self.pending_records.next() => self.acknowledge_if_done(key),
+                Some((key, result)) = self.dead_letter_writes.next() => match result {
                     Ok(()) => self.on_dead_letters_saved(key),
                     Err(error) => return error.into(),
                 },
 
                 () = sleep_until(ack_deadline.unwrap_or_else(Instant::now)), if ack_deadline.is_some() => {
-                    return DriverEnd::Overdue(self.settings.unacked_max);
+                    return SubscriptionExit::AckTimeout(self.settings.unacked_timeout);
                 }
-                frame = next_frame(&mut self.connection, &self.checked, has_memory) => match frame {
-                    Ok(Incoming::Message(message)) => self.deliver(&message),
-                    Ok(Incoming::Receipt(_)) => {}
+                frame = next_frame(&mut self.connection, &self.messages, has_memory) => match frame {
+                    Ok(IncomingFrame::Message(message)) => self.on_message(&message),
+                    Ok(IncomingFrame::Receipt(_)) => {}
                     Err(error) => return error.into(),
                 },
 
-                () = sleep(TICK), if !is_idle => {}
-                () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
-                () = sleep(BACKLOG_DONE_AFTER), if is_idle && has_carried_backlog => return DriverEnd::Idle,
+                () = sleep(CREDIT_UPDATE_INTERVAL), if !is_idle => {}
+                () = sleep(RABBITMQ_3_IDLE_TIMEOUT), if is_idle && is_rabbitmq_3 => return SubscriptionExit::Idle,
+                () = sleep(BACKLOG_IDLE_TIMEOUT), if is_idle && has_carried_backlog => return SubscriptionExit::Idle,
             }
         }
     }
 
     /// Checks a message, and passes its batches to the subscription.
-    fn deliver(&mut self, message: &Message) {
+    fn on_message(&mut self, message: &MessageFrame) {
         // An added subscription counts towards the prefetch from its first message.
-        if let Some(subscription) = self.added.take_if(|pending| pending.id == message.subscription) {
-            self.places.add(subscription.window);
+        if let Some(subscription) =
+            self.pending_subscription.take_if(|pending| pending.id == message.subscription)
+        {
+            self.prefetch_slots.add_window(subscription.window);
         }
-        self.places.came(message.frame_bytes);
+        self.prefetch_slots.on_message(message.frame_bytes);
 
         let key = MessageKey(self.next_message);
         self.next_message += 1;
-        self.arrived_at = Instant::now();
+        self.last_arrival_at = Instant::now();
 
-        let Checked { outcome: action, numbers: record, originals: pending_originals } =
-            self.checker.check(key, message);
-        let guard = match Envelope::read(|name| message.headers.get(name), &self.settings.mesh) {
+        let CheckedMessage { action, record, pending_originals } = self.checker.check(key, message);
+        let guard = match MessageEnvelope::from_headers(|name| message.headers.get(name), &self.settings.mesh)
+        {
             Some(envelope) => self.checker.hooks.observer.on_message_arrived(envelope),
             None => None,
         };
-        let mut unacked = Unacked {
+        let mut unacked = UnackedMessage {
             token: message.ack.clone(),
-            since: self.arrived_at,
+            waiting_since: self.last_arrival_at,
             frame_bytes: message.frame_bytes,
-            memory: 0,
-            batches: 1,
-            bad_bytes: None,
-            numbers: record.map(Box::new),
+            memory_bytes: 0,
+            pending_batches: 1,
+            dead_letter_bytes: None,
+            record: record.map(Box::new),
             _guard: guard,
         };
 
         let batches = match action {
-            Outcome::Taken(batches, dead_letters) => {
-                unacked.batches = batches.len() + pending_originals;
+            MessageAction::Accept(batches, dead_letters) => {
+                unacked.pending_batches = batches.len() + pending_originals;
                 if let Some(dead_letters) = dead_letters {
-                    unacked.bad_bytes = Some(dead_letters.bytes);
-                    self.bad_lines.push(dead_letters.saved.map(move |result| (key, result)).boxed());
+                    unacked.dead_letter_bytes = Some(dead_letters.bytes);
+                    self.dead_letter_writes.push(dead_letters.write.map(move |result| (key, result)).boxed());
                 }
 
                 self.unacked.insert(key, unacked);
-                self.count_memory(key, message.body.len());
+                self.set_message_memory(key, message.body.len());
                 self.acknowledge_if_done(key);
                 batches
             }
-            Outcome::Watermark(watermark) => {
-                if self.watermarks.len() < WATERMARKS_MAX {
+            MessageAction::ApplyWatermark(watermark) => {
+                if self.watermarks.len() < MAX_PENDING_WATERMARKS {
                     self.watermarks.push_back((key, watermark));
                 }
                 self.delayed_acks.push_back(unacked);
                 Vec::new()
             }
-            Outcome::Later => {
+            MessageAction::AwaitUpgrade => {
                 self.unacked.insert(key, unacked);
-                self.make_room_for_others();
+                self.on_unreadable_message();
                 Vec::new()
             }
-            Outcome::Refused(reason) => {
-                self.refuse(&unacked, &reason);
+            MessageAction::Reject(reason) => {
+                self.send_nack(&unacked, &reason);
                 Vec::new()
             }
         };
 
-        self.tell_full();
+        self.report_blocked_state();
         // `next_frame` waited for channel capacity, so this fails only if the subscription was dropped.
-        drop(self.checked.try_send((key, batches)));
+        drop(self.messages.try_send((key, batches)));
     }
 
     /// Applies the watermarks whose preceding messages are all done.
-    fn pass_watermarks(&mut self) {
+    fn apply_ready_watermarks(&mut self) {
         let ready_count = match self.unacked.first_key_value() {
             Some((oldest_key, _)) => self.watermarks.partition_point(|(key, _)| key < oldest_key),
             None => self.watermarks.len(),
@@ -574,95 +590,99 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 
     fn on_dead_letters_saved(&mut self, key: MessageKey) {
         if let Some(message) = self.unacked.get_mut(&key) {
-            message.bad_bytes = None;
+            message.dead_letter_bytes = None;
         }
         self.acknowledge_if_done(key);
     }
 
     fn apply_duplicate_outcomes(&mut self) {
-        while let Some((key, outcome)) = self.duplicate_answers.pop() {
-            self.answer(key, outcome);
+        while let Some((key, outcome)) = self.duplicate_outcomes.pop() {
+            self.apply_outcome(key, outcome);
         }
     }
 
     /// Applies the outcome of one batch to its message.
-    fn answer(&mut self, key: MessageKey, outcome: Answer) {
+    fn apply_outcome(&mut self, key: MessageKey, outcome: LeasedBatchOutcome) {
         match outcome {
-            Answer::Taken => {
+            LeasedBatchOutcome::Accepted => {
                 if let Some(message) = self.unacked.get_mut(&key) {
-                    message.batches = message.batches.saturating_sub(1);
+                    message.pending_batches = message.pending_batches.saturating_sub(1);
                 }
                 self.acknowledge_if_done(key);
             }
-            Answer::Refused(reason) => {
-                let Some(message) = self.forget(key) else { return };
-                self.refuse(&message, &reason);
+            LeasedBatchOutcome::Rejected(reason) => {
+                let Some(message) = self.remove_unacked(key) else { return };
+                self.send_nack(&message, &reason);
 
-                let parts = message.numbers.map(|record| record.parts).unwrap_or_default();
-                for duplicate in self.checker.in_flight.finish(key, &parts) {
-                    self.duplicate_answers.push((duplicate, Answer::Refused(reason.clone())));
+                let parts = message.record.map(|record| record.parts).unwrap_or_default();
+                for duplicate in self.checker.deduplicator.finish_message(key, &parts) {
+                    self.duplicate_outcomes.push((duplicate, LeasedBatchOutcome::Rejected(reason.clone())));
                 }
             }
         }
     }
 
-    fn refuse(&mut self, message: &Unacked, reason: &str) {
+    fn send_nack(&mut self, message: &UnackedMessage, reason: &str) {
         tracing::debug!(queue = self.settings.queue, "rejecting a message, so that its sender sets it aside");
         self.connection.nack(&message.token, reason);
-        self.places.answered(message.frame_bytes);
+        self.prefetch_slots.on_ack(message.frame_bytes);
     }
 
     /// Queues the ACK of a message once its batches are done, its invalid lines are durable, and it is recorded. Called
     /// after each of these steps.
     fn acknowledge_if_done(&mut self, key: MessageKey) {
         let Some(message) = self.unacked.get_mut(&key) else { return };
-        if message.batches > 0 {
+        if message.pending_batches > 0 {
             return;
         }
-        if let Some(bytes) = message.bad_bytes {
+        if let Some(bytes) = message.dead_letter_bytes {
             // The body has been freed, so it must no longer count against the memory limit.
-            self.count_memory(key, bytes);
+            self.set_message_memory(key, bytes);
             return;
         }
 
-        if let Some(record) = message.numbers.take() {
-            for duplicate in self.checker.in_flight.finish(key, &record.parts) {
-                self.duplicate_answers.push((duplicate, Answer::Taken));
+        if let Some(record) = message.record.take() {
+            for duplicate in self.checker.deduplicator.finish_message(key, &record.parts) {
+                self.duplicate_outcomes.push((duplicate, LeasedBatchOutcome::Accepted));
             }
             if let Some(pending_record) = self.checker.hooks.observer.record_message(*record) {
-                self.count_memory(key, 0);
-                self.recording.push(pending_record.map(move |()| key).boxed());
+                self.set_message_memory(key, 0);
+                self.pending_records.push(pending_record.map(move |()| key).boxed());
                 return;
             }
         }
 
-        if let Some(message) = self.forget(key) {
-            self.delayed_acks.push_back(Unacked { since: Instant::now(), _guard: None, ..message });
+        if let Some(message) = self.remove_unacked(key) {
+            self.delayed_acks.push_back(UnackedMessage {
+                waiting_since: Instant::now(),
+                _guard: None,
+                ..message
+            });
         }
     }
 
     /// Sets the memory accounted to a message to `bytes`.
-    fn count_memory(&mut self, key: MessageKey, bytes: usize) {
+    fn set_message_memory(&mut self, key: MessageKey, bytes: usize) {
         if let Some(message) = self.unacked.get_mut(&key) {
-            self.unacked_bytes = self.unacked_bytes - message.memory + bytes;
-            message.memory = bytes;
+            self.unacked_bytes = self.unacked_bytes - message.memory_bytes + bytes;
+            message.memory_bytes = bytes;
         }
     }
 
-    fn forget(&mut self, key: MessageKey) -> Option<Unacked> {
+    fn remove_unacked(&mut self, key: MessageKey) -> Option<UnackedMessage> {
         let message = self.unacked.remove(&key)?;
-        self.unacked_bytes -= message.memory;
+        self.unacked_bytes -= message.memory_bytes;
         Some(message)
     }
 
     /// Writes the pending ACKs and disconnects. The DISCONNECT receipt proves that the upstream received them all.
-    async fn disconnect(mut self) -> DriverEnd {
+    async fn disconnect(mut self) -> SubscriptionExit {
         self.write_acks(usize::MAX);
         // This wakes a subscription that waits for messages.
-        drop(self.checked);
+        drop(self.messages);
 
-        match self.connection.close(CLOSE_LIMIT).await {
-            Ok(()) => DriverEnd::Closed,
+        match self.connection.close(CLOSE_TIMEOUT).await {
+            Ok(()) => SubscriptionExit::Closed,
             Err(error) => error.into(),
         }
     }
@@ -671,13 +691,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ConnectionDriver<S> {
 /// Waits for the next frame. While memory or channel capacity is exhausted, it only maintains heartbeats. This task is
 /// the only sender, so free capacity stays available. Cancel-safe.
 async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Connection<S>,
+    connection: &mut StompClientConnection<S>,
     messages: &mpsc::Sender<(MessageKey, Vec<Batch>)>,
     has_memory: bool,
-) -> Result<Incoming, StompEnd> {
+) -> Result<IncomingFrame, StompSessionError> {
     tokio::select! {
         biased;
-        Ok(_) = messages.reserve(), if has_memory => connection.next().await,
-        error = connection.hold() => Err(error),
+        Ok(_) = messages.reserve(), if has_memory => connection.next_frame().await,
+        error = connection.run_without_reading() => Err(error),
     }
 }

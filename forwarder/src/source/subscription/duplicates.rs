@@ -9,89 +9,89 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::{BatchId, DeliveryObserver, MessageKey};
+use super::{DedupKey, DeliveryObserver, MessageKey};
 use crate::crc::crc32c;
-use crate::wire::Decoded;
+use crate::wire::DecodedBatch;
 
 /// The result of removing the duplicates from a message.
 #[derive(Default)]
 pub(super) struct DedupResult {
     /// All parts of the message, including the duplicates.
-    pub(super) parts: Vec<BatchId>,
+    pub(super) parts: Vec<DedupKey>,
     /// The number of unfinished messages whose batches it duplicates.
     pub(super) pending_originals: usize,
 }
 
 /// The batches that one session is writing, and the duplicates that wait for them.
 #[derive(Default)]
-pub(super) struct InFlight {
+pub(super) struct BatchDeduplicator {
     /// The message that is writing each batch.
-    messages: HashMap<BatchId, MessageKey>,
+    owners: HashMap<DedupKey, MessageKey>,
     /// For each message, the later messages that repeat some of its batches.
-    waiting: HashMap<MessageKey, Vec<MessageKey>>,
+    waiting_duplicates: HashMap<MessageKey, Vec<MessageKey>>,
 }
 
-impl InFlight {
+impl BatchDeduplicator {
     /// Removes the duplicates from the message `key`, and registers it as the writer of its other parts.
-    pub(super) fn admit(
+    pub(super) fn remove_duplicates(
         &mut self,
         key: MessageKey,
-        decoded: &mut Decoded,
+        decoded: &mut DecodedBatch,
         observer: &dyn DeliveryObserver,
     ) -> DedupResult {
-        let Decoded { batch, lines: content, .. } = decoded;
-        let Some(origin) = &batch.label else { return DedupResult::default() };
+        let DecodedBatch { batch, content, .. } = decoded;
+        let Some(origin) = &batch.origin else { return DedupResult::default() };
 
         let mut all_parts = Vec::new();
         let mut originals = BTreeSet::new();
         let mut start = 0;
         batch.parts.retain(|part| {
             let end = content.len().min(start + part.raw_bytes as usize);
-            let id = BatchId { epoch: origin.epoch, seq: part.seq, checksum: crc32c(&content[start..end]) };
+            let id = DedupKey { epoch: origin.epoch, seq: part.seq, checksum: crc32c(&content[start..end]) };
             all_parts.push(id);
 
-            let is_duplicate = match self.messages.get(&id) {
+            let is_duplicate = match self.owners.get(&id) {
                 Some(&original) => {
                     originals.insert(original);
                     true
                 }
-                None => observer.is_written(&origin.origin, id),
+                None => observer.is_written(&origin.node, id),
             };
             if is_duplicate {
                 // This moves the content of the next part to `start`.
                 content.drain(start..end);
-                observer.on_duplicate(&origin.origin);
+                observer.on_duplicate(&origin.node);
                 return false;
             }
 
-            self.messages.insert(id, key);
+            self.owners.insert(id, key);
             start = end;
             true
         });
 
         let duplicates = all_parts.len() - batch.parts.len();
         if duplicates > 0 {
-            tracing::debug!(origin = &*origin.origin, batches = duplicates, "skipping duplicate batches");
+            tracing::debug!(origin = &*origin.node, batches = duplicates, "skipping duplicate batches");
         }
 
         for &original in &originals {
-            self.waiting.entry(original).or_default().push(key);
+            self.waiting_duplicates.entry(original).or_default().push(key);
         }
         DedupResult { parts: all_parts, pending_originals: originals.len() }
     }
 
     /// Removes the `batches` of the finished message `key`. Returns the messages that were waiting for it.
-    pub(super) fn finish(&mut self, key: MessageKey, batches: &[BatchId]) -> Vec<MessageKey> {
+    pub(super) fn finish_message(&mut self, key: MessageKey, batches: &[DedupKey]) -> Vec<MessageKey> {
         for id in batches {
-            if self.messages.get(id) == Some(&key) {
-                self.messages.remove(id);
+            if self.owners.get(id) == Some(&key) {
+                self.owners.remove(id);
             }
         }
-        self.waiting.remove(&key).unwrap_or_default()
+        self.waiting_duplicates.remove(&key).unwrap_or_default()
     }
 
     /// Returns the `batches` that the message `key` writes itself, without its duplicates.
-    pub(super) fn owned_by(&self, key: MessageKey, batches: &[BatchId]) -> Vec<BatchId> {
-        batches.iter().copied().filter(|id| self.messages.get(id) == Some(&key)).collect()
+    pub(super) fn batches_owned_by(&self, key: MessageKey, batches: &[DedupKey]) -> Vec<DedupKey> {
+        batches.iter().copied().filter(|id| self.owners.get(id) == Some(&key)).collect()
     }
 }

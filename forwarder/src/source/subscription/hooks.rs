@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::batch::{Batch, Epoch, Label};
-use crate::clock::Period;
-use crate::wire::{Envelope, News, SendSeq, Waiting};
+use crate::batch::{Batch, BatchOrigin, Epoch};
+use crate::clock::TimeRange;
+use crate::wire::{MessageEnvelope, SendSeq, SenderBacklog, SenderStatus};
 
 /// The validator and the observer of a subscription. Cheap to clone.
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub struct SubscriptionHooks {
 pub trait LineValidator: Send + Sync {
     /// Validates each line of `body`. `sender` is a human-readable description of its source. `is_from_node` means
     /// that a node has already accepted these lines.
-    fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> Inspected;
+    fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> ValidatedBody;
 
     /// Whether the sink validates batches from nodes itself. The subscription then leases them unchanged, so that the
     /// sink can deduplicate them by sequence number.
@@ -33,63 +33,63 @@ pub trait LineValidator: Send + Sync {
 
     /// Stores a batch that the database currently rejects, for a later retry. Returns `None` if this node cannot store
     /// it.
-    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>>;
+    fn store_for_retry(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>>;
 
     /// Stores a whole body as a dead letter, because it cannot be forwarded.
-    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> BadLines;
+    fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> PendingDeadLetters;
 }
 
 /// Tracks the messages of a subscription for deduplication, watermarks and end-to-end acknowledgements.
 pub trait DeliveryObserver: Send + Sync {
     /// Whether [`Self::record_message`] has recorded this batch of `origin` before.
-    fn is_written(&self, origin: &str, batch: BatchId) -> bool;
+    fn is_written(&self, origin: &str, batch: DedupKey) -> bool;
 
     /// Called when a batch from `origin` is skipped as a duplicate.
     fn on_duplicate(&self, origin: &str);
 
     /// Called when a broker delivers a message from an agent. The guard is dropped once the message is done or has
     /// returned to the broker.
-    fn on_message_arrived(&self, envelope: Envelope<'_>) -> Option<MessageGuard>;
+    fn on_message_arrived(&self, envelope: MessageEnvelope<'_>) -> Option<MessageGuard>;
 
     /// Called when a batch from `origin` arrives. `sender_status` describes its last hop.
-    fn on_batch_arrived(&self, origin: &Label, sender_status: News);
+    fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus);
 
     /// Called as soon as a watermark arrives.
-    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: News);
+    fn on_watermark_arrived(&self, watermark: &[u8], sender_status: SenderStatus);
 
     /// Called for a watermark once all earlier messages are done.
     fn apply_watermark(&self, watermark: &[u8]);
 
     /// Records a finished message. Its ACK waits for the future, which must complete within seconds.
-    fn record_message(&self, record: Numbers) -> Option<BoxFuture<'static, ()>>;
+    fn record_message(&self, record: MessageRecord) -> Option<BoxFuture<'static, ()>>;
 }
 
 /// The result of checking a body.
-pub struct Inspected {
+pub struct ValidatedBody {
     /// The valid lines, each terminated by LF, or the valid part of a remote write piece. Empty if nothing is valid.
     pub lines: Bytes,
     /// Saves the invalid lines. `None` if there are none to save.
-    pub bad_lines: Option<BadLines>,
+    pub dead_letters: Option<PendingDeadLetters>,
 }
 
 /// Invalid lines that are being written to disk. Their message is acknowledged afterwards, which can take hours if the
 /// disk is full.
-pub struct BadLines {
+pub struct PendingDeadLetters {
     /// The memory that the lines use until they are saved.
     pub bytes: usize,
     /// Completes once the lines are durable.
-    pub saved: BoxFuture<'static, Result<(), InspectError>>,
+    pub write: BoxFuture<'static, Result<(), SetAsideError>>,
 }
 
 /// The invalid lines could not be saved durably, so their message must not be acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct InspectError(pub String);
+pub struct SetAsideError(pub String);
 
 /// Identifies a batch. The checksum is needed because a machine restored from a memory snapshot reuses sequence
 /// numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct BatchId {
+pub struct DedupKey {
     /// The epoch of its origin.
     pub epoch: Epoch,
     /// Its sequence number in that epoch.
@@ -100,17 +100,17 @@ pub struct BatchId {
 
 /// The sequence numbers and metadata of a message from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Numbers {
+pub struct MessageRecord {
     /// The origin of its batch.
-    pub label: Label,
+    pub origin: BatchOrigin,
     /// Its parts, including duplicates. Empty if the [sink validates batches](LineValidator::sink_validates_batches).
-    pub parts: Vec<BatchId>,
+    pub parts: Vec<DedupKey>,
     /// When its lines were accepted.
-    pub accepted_at: Period,
+    pub accepted_at: TimeRange,
     /// The number of its lines that are not duplicates.
     pub lines: u64,
     /// The backlog that the sender reported in this message.
-    pub waiting: Option<Waiting>,
+    pub sender_backlog: Option<SenderBacklog>,
     /// Its send sequence number, if it came through a broker.
     pub send_seq: Option<SendSeq>,
 }

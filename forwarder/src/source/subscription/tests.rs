@@ -8,10 +8,10 @@ use tokio::time::{Instant, timeout};
 use topology::model;
 
 use super::*;
-use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Epoch, Label, Lane, Part};
-use crate::stomp::StompSettings;
-use crate::stomp::peer::{CONNECTED, Peer, Sent, session_over};
-use crate::wire::{self, Envelope, News};
+use crate::batch::{Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, Lane, MAX_BATCH_RAW_BYTES};
+use crate::stomp::StompClientSettings;
+use crate::stomp::mock_peer::{CONNECTED, CapturedFrame, MockStompPeer, open_mock_session_with};
+use crate::wire::{self, MessageEnvelope, SenderStatus};
 
 mod duplicates;
 mod ending;
@@ -19,19 +19,19 @@ mod leasing;
 
 /// Accepts lines without `bad`, and records everything that it must keep.
 #[derive(Default)]
-struct LineKeeper {
-    put_by: Arc<Mutex<Vec<(String, String)>>>,
-    written: Arc<Mutex<Vec<BatchId>>>,
+struct MockReaderNode {
+    dead_letters: Arc<Mutex<Vec<(String, String)>>>,
+    written: Arc<Mutex<Vec<DedupKey>>>,
     is_broken: bool,
     /// Notified when free space becomes available. `None` if space is unlimited.
-    room: Option<Arc<Notify>>,
+    free_space: Option<Arc<Notify>>,
 }
 
-impl LineKeeper {
-    fn keep(&self, body: &[u8], reason: &str) -> BadLines {
+impl MockReaderNode {
+    fn write_dead_letter(&self, body: &[u8], reason: &str) -> PendingDeadLetters {
         let entry = (String::from_utf8_lossy(body).into_owned(), reason.to_owned());
-        let dead_letters = Arc::clone(&self.put_by);
-        let free_space = self.room.clone();
+        let dead_letters = Arc::clone(&self.dead_letters);
+        let free_space = self.free_space.clone();
         let is_broken = self.is_broken;
 
         let write = Box::pin(async move {
@@ -39,21 +39,21 @@ impl LineKeeper {
                 free_space.notified().await;
             }
             if is_broken {
-                return Err(InspectError("the spool failed".to_owned()));
+                return Err(SetAsideError("the spool failed".to_owned()));
             }
             dead_letters.lock().push(entry);
             Ok(())
         });
-        BadLines { bytes: body.len(), saved: write }
+        PendingDeadLetters { bytes: body.len(), write }
     }
 
-    fn reasons(&self) -> Vec<String> {
-        self.put_by.lock().iter().map(|(_, reason)| reason.clone()).collect()
+    fn dead_letter_reasons(&self) -> Vec<String> {
+        self.dead_letters.lock().iter().map(|(_, reason)| reason.clone()).collect()
     }
 }
 
-impl LineValidator for LineKeeper {
-    fn validate(&self, body: &[u8], _: &str, _: bool) -> Inspected {
+impl LineValidator for MockReaderNode {
+    fn validate(&self, body: &[u8], _: &str, _: bool) -> ValidatedBody {
         let text = String::from_utf8_lossy(body).into_owned();
         let (invalid_lines, valid_lines): (Vec<_>, Vec<_>) =
             text.lines().partition(|line| line.contains("bad"));
@@ -62,95 +62,95 @@ impl LineValidator for LineKeeper {
         let dead_letters = if invalid_lines.is_empty() {
             None
         } else {
-            Some(self.keep(invalid_lines.join("\n").as_bytes(), "bad line"))
+            Some(self.write_dead_letter(invalid_lines.join("\n").as_bytes(), "bad line"))
         };
-        Inspected { lines: lines.into(), bad_lines: dead_letters }
+        ValidatedBody { lines: lines.into(), dead_letters }
     }
 
     fn sink_validates_batches(&self) -> bool {
         false
     }
 
-    fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
+    fn store_for_retry(&self, _: &Batch) -> Option<BoxFuture<'static, Result<(), SetAsideError>>> {
         None
     }
 
-    fn store_dead_letter(&self, body: &[u8], reason: &str, _: &str) -> BadLines {
-        self.keep(body, reason)
+    fn store_dead_letter(&self, body: &[u8], reason: &str, _: &str) -> PendingDeadLetters {
+        self.write_dead_letter(body, reason)
     }
 }
 
-impl DeliveryObserver for LineKeeper {
-    fn is_written(&self, _: &str, batch: BatchId) -> bool {
+impl DeliveryObserver for MockReaderNode {
+    fn is_written(&self, _: &str, batch: DedupKey) -> bool {
         self.written.lock().contains(&batch)
     }
 
     fn on_duplicate(&self, _: &str) {}
 
-    fn on_message_arrived(&self, _: Envelope<'_>) -> Option<MessageGuard> {
+    fn on_message_arrived(&self, _: MessageEnvelope<'_>) -> Option<MessageGuard> {
         None
     }
 
-    fn on_batch_arrived(&self, _: &Label, _: News) {}
+    fn on_batch_arrived(&self, _: &BatchOrigin, _: SenderStatus) {}
 
-    fn on_watermark_arrived(&self, _: &[u8], _: News) {}
+    fn on_watermark_arrived(&self, _: &[u8], _: SenderStatus) {}
 
     fn apply_watermark(&self, _: &[u8]) {}
 
-    fn record_message(&self, record: Numbers) -> Option<BoxFuture<'static, ()>> {
+    fn record_message(&self, record: MessageRecord) -> Option<BoxFuture<'static, ()>> {
         let written = Arc::clone(&self.written);
         Some(Box::pin(async move { written.lock().extend(record.parts) }))
     }
 }
 
-fn settings() -> SubscriptionSettings {
+fn default_settings() -> SubscriptionSettings {
     SubscriptionSettings {
         queue: "/queue/graphite".to_owned(),
         mesh: "acme".into(),
         prefetch: 8,
-        prefetch_max: 8,
+        max_prefetch: 8,
         fresh_first: true,
         subscribe_headers: vec![("x-queue-type".to_owned(), "quorum".to_owned())],
-        unacked_max: UNACKED_MAX,
+        unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
         clock: Clock::manual(Arc::new(AtomicI64::new(7000))),
     }
 }
 
-struct Fixture {
-    subscription: Subscription,
-    driver: ConnectionDriver<DuplexStream>,
-    peer: Peer,
-    keeper: Arc<LineKeeper>,
+struct SubscriptionFixture {
+    subscription: StompSubscription,
+    driver: SubscriptionDriver<DuplexStream>,
+    peer: MockStompPeer,
+    node: Arc<MockReaderNode>,
 }
 
 /// A subscription whose SUBSCRIBE the peer has not read yet.
-async fn fixture_with(node: LineKeeper, connected: &str, max_body_bytes: usize) -> Fixture {
-    open_fixture(node, connected, settings(), max_body_bytes).await
+async fn fixture_with(node: MockReaderNode, connected: &str, max_body_bytes: usize) -> SubscriptionFixture {
+    open_fixture(node, connected, default_settings(), max_body_bytes).await
 }
 
-async fn fixture_of(settings: SubscriptionSettings, max_body_bytes: usize) -> Fixture {
-    open_fixture(LineKeeper::default(), CONNECTED, settings, max_body_bytes).await
+async fn fixture_with_settings(settings: SubscriptionSettings, max_body_bytes: usize) -> SubscriptionFixture {
+    open_fixture(MockReaderNode::default(), CONNECTED, settings, max_body_bytes).await
 }
 
 async fn open_fixture(
-    node: LineKeeper,
+    node: MockReaderNode,
     connected: &str,
     settings: SubscriptionSettings,
     max_body_bytes: usize,
-) -> Fixture {
-    let stomp = StompSettings { body_bytes_max: max_body_bytes, ..StompSettings::default() };
-    let (connection, peer) = session_over(1024 * 1024, connected, &stomp).await.unwrap();
+) -> SubscriptionFixture {
+    let stomp = StompClientSettings { max_body_bytes, ..StompClientSettings::default() };
+    let (connection, peer) = open_mock_session_with(1024 * 1024, connected, &stomp).await.unwrap();
     let node = Arc::new(node);
     let hooks = SubscriptionHooks { validator: node.clone(), observer: node.clone() };
-    let (subscription, driver) = Subscription::open(connection, settings, hooks);
-    Fixture { subscription, driver, peer, keeper: node }
+    let (subscription, driver) = StompSubscription::open(connection, settings, hooks);
+    SubscriptionFixture { subscription, driver, peer, node }
 }
 
-async fn fixture() -> Fixture {
-    fixture_with(LineKeeper::default(), CONNECTED, 1024 * 1024).await
+async fn broker_fixture() -> SubscriptionFixture {
+    fixture_with(MockReaderNode::default(), CONNECTED, 1024 * 1024).await
 }
 
-fn message(id: u32, headers: &str, body: &[u8]) -> Vec<u8> {
+fn message_frame(id: u32, headers: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
         "MESSAGE\ndestination:/queue/graphite\nsubscription:0\nmessage-id:m{id}\nack:a\\c{id}\n{headers}content-length:{length}\n\n"
@@ -158,19 +158,19 @@ fn message(id: u32, headers: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body, b"\0\n"].concat()
 }
 
-fn lines_of(lease: &Lease) -> String {
+fn leased_lines(lease: &Lease) -> String {
     let mut lines = Vec::new();
     lease.batch().append_lines(&mut lines).unwrap();
     String::from_utf8(lines).unwrap()
 }
 
-async fn confirm(subscription: &mut Subscription, lease: Lease) {
-    let receipt = Receipt::of(&lease);
+async fn confirm(subscription: &mut StompSubscription, lease: Lease) {
+    let receipt = Receipt::for_lease(&lease);
     subscription.confirm(lease, receipt).await.unwrap();
 }
 
 /// Runs `script` concurrently with the driver, which must not exit first.
-async fn beside<T>(driver: ConnectionDriver<DuplexStream>, script: impl Future<Output = T>) -> T {
+async fn run_with_driver<T>(driver: SubscriptionDriver<DuplexStream>, script: impl Future<Output = T>) -> T {
     tokio::select! {
         exit = driver.run() => panic!("{exit}"),
         output = script => output,
@@ -178,20 +178,20 @@ async fn beside<T>(driver: ConnectionDriver<DuplexStream>, script: impl Future<O
 }
 
 /// A subscription to a peer that responds to CONNECT like an agent.
-async fn fixture_at_a_node() -> Fixture {
+async fn agent_fixture() -> SubscriptionFixture {
     let connected = "CONNECTED\nversion:1.2\nserver:packetboat/0.1.0\npacketboat-wire:1\n\n\0\n";
-    fixture_with(LineKeeper::default(), connected, 1024).await
+    fixture_with(MockReaderNode::default(), connected, 1024).await
 }
 
-async fn nacked(peer: &mut Peer) -> (String, String) {
-    let frame = peer.frame().await.unwrap();
+async fn expect_nack(peer: &mut MockStompPeer) -> (String, String) {
+    let frame = peer.read_frame().await.unwrap();
     assert_eq!(frame.command(), "NACK", "{frame:?}");
     let header = |name| frame.header(name).unwrap().to_owned();
     (header("id"), header("packetboat-reason"))
 }
 
-async fn acked(peer: &mut Peer) -> String {
-    let frame = peer.frame().await.unwrap();
+async fn expect_ack(peer: &mut MockStompPeer) -> String {
+    let frame = peer.read_frame().await.unwrap();
     assert_eq!(frame.command(), "ACK", "{frame:?}");
     frame.header("id").unwrap().to_owned()
 }

@@ -5,90 +5,90 @@ use std::time::{Duration, Instant};
 
 use memchr::memchr_iter;
 
-use crate::lines::number_of;
+use crate::lines::parse_line_number;
 
 /// When each line was sent.
 #[derive(Debug)]
-pub(crate) struct Stamps {
-    since: Instant,
+pub(crate) struct LineSendTimes {
+    started_at: Instant,
     /// Microseconds since `since`, by the number of the line.
-    sent: Vec<AtomicU64>,
+    sent_micros: Vec<AtomicU64>,
 }
 
-impl Stamps {
+impl LineSendTimes {
     /// Allocates timestamps for `lines` unsent lines.
     pub(crate) fn new(lines: usize) -> Self {
         let sent = std::iter::repeat_with(AtomicU64::default).take(lines).collect();
-        Self { since: Instant::now(), sent }
+        Self { started_at: Instant::now(), sent_micros: sent }
     }
 
     /// Records that these lines are sent now.
-    pub(crate) fn stamp(&self, lines: std::ops::Range<usize>) {
-        let now = self.micros(Instant::now());
-        let Some(send_times) = self.sent.get(lines) else { return };
+    pub(crate) fn record_sent(&self, lines: std::ops::Range<usize>) {
+        let now = self.micros_since_start(Instant::now());
+        let Some(send_times) = self.sent_micros.get(lines) else { return };
         for send_time in send_times {
             send_time.store(now, Ordering::Relaxed);
         }
     }
 
-    fn micros_since(&self, number: usize, now: Instant) -> Option<u64> {
-        let sent = self.sent.get(number)?.load(Ordering::Relaxed);
-        Some(self.micros(now).saturating_sub(sent))
+    fn latency_micros(&self, number: usize, now: Instant) -> Option<u64> {
+        let sent = self.sent_micros.get(number)?.load(Ordering::Relaxed);
+        Some(self.micros_since_start(now).saturating_sub(sent))
     }
 
-    fn micros(&self, at: Instant) -> u64 {
-        u64::try_from((at - self.since).as_micros()).unwrap_or(u64::MAX)
+    fn micros_since_start(&self, at: Instant) -> u64 {
+        u64::try_from((at - self.started_at).as_micros()).unwrap_or(u64::MAX)
     }
 }
 
 /// The lines that have arrived so far.
 #[derive(Debug, Default)]
-pub(crate) struct Arrivals {
+pub(crate) struct ArrivalTracker {
     /// A bit for each line.
     seen: Vec<u64>,
     pub(crate) lines: usize,
-    pub(crate) twice: usize,
+    pub(crate) duplicates: usize,
     /// Lines that the benchmark did not send.
     pub(crate) foreign: usize,
-    pub(crate) first: Option<Instant>,
+    pub(crate) first_arrival_at: Option<Instant>,
     /// When the last new line arrived. Duplicates do not count.
-    pub(crate) last: Option<Instant>,
-    stamps: Option<Stamps>,
+    pub(crate) last_arrival_at: Option<Instant>,
+    send_times: Option<LineSendTimes>,
     /// The delay of each line in microseconds, in the order of arrival.
-    on_the_way: Vec<u64>,
+    latencies_micros: Vec<u64>,
 }
 
-impl Arrivals {
+impl ArrivalTracker {
     /// Expects the lines with the numbers below `lines`.
     pub(crate) fn new(lines: usize) -> Self {
         Self { seen: vec![0; lines.div_ceil(64)], ..Self::default() }
     }
 
-    /// As [`Arrivals::new`], and also records the delay of each line.
-    pub(crate) fn timed(stamps: Stamps) -> Self {
-        let lines = stamps.sent.len();
-        Self { stamps: Some(stamps), ..Self::new(lines) }
+    /// As [`ArrivalTracker::new`], and also records the delay of each line.
+    pub(crate) fn with_send_times(stamps: LineSendTimes) -> Self {
+        let lines = stamps.sent_micros.len();
+        Self { send_times: Some(stamps), ..Self::new(lines) }
     }
 
     /// The record of when lines were sent, for the sender to fill.
-    pub(crate) fn stamps(&self) -> Option<&Stamps> {
-        self.stamps.as_ref()
+    pub(crate) fn send_times(&self) -> Option<&LineSendTimes> {
+        self.send_times.as_ref()
     }
 
     /// Records whole lines. The last one may lack its LF.
-    pub(crate) fn take(&mut self, lines: &[u8]) {
+    pub(crate) fn record_lines(&mut self, lines: &[u8]) {
         let now = Instant::now();
         let mut start = 0;
         for end in memchr_iter(b'\n', lines).chain([lines.len()]) {
             if end > start {
-                self.enter(number_of(&lines[start..end]), now);
+                self.record_line(parse_line_number(&lines[start..end]), now);
             }
             start = end + 1;
         }
     }
 
     /// Records one line. A line without a number counts as foreign.
-    pub(crate) fn enter(&mut self, number: Option<usize>, now: Instant) {
+    pub(crate) fn record_line(&mut self, number: Option<usize>, now: Instant) {
         let Some(number) = number else {
             self.foreign += 1;
             return;
@@ -100,24 +100,24 @@ impl Arrivals {
 
         let bit = 1 << (number % 64);
         if *word & bit != 0 {
-            self.twice += 1;
+            self.duplicates += 1;
             return;
         }
         *word |= bit;
 
         self.lines += 1;
-        self.first.get_or_insert(now);
-        self.last = Some(now);
-        if let Some(send_times) = &self.stamps
-            && let Some(latency) = send_times.micros_since(number, now)
+        self.first_arrival_at.get_or_insert(now);
+        self.last_arrival_at = Some(now);
+        if let Some(send_times) = &self.send_times
+            && let Some(latency) = send_times.latency_micros(number, now)
         {
-            self.on_the_way.push(latency);
+            self.latencies_micros.push(latency);
         }
     }
 
     /// Returns a latency quantile. A `share` of 0.5 gives the median.
-    pub(crate) fn quantile(&self, share: f64) -> Option<Duration> {
-        let mut sorted = self.on_the_way.clone();
+    pub(crate) fn latency_quantile(&self, share: f64) -> Option<Duration> {
+        let mut sorted = self.latencies_micros.clone();
         sorted.sort_unstable();
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a place in the list")]
         let index = ((sorted.len().max(1) - 1) as f64 * share) as usize;
@@ -140,26 +140,26 @@ mod tests {
 
     #[test]
     fn duplicates_and_foreign_lines_are_counted_separately() {
-        let mut arrivals = Arrivals::new(100);
-        arrivals.take(&lines(0..50));
-        arrivals.take(lines([99]).trim_ascii_end());
-        arrivals.take(&lines([7, 5_000]));
-        arrivals.take(b"\nnoise 1 2\n");
+        let mut arrivals = ArrivalTracker::new(100);
+        arrivals.record_lines(&lines(0..50));
+        arrivals.record_lines(lines([99]).trim_ascii_end());
+        arrivals.record_lines(&lines([7, 5_000]));
+        arrivals.record_lines(b"\nnoise 1 2\n");
 
-        assert_eq!((arrivals.lines, arrivals.twice, arrivals.foreign), (51, 1, 2));
-        assert!(arrivals.first <= arrivals.last);
+        assert_eq!((arrivals.lines, arrivals.duplicates, arrivals.foreign), (51, 1, 2));
+        assert!(arrivals.first_arrival_at <= arrivals.last_arrival_at);
     }
 
     #[test]
     fn the_latency_is_measured_for_each_line() {
-        let mut arrivals = Arrivals::timed(Stamps::new(100));
-        arrivals.stamps().unwrap().stamp(0..100);
+        let mut arrivals = ArrivalTracker::with_send_times(LineSendTimes::new(100));
+        arrivals.send_times().unwrap().record_sent(0..100);
 
-        arrivals.take(&lines(0..99));
+        arrivals.record_lines(&lines(0..99));
         let late = Instant::now() + Duration::from_secs(5);
-        arrivals.enter(Some(99), late);
+        arrivals.record_line(Some(99), late);
 
-        assert!(arrivals.quantile(0.5).unwrap() < Duration::from_secs(4));
-        assert!(arrivals.quantile(1.0).unwrap() > Duration::from_secs(4));
+        assert!(arrivals.latency_quantile(0.5).unwrap() < Duration::from_secs(4));
+        assert!(arrivals.latency_quantile(1.0).unwrap() > Duration::from_secs(4));
     }
 }

@@ -2,57 +2,59 @@
 
 use std::process::Command;
 
-use ::tests::packetboat::binary;
-use ::tests::process::Process;
+use ::tests::packetboat::binary_path;
+use ::tests::process::ChildProcess;
 
-use super::rival::{Place, Program, Rival, WayIn, WayOut};
+use super::rival::{
+    RivalConfig, RivalEnvironment, RivalInputProtocol, RivalOutputProtocol, SingleProcessRival,
+};
 use crate::lines::QUEUE;
 
-const OURS: Rival = Rival {
+const PACKETBOAT_DEFAULTS: RivalConfig = RivalConfig {
     name: "Packetboat",
     package: None,
-    program: binary,
+    program: binary_path,
     durability: "",
-    way_in: WayIn::Plaintext,
-    way_out: WayOut::StompUpstream,
+    input: RivalInputProtocol::Plaintext,
+    output: RivalOutputProtocol::StompUpstream,
     lines: 4_000_000,
     paced_rate: 10_000,
-    forgets: false,
-    server: || Program::server("packetboat", |environment| command(environment, "graphite")),
+    loses_backlog_on_exit: false,
+    server: || SingleProcessRival::server("packetboat", |environment| command(environment, "graphite")),
 };
 
-pub(super) const RIVALS: [Rival; 3] = [
-    Rival {
+pub(super) const RIVALS: [RivalConfig; 3] = [
+    RivalConfig {
         name: "Packetboat, plaintext",
         durability: "Nothing is lost. The half-close is answered once all is synced (SQLite, WAL, synchronous=FULL), and a line is deleted on \
                      the receipt of the next hop only.",
-        ..OURS
+        ..PACKETBOAT_DEFAULTS
     },
-    Rival {
+    RivalConfig {
         name: "Packetboat, 500 lines a message",
         durability: "Nothing is lost. A receipt means synced.",
-        way_in: WayIn::Stomp { lines_per_message: 500 },
-        server: || Program::server("packetboat", |environment| command(environment, "stomp")),
-        ..OURS
+        input: RivalInputProtocol::Stomp { lines_per_message: 500 },
+        server: || SingleProcessRival::server("packetboat", |environment| command(environment, "stomp")),
+        ..PACKETBOAT_DEFAULTS
     },
-    Rival {
+    RivalConfig {
         name: "Packetboat, 1 line a message",
         durability: "Nothing is lost. A receipt means synced.",
-        way_in: WayIn::Stomp { lines_per_message: 1 },
+        input: RivalInputProtocol::Stomp { lines_per_message: 1 },
         lines: 1_000_000,
-        server: || Program::server("packetboat", |environment| command(environment, "stomp")),
-        ..OURS
+        server: || SingleProcessRival::server("packetboat", |environment| command(environment, "stomp")),
+        ..PACKETBOAT_DEFAULTS
     },
 ];
 
-fn command(environment: &Place, listener: &str) -> Command {
-    let topology = environment.write("topology.yaml", &topology(environment, listener));
-    let mut command = Process::command(binary());
+fn command(environment: &RivalEnvironment, listener: &str) -> Command {
+    let topology = environment.write_file("topology.yaml", &topology_yaml(environment, listener));
+    let mut command = ChildProcess::command(binary_path());
     command.args(["agent", "edge", "-t"]).arg(topology);
     command
 }
 
-fn topology(environment: &Place, listener: &str) -> String {
+fn topology_yaml(environment: &RivalEnvironment, listener: &str) -> String {
     format!(
         "mesh: bench\nself_metrics: off\nqueue: {QUEUE}\n\
          brokers:\n  up:\n    urls: [\"stomp://{output}\"]\n\
@@ -61,7 +63,7 @@ fn topology(environment: &Place, listener: &str) -> String {
         output = environment.output.address(),
         input = environment.input.address(),
         http = environment.other.address(),
-        folder = environment.data().display(),
+        folder = environment.data_dir().display(),
     )
 }
 
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn the_topology_of_packetboat_is_valid() {
         for listener in ["graphite", "stomp"] {
-            let text = topology(&Place::new(), listener);
+            let text = topology_yaml(&RivalEnvironment::new(), listener);
             topology::Topology::parse(&text).unwrap();
         }
     }

@@ -4,35 +4,35 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use ::tests::servers::broker::{Broker, Kind};
+use ::tests::servers::broker::{BrokerKind, BrokerServer};
 use anyhow::Result;
 
-use super::rival::{Rival, Server, WayIn, WayOut, installed};
+use super::rival::{RivalConfig, RivalInputProtocol, RivalOutputProtocol, RivalServer, find_program};
 
-const RABBITMQ: Rival = Rival {
+const RABBITMQ: RivalConfig = RivalConfig {
     name: "RabbitMQ",
     package: Some("rabbitmq-server"),
-    program: || installed("rabbitmq-server"),
+    program: || find_program("rabbitmq-server"),
     durability: "",
-    way_in: WayIn::Stomp { lines_per_message: 500 },
-    way_out: WayOut::StompConsumer { prefetch: 200 },
+    input: RivalInputProtocol::Stomp { lines_per_message: 500 },
+    output: RivalOutputProtocol::StompConsumer { prefetch: 200 },
     lines: 4_000_000,
     paced_rate: 10_000,
-    forgets: false,
-    server: || Box::new(Node(None)),
+    loses_backlog_on_exit: false,
+    server: || Box::new(RabbitMqServer(None)),
 };
 
-pub(super) const RIVALS: [Rival; 2] = [
-    Rival {
+pub(super) const RIVALS: [RivalConfig; 2] = [
+    RivalConfig {
         name: "RabbitMQ, 500 lines a message",
         durability: "Nothing is lost. A receipt means synced, in groups: a confirm of a durable, lazy classic queue for a persistent message.",
         ..RABBITMQ
     },
-    Rival {
+    RivalConfig {
         name: "RabbitMQ, 1 line a message",
         durability: "Nothing is lost. As with 500 lines.",
-        way_in: WayIn::Stomp { lines_per_message: 1 },
-        way_out: WayOut::StompConsumer { prefetch: 2000 },
+        input: RivalInputProtocol::Stomp { lines_per_message: 1 },
+        output: RivalOutputProtocol::StompConsumer { prefetch: 2000 },
         lines: 60_000,
         paced_rate: 5_000,
         ..RABBITMQ
@@ -40,15 +40,15 @@ pub(super) const RIVALS: [Rival; 2] = [
 ];
 
 /// The broker, or `None` before its first start.
-struct Node(Option<Broker>);
+struct RabbitMqServer(Option<BrokerServer>);
 
-impl Server for Node {
+impl RivalServer for RabbitMqServer {
     fn start(&mut self) -> Result<()> {
         match &mut self.0 {
             Some(broker) => broker.restart(),
             None => {
-                let broker = self.0.insert(Broker::start(Kind::RabbitMq));
-                broker.control(&["set_policy", "lazy", ".*", r#"{"queue-mode":"lazy"}"#]);
+                let broker = self.0.insert(BrokerServer::start(BrokerKind::RabbitMq));
+                broker.rabbitmqctl(&["set_policy", "lazy", ".*", r#"{"queue-mode":"lazy"}"#]);
             }
         }
         Ok(())
@@ -62,18 +62,18 @@ impl Server for Node {
     }
 
     fn process_ids(&self) -> Vec<u32> {
-        self.0.as_ref().map(Broker::process_ids).unwrap_or_default()
+        self.0.as_ref().map(BrokerServer::process_ids).unwrap_or_default()
     }
 
-    fn folder(&self) -> &Path {
-        self.0.as_ref().map_or(Path::new(""), Broker::folder)
+    fn data_dir(&self) -> &Path {
+        self.0.as_ref().map_or(Path::new(""), BrokerServer::dir)
     }
 
-    fn way_in(&self) -> SocketAddr {
-        self.0.as_ref().map_or((Ipv4Addr::UNSPECIFIED, 0).into(), Broker::address)
+    fn input_address(&self) -> SocketAddr {
+        self.0.as_ref().map_or((Ipv4Addr::UNSPECIFIED, 0).into(), BrokerServer::address)
     }
 
-    fn way_out(&self) -> SocketAddr {
-        self.way_in()
+    fn output_address(&self) -> SocketAddr {
+        self.input_address()
     }
 }

@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use ::tests::ports::Port;
-use ::tests::process::Process;
-use ::tests::programs::of_testing;
-use ::tests::scratch::Scratch;
+use ::tests::ports::TestPort;
+use ::tests::process::ChildProcess;
+use ::tests::programs::debian_testing_path;
+use ::tests::scratch::ScratchDir;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Signal;
 
-use super::patience::wait_for;
+use super::wait::wait_for;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One program in one of its configurations.
 #[derive(Clone, Copy)]
-pub(crate) struct Rival {
+pub(crate) struct RivalConfig {
     pub(crate) name: &'static str,
     /// The Debian package, or `None` for Packetboat.
     pub(crate) package: Option<&'static str>,
@@ -27,28 +27,28 @@ pub(crate) struct Rival {
     pub(crate) program: fn() -> PathBuf,
     /// States how much data a crash loses, followed by the settings responsible.
     pub(crate) durability: &'static str,
-    pub(crate) way_in: WayIn,
-    pub(crate) way_out: WayOut,
+    pub(crate) input: RivalInputProtocol,
+    pub(crate) output: RivalOutputProtocol,
     /// The number of lines sent at maximum rate, chosen to take a few seconds.
     pub(crate) lines: usize,
     /// The rate of the latency test in lines per second, below the rival's maximum.
     pub(crate) paced_rate: usize,
     /// Whether the backlog is lost when the process exits.
-    pub(crate) forgets: bool,
+    pub(crate) loses_backlog_on_exit: bool,
     /// Creates a server without starting it.
-    pub(crate) server: fn() -> Box<dyn Server>,
+    pub(crate) server: fn() -> Box<dyn RivalServer>,
 }
 
 /// The input protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum WayIn {
+pub(crate) enum RivalInputProtocol {
     /// Graphite plaintext. The FIN after a half-close means that all lines were read.
     Plaintext,
     /// SENDs with receipts.
     Stomp { lines_per_message: usize },
 }
 
-impl WayIn {
+impl RivalInputProtocol {
     pub(crate) fn lines_per_message(self) -> usize {
         match self {
             Self::Plaintext => 1,
@@ -59,7 +59,7 @@ impl WayIn {
 
 /// The output protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WayOut {
+pub(crate) enum RivalOutputProtocol {
     /// The rival connects to a Graphite.
     Plaintext,
     /// The rival connects to a receiver of Prometheus remote write.
@@ -70,20 +70,20 @@ pub(crate) enum WayOut {
     StompConsumer { prefetch: usize },
 }
 
-impl WayOut {
+impl RivalOutputProtocol {
     /// Whether the sink opens the connection.
-    pub(crate) fn dials(self) -> bool {
+    pub(crate) fn is_opened_by_sink(self) -> bool {
         matches!(self, Self::StompConsumer { .. })
     }
 
     /// Whether the connection is open before the first line is sent.
-    pub(crate) fn greets(self) -> bool {
-        self.dials() || self == Self::StompUpstream
+    pub(crate) fn is_connected_in_advance(self) -> bool {
+        self.is_opened_by_sink() || self == Self::StompUpstream
     }
 }
 
 /// A rival instance with its own directory and ports. It is killed on drop.
-pub(crate) trait Server {
+pub(crate) trait RivalServer {
     /// Starts the server with its existing data, and waits until it accepts connections.
     fn start(&mut self) -> Result<()>;
     /// Shuts the server down gracefully.
@@ -91,39 +91,39 @@ pub(crate) trait Server {
     /// The processes that were started. They may have children.
     fn process_ids(&self) -> Vec<u32>;
     /// The data directory.
-    fn folder(&self) -> &Path;
+    fn data_dir(&self) -> &Path;
     /// The address to send lines to.
-    fn way_in(&self) -> SocketAddr;
-    /// The address that the sink listens on, or connects to if [`WayOut::dials`] is true.
-    fn way_out(&self) -> SocketAddr;
+    fn input_address(&self) -> SocketAddr;
+    /// The address that the sink listens on, or connects to if [`RivalOutputProtocol::is_opened_by_sink`] is true.
+    fn output_address(&self) -> SocketAddr;
 }
 
 /// A program's directory and ports.
-pub(crate) struct Place {
-    pub(crate) input: Port,
-    pub(crate) output: Port,
+pub(crate) struct RivalEnvironment {
+    pub(crate) input: TestPort,
+    pub(crate) output: TestPort,
     /// For another listener that some programs require.
-    pub(crate) other: Port,
-    scratch: Scratch,
+    pub(crate) other: TestPort,
+    scratch: ScratchDir,
 }
 
-impl Place {
+impl RivalEnvironment {
     pub(crate) fn new() -> Self {
         Self {
-            input: Port::free(),
-            output: Port::free(),
-            other: Port::free(),
-            scratch: Scratch::new("rival"),
+            input: TestPort::reserve(),
+            output: TestPort::reserve(),
+            other: TestPort::reserve(),
+            scratch: ScratchDir::new("rival"),
         }
     }
 
     /// The data directory, which excludes logs and configuration.
-    pub(crate) fn data(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.scratch.path().join("data")
     }
 
     /// Writes a file outside the data directory.
-    pub(crate) fn write(&self, name: &str, text: &str) -> PathBuf {
+    pub(crate) fn write_file(&self, name: &str, text: &str) -> PathBuf {
         self.scratch.write(name, text)
     }
 
@@ -133,32 +133,35 @@ impl Place {
 }
 
 /// A rival that consists of one process and connects to the sink.
-pub(crate) struct Program {
+pub(crate) struct SingleProcessRival {
     // Fields are dropped in order, so the process exits before its ports and directory are released.
-    process: Option<Process>,
+    process: Option<ChildProcess>,
     name: &'static str,
-    command: fn(&Place) -> Command,
-    data: PathBuf,
-    place: Place,
+    command: fn(&RivalEnvironment) -> Command,
+    data_dir: PathBuf,
+    environment: RivalEnvironment,
 }
 
-impl Program {
-    pub(crate) fn server(name: &'static str, command: fn(&Place) -> Command) -> Box<dyn Server> {
-        let environment = Place::new();
-        Box::new(Self { process: None, name, command, data: environment.data(), place: environment })
+impl SingleProcessRival {
+    pub(crate) fn server(
+        name: &'static str,
+        command: fn(&RivalEnvironment) -> Command,
+    ) -> Box<dyn RivalServer> {
+        let environment = RivalEnvironment::new();
+        Box::new(Self { process: None, name, command, data_dir: environment.data_dir(), environment })
     }
 }
 
-impl Server for Program {
+impl RivalServer for SingleProcessRival {
     fn start(&mut self) -> Result<()> {
-        std::fs::create_dir_all(&self.data).context("the folder of a rival cannot be made")?;
-        let mut command = (self.command)(&self.place);
-        let log = self.place.path("log");
-        let process = self.process.insert(Process::spawn(self.name, &mut command, &log));
+        std::fs::create_dir_all(&self.data_dir).context("the folder of a rival cannot be made")?;
+        let mut command = (self.command)(&self.environment);
+        let log = self.environment.path("log");
+        let process = self.process.insert(ChildProcess::spawn(self.name, &mut command, &log));
 
-        let address = self.place.input.address();
-        wait_for(START_LIMIT, "it to take connections", || {
-            if let Some(status) = process.ended() {
+        let address = self.environment.input.address();
+        wait_for(START_TIMEOUT, "it to take connections", || {
+            if let Some(status) = process.exit_status() {
                 bail!("it ended with {status}: {}", last_lines(&process.log()));
             }
             Ok(TcpStream::connect(address).is_ok().then_some(()))
@@ -168,23 +171,23 @@ impl Server for Program {
     fn stop(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.signal(Signal::TERM);
-        wait_for(STOP_LIMIT, "its end", || Ok(process.ended())).map(drop)
+        wait_for(STOP_TIMEOUT, "its end", || Ok(process.exit_status())).map(drop)
     }
 
     fn process_ids(&self) -> Vec<u32> {
-        self.process.iter().map(Process::id).collect()
+        self.process.iter().map(ChildProcess::pid).collect()
     }
 
-    fn folder(&self) -> &Path {
-        &self.data
+    fn data_dir(&self) -> &Path {
+        &self.data_dir
     }
 
-    fn way_in(&self) -> SocketAddr {
-        self.place.input.address()
+    fn input_address(&self) -> SocketAddr {
+        self.environment.input.address()
     }
 
-    fn way_out(&self) -> SocketAddr {
-        self.place.output.address()
+    fn output_address(&self) -> SocketAddr {
+        self.environment.output.address()
     }
 }
 
@@ -194,13 +197,13 @@ fn last_lines(log: &str) -> String {
 }
 
 /// Finds a program in Debian's binary directories.
-pub(crate) fn installed(name: &str) -> PathBuf {
+pub(crate) fn find_program(name: &str) -> PathBuf {
     let folders = ["/usr/bin", "/usr/sbin", "/usr/lib/rabbitmq/bin"].map(Path::new);
     let paths = folders.map(|folder| folder.join(name));
     paths.iter().find(|path| path.is_file()).unwrap_or(&paths[0]).clone()
 }
 
-impl Rival {
+impl RivalConfig {
     /// The version of the Debian package, or of this build for Packetboat.
     ///
     /// # Errors
@@ -210,8 +213,10 @@ impl Rival {
         ensure!(program.is_file(), "{} is not installed", program.display());
 
         let Some(package) = self.package else { return Ok(env!("CARGO_PKG_VERSION").to_owned()) };
-        if program.starts_with(of_testing("")) {
-            return Ok(std::fs::read_to_string(of_testing(&format!("{package}.version")))?.trim().to_owned());
+        if program.starts_with(debian_testing_path("")) {
+            return Ok(std::fs::read_to_string(debian_testing_path(&format!("{package}.version")))?
+                .trim()
+                .to_owned());
         }
 
         let output = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output()?;

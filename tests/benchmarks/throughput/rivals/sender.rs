@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
-use super::rival::{Rival, WayIn};
-use super::sink::Sink;
-use crate::lines::{Payload, QUEUE, append_line, append_send_to};
-use crate::producer::{self, Sent};
+use super::rival::{RivalConfig, RivalInputProtocol};
+use super::sink::RivalSink;
+use crate::lines::{BenchPayload, QUEUE, append_line, append_send_frame};
+use crate::producer::{self, TransferStats};
 
 const TICK: Duration = Duration::from_millis(1);
 /// The maximum number of lines in one message of a paced stream.
@@ -20,51 +20,53 @@ const PACED_LINES_PER_MESSAGE: usize = 100;
 
 /// Pregenerated payloads for the throughput tests, keyed by line count and input protocol.
 #[derive(Default)]
-pub(crate) struct Payloads(HashMap<(usize, WayIn), Payload>);
+pub(crate) struct PayloadCache(HashMap<(usize, RivalInputProtocol), BenchPayload>);
 
-impl Payloads {
+impl PayloadCache {
     /// Sends the lines for `rival` to it, and waits until it confirms them.
-    pub(crate) fn send(&mut self, rival: &Rival, to: SocketAddr) -> Result<Sent> {
+    pub(crate) fn send(&mut self, rival: &RivalConfig, to: SocketAddr) -> Result<TransferStats> {
         let payload = self.prepare(rival);
-        match rival.way_in {
-            WayIn::Plaintext => producer::plaintext(to, payload, rival.lines),
-            WayIn::Stomp { .. } => producer::stomp(to, payload, rival.lines),
+        match rival.input {
+            RivalInputProtocol::Plaintext => producer::send_plaintext(to, payload, rival.lines),
+            RivalInputProtocol::Stomp { .. } => producer::send_stomp(to, payload, rival.lines),
         }
     }
 
     /// Generates the lines now, so that this takes no time during a measurement.
-    pub(crate) fn prepare(&mut self, rival: &Rival) -> &Payload {
-        self.0.entry((rival.lines, rival.way_in)).or_insert_with(|| match rival.way_in {
-            WayIn::Plaintext => Payload::plaintext(rival.lines),
-            WayIn::Stomp { lines_per_message } => Payload::stomp(rival.lines, lines_per_message),
+    pub(crate) fn prepare(&mut self, rival: &RivalConfig) -> &BenchPayload {
+        self.0.entry((rival.lines, rival.input)).or_insert_with(|| match rival.input {
+            RivalInputProtocol::Plaintext => BenchPayload::plaintext(rival.lines),
+            RivalInputProtocol::Stomp { lines_per_message } => {
+                BenchPayload::stomp(rival.lines, lines_per_message)
+            }
         })
     }
 }
 
 /// Sends `lines` lines at the rival's `paced_rate`, and records each send time.
-pub(crate) fn send_paced(rival: &Rival, to: SocketAddr, lines: usize, sink: &Sink) -> Result<()> {
-    let per_message = match rival.way_in {
-        WayIn::Plaintext => (rival.paced_rate / 1000).max(1),
+pub(crate) fn send_paced(rival: &RivalConfig, to: SocketAddr, lines: usize, sink: &RivalSink) -> Result<()> {
+    let per_message = match rival.input {
+        RivalInputProtocol::Plaintext => (rival.paced_rate / 1000).max(1),
         way_in => way_in.lines_per_message().min(PACED_LINES_PER_MESSAGE),
     };
     let mut pacer =
-        Clock { rate: rival.paced_rate, per_message, lines, sent: 0, start: Instant::now(), sink };
+        MessagePacer { rate: rival.paced_rate, per_message, lines, sent: 0, start: Instant::now(), sink };
 
-    match rival.way_in {
-        WayIn::Plaintext => {
+    match rival.input {
+        RivalInputProtocol::Plaintext => {
             let mut stream = connect(to)?;
-            while let Some(lines) = pacer.next() {
-                stream.write_all(&text(lines))?;
+            while let Some(lines) = pacer.wait_for_next_message() {
+                stream.write_all(&generate_lines(lines))?;
             }
             Ok(stream.shutdown(Shutdown::Write)?)
         }
-        WayIn::Stomp { .. } => send_paced_frames(connect(to)?, &mut pacer),
+        RivalInputProtocol::Stomp { .. } => send_paced_frames(connect(to)?, &mut pacer),
     }
 }
 
 /// Sends messages at a fixed rate. Receipts are requested but ignored, so that the rival does the same work per message
 /// as in the throughput test.
-fn send_paced_frames(mut stream: TcpStream, pacer: &mut Clock<'_>) -> Result<()> {
+fn send_paced_frames(mut stream: TcpStream, pacer: &mut MessagePacer<'_>) -> Result<()> {
     producer::open_session(&mut stream)?;
     let mut responses = stream.try_clone()?;
 
@@ -72,15 +74,15 @@ fn send_paced_frames(mut stream: TcpStream, pacer: &mut Clock<'_>) -> Result<()>
         threads.spawn(move || io::copy(&mut responses, &mut io::sink()));
 
         let mut send = || {
-            while let Some(lines) = pacer.next() {
+            while let Some(lines) = pacer.wait_for_next_message() {
                 let number = lines.start;
                 let mut frame = Vec::new();
-                append_send_to(QUEUE, number, &text(lines), &mut frame);
+                append_send_frame(QUEUE, number, &generate_lines(lines), &mut frame);
                 stream.write_all(&frame)?;
             }
 
             // If the session ended now, messages that the rival has not read yet would be lost.
-            pacer.sink.wait_for_lines(pacer.lines, super::sink::FIRST_LIMIT);
+            pacer.sink.wait_for_lines(pacer.lines, super::sink::FIRST_LINE_TIMEOUT);
             Ok(())
         };
         let result = send();
@@ -92,18 +94,18 @@ fn send_paced_frames(mut stream: TcpStream, pacer: &mut Clock<'_>) -> Result<()>
 }
 
 /// Decides when each message is due.
-struct Clock<'a> {
+struct MessagePacer<'a> {
     rate: usize,
     per_message: usize,
     lines: usize,
     sent: usize,
     start: Instant,
-    sink: &'a Sink,
+    sink: &'a RivalSink,
 }
 
-impl Clock<'_> {
+impl MessagePacer<'_> {
     /// Waits until the next message is due, records the send time of its lines, and returns their numbers.
-    fn next(&mut self) -> Option<Range<usize>> {
+    fn wait_for_next_message(&mut self) -> Option<Range<usize>> {
         if self.sent >= self.lines {
             return None;
         }
@@ -115,14 +117,14 @@ impl Clock<'_> {
 
         let lines = self.sent..self.sent + self.per_message;
         self.sent = lines.end;
-        if let Some(stamps) = self.sink.arrivals().stamps() {
-            stamps.stamp(lines.clone());
+        if let Some(stamps) = self.sink.arrivals().send_times() {
+            stamps.record_sent(lines.clone());
         }
         Some(lines)
     }
 }
 
-fn text(lines: Range<usize>) -> Vec<u8> {
+fn generate_lines(lines: Range<usize>) -> Vec<u8> {
     let mut text = Vec::new();
     for line in lines {
         append_line(line, &mut text);

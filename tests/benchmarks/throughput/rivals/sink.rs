@@ -13,53 +13,55 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use tokio_util::sync::CancellationToken;
 
-use super::arrivals::Arrivals;
-use super::patience::wait_for;
-use super::rival::WayOut;
+use super::arrivals::ArrivalTracker;
+use super::rival::RivalOutputProtocol;
+use super::wait::wait_for;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(60);
-const BETWEEN_DIALS: Duration = Duration::from_millis(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 /// Longer than any rival takes to notice that its output is up again.
-pub(crate) const FIRST_LIMIT: Duration = Duration::from_secs(40);
+pub(crate) const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(40);
 /// A rival that has sent nothing for this long has no more lines.
-const SILENCE: Duration = Duration::from_secs(8);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A receiver. Dropping it closes its connections, which takes the rival's output down.
-pub(crate) struct Sink {
-    shared: Arc<Shared>,
+pub(crate) struct RivalSink {
+    state: Arc<RivalSinkState>,
     thread: Option<thread::JoinHandle<()>>,
     listens_on: Option<SocketAddr>,
 }
 
 #[derive(Default)]
-struct Shared {
-    arrivals: Mutex<Arrivals>,
+struct RivalSinkState {
+    arrivals: Mutex<ArrivalTracker>,
     connections: Mutex<Vec<TcpStream>>,
     connected: AtomicBool,
     closed: CancellationToken,
 }
 
-impl Sink {
+impl RivalSink {
     /// Listens on `address`, or retries connecting to it until the rival responds. Expects line numbers below `lines`.
-    pub(crate) fn open(way_out: WayOut, address: SocketAddr, lines: usize) -> Result<Self> {
-        let state = Arc::new(Shared::default());
-        *state.arrivals() = Arrivals::new(lines);
+    pub(crate) fn open(way_out: RivalOutputProtocol, address: SocketAddr, lines: usize) -> Result<Self> {
+        let state = Arc::new(RivalSinkState::default());
+        *state.arrivals() = ArrivalTracker::new(lines);
 
         let serve = match way_out {
-            WayOut::StompConsumer { prefetch } => {
-                return Ok(Self::dial(state, move |state| stomp::consume(address, prefetch, state)));
+            RivalOutputProtocol::StompConsumer { prefetch } => {
+                return Ok(Self::spawn_consumer(state, move |state| {
+                    stomp::consume(address, prefetch, state)
+                }));
             }
-            WayOut::Plaintext => plaintext::serve,
-            WayOut::RemoteWrite => remote_write::serve,
-            WayOut::StompUpstream => stomp::serve,
+            RivalOutputProtocol::Plaintext => plaintext::serve,
+            RivalOutputProtocol::RemoteWrite => remote_write::serve,
+            RivalOutputProtocol::StompUpstream => stomp::serve,
         };
         Self::listen(state, address, serve)
     }
 
     fn listen(
-        state: Arc<Shared>,
+        state: Arc<RivalSinkState>,
         address: SocketAddr,
-        serve: fn(TcpStream, &Shared) -> Result<()>,
+        serve: fn(TcpStream, &RivalSinkState) -> Result<()>,
     ) -> Result<Self> {
         let listener = TcpListener::bind(address).with_context(|| format!("no sink can be on {address}"))?;
         let thread = thread::spawn({
@@ -68,42 +70,47 @@ impl Sink {
                 for connection in listener.incoming().take_while(|_| !state.closed.is_cancelled()).flatten() {
                     let state = Arc::clone(&state);
                     // An error on a connection shows up as missing lines.
-                    thread::spawn(move || state.keep(&connection).and_then(|()| serve(connection, &state)));
+                    thread::spawn(move || {
+                        state.register_connection(&connection).and_then(|()| serve(connection, &state))
+                    });
                 }
             }
         });
-        Ok(Self { shared: state, thread: Some(thread), listens_on: Some(address) })
+        Ok(Self { state, thread: Some(thread), listens_on: Some(address) })
     }
 
-    fn dial(state: Arc<Shared>, consume: impl Fn(&Shared) -> Result<()> + Send + 'static) -> Self {
+    fn spawn_consumer(
+        state: Arc<RivalSinkState>,
+        consume: impl Fn(&RivalSinkState) -> Result<()> + Send + 'static,
+    ) -> Self {
         let thread = thread::spawn({
             let state = Arc::clone(&state);
             move || {
                 while !state.closed.is_cancelled() {
                     // The rival may not listen yet. A later error shows up as missing lines.
                     if consume(&state).is_err() {
-                        thread::sleep(BETWEEN_DIALS);
+                        thread::sleep(RECONNECT_DELAY);
                     }
                 }
             }
         });
-        Self { shared: state, thread: Some(thread), listens_on: None }
+        Self { state, thread: Some(thread), listens_on: None }
     }
 
     /// Waits until there is a connection.
     pub(crate) fn wait_until_connected(&self) -> Result<()> {
-        let connected = || Ok(self.shared.connected.load(Ordering::SeqCst).then_some(()));
-        wait_for(CONNECT_LIMIT, "a connection to the sink", connected)
+        let connected = || Ok(self.state.connected.load(Ordering::SeqCst).then_some(()));
+        wait_for(CONNECT_TIMEOUT, "a connection to the sink", connected)
     }
 
     /// Replaces the record of arrivals. From now on, these lines are expected.
-    pub(crate) fn expect(&self, arrivals: Arrivals) {
-        *self.shared.arrivals() = arrivals;
+    pub(crate) fn reset_arrivals(&self, arrivals: ArrivalTracker) {
+        *self.state.arrivals() = arrivals;
     }
 
     /// The lines that have arrived.
-    pub(crate) fn arrivals(&self) -> MutexGuard<'_, Arrivals> {
-        self.shared.arrivals()
+    pub(crate) fn arrivals(&self) -> MutexGuard<'_, ArrivalTracker> {
+        self.state.arrivals()
     }
 
     /// Waits until `lines` lines have arrived, or until no more arrive. The first line may take up to
@@ -114,8 +121,8 @@ impl Sink {
         // The probe always succeeds eventually, so no further timeout is needed.
         wait_for(Duration::MAX, "lines", || {
             let arrivals = self.arrivals();
-            let is_silent = match arrivals.last {
-                Some(last) => last.max(start).elapsed() > SILENCE,
+            let is_silent = match arrivals.last_arrival_at {
+                Some(last) => last.max(start).elapsed() > SILENCE_TIMEOUT,
                 None => start.elapsed() > first_limit,
             };
             if arrivals.lines >= lines || is_silent { Ok(Some(())) } else { Ok(None) }
@@ -124,10 +131,10 @@ impl Sink {
     }
 }
 
-impl Drop for Sink {
+impl Drop for RivalSink {
     fn drop(&mut self) {
-        self.shared.closed.cancel();
-        for connection in self.shared.connections().drain(..) {
+        self.state.closed.cancel();
+        for connection in self.state.connections().drain(..) {
             // The other side may have closed it already.
             connection.shutdown(Shutdown::Both).ok();
         }
@@ -143,8 +150,8 @@ impl Drop for Sink {
     }
 }
 
-impl Shared {
-    fn arrivals(&self) -> MutexGuard<'_, Arrivals> {
+impl RivalSinkState {
+    fn arrivals(&self) -> MutexGuard<'_, ArrivalTracker> {
         self.arrivals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -153,7 +160,7 @@ impl Shared {
     }
 
     /// Registers a connection to be closed when the sink is dropped.
-    fn keep(&self, connection: &TcpStream) -> Result<()> {
+    fn register_connection(&self, connection: &TcpStream) -> Result<()> {
         connection.set_nodelay(true)?;
         self.connections().push(connection.try_clone()?);
         self.connected.store(true, Ordering::SeqCst);

@@ -3,36 +3,38 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use ::tests::process::Process;
-use ::tests::programs::of_testing;
+use ::tests::process::ChildProcess;
+use ::tests::programs::debian_testing_path;
 
-use super::rival::{Place, Program, Rival, WayIn, WayOut};
+use super::rival::{
+    RivalConfig, RivalEnvironment, RivalInputProtocol, RivalOutputProtocol, SingleProcessRival,
+};
 
-pub(super) const RIVAL: Rival = Rival {
+pub(super) const RIVAL: RivalConfig = RivalConfig {
     name: "vmagent",
     package: Some("victoria-metrics"),
     program,
     durability: "`kill -9` loses a second or more. It keeps blocks in memory first, and syncs the file of its queue once a second. \
                  Lines leave as samples of Prometheus' remote write, in no order.",
-    way_in: WayIn::Plaintext,
-    way_out: WayOut::RemoteWrite,
+    input: RivalInputProtocol::Plaintext,
+    output: RivalOutputProtocol::RemoteWrite,
     lines: 4_000_000,
     paced_rate: 10_000,
-    forgets: false,
-    server: || Program::server("vmagent", command),
+    loses_backlog_on_exit: false,
+    server: || SingleProcessRival::server("vmagent", command),
 };
 
 fn program() -> PathBuf {
-    of_testing("usr/bin/vmagent")
+    debian_testing_path("usr/bin/vmagent")
 }
 
-fn command(environment: &Place) -> Command {
-    let mut command = Process::command(program());
+fn command(environment: &RivalEnvironment) -> Command {
+    let mut command = ChildProcess::command(program());
     command
         .arg(format!("-graphiteListenAddr={}", environment.input.address()))
         .arg(format!("-httpListenAddr={}", environment.other.address()))
         .arg(format!("-remoteWrite.url=http://{}/api/v1/write", environment.output.address()))
-        .arg(format!("-remoteWrite.tmpDataPath={}", environment.data().display()))
+        .arg(format!("-remoteWrite.tmpDataPath={}", environment.data_dir().display()))
         // The sink does not support the VictoriaMetrics protocol.
         .arg("-remoteWrite.forcePromProto")
         .arg("-loggerLevel=ERROR");

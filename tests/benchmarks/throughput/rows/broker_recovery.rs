@@ -10,39 +10,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use ::tests::faults::proxy::Proxy;
-use ::tests::packetboat::Packetboat;
-use ::tests::ports::Port;
-use ::tests::scratch::Scratch;
-use ::tests::servers::broker::{Broker, Kind, fresh_queue};
-use ::tests::servers::carbon::Carbon;
-use ::tests::wait::{until, when};
+use ::tests::faults::proxy::FaultProxy;
+use ::tests::packetboat::PacketboatProcess;
+use ::tests::ports::TestPort;
+use ::tests::scratch::ScratchDir;
+use ::tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
+use ::tests::servers::carbon::CarbonCache;
+use ::tests::wait::{ok_if, poll_until};
 use anyhow::{Context as _, Result};
 
-use super::LIMIT;
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
-use crate::timed_lines::{TimedLines, percentile_ms};
+use super::WAIT_TIMEOUT;
+use crate::agent_under_test::AgentUnderTest;
+use crate::latency_probes::{LatencyProbes, percentile_ms};
+use crate::process_under_test::ProcessUnderTest as _;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
 
-const BACKLOG: usize = 1_000_000;
-const TIME: Duration = Duration::from_secs(30);
+const BACKLOG_LINES: usize = 1_000_000;
+const MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 /// Lines per second, fresh ones and backlog together.
 const MAX_RATE: &str = "max_rate: 20000/s";
 const PRIORITIES: &str = ", headers: { send: { x-max-priority: 5 }, subscribe: { x-max-priority: 5 } }";
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    if !Kind::RabbitMq.is_installed() || !Carbon::is_installed() {
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
+    if !BrokerKind::RabbitMq.is_installed() || !CarbonCache::is_installed() {
         eprint!("rabbitmq or carbon-cache is not installed ... ");
         return Ok(());
     }
 
     let with_priorities = ExtraSettings { broker: PRIORITIES, link: "", consumer: MAX_RATE };
-    pass("fresh lines to carbon, queue with priorities", &with_priorities, bench, report)?;
+    measure_with_settings("fresh lines to carbon, queue with priorities", &with_priorities, bench, report)?;
 
     let plain_queue = ExtraSettings { broker: "", link: MAX_RATE, consumer: "" };
-    pass("fresh lines to carbon, plain queue", &plain_queue, bench, report)
+    measure_with_settings("fresh lines to carbon, plain queue", &plain_queue, bench, report)
 }
 
 /// YAML fragments that are added to the topology.
@@ -52,25 +52,30 @@ struct ExtraSettings {
     consumer: &'static str,
 }
 
-fn pass(group: &str, settings: &ExtraSettings, bench: &Bench, report: &mut Report) -> Result<()> {
+fn measure_with_settings(
+    group: &str,
+    settings: &ExtraSettings,
+    bench: &BenchContext,
+    report: &mut BenchReport,
+) -> Result<()> {
     let ExtraSettings { broker: broker_settings, link: link_settings, consumer: consumer_settings } =
         settings;
-    let broker = Broker::shared(Kind::RabbitMq);
-    let carbon = Carbon::start();
-    let queue = fresh_queue("bench");
-    let lines = TimedLines::lasting(bench.time(TIME))?;
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let carbon = CarbonCache::start();
+    let queue = unique_queue("bench");
+    let lines = LatencyProbes::with_duration(bench.scaled_duration(MEASUREMENT_TIME))?;
     let forwarded_lines = Arc::new(AtomicU64::new(0));
-    let graphite = watch(carbon.address(), &lines, &forwarded_lines)?;
+    let graphite = start_recording_proxy(carbon.address(), &lines, &forwarded_lines)?;
 
-    let proxy = Proxy::before(broker.address());
+    let proxy = FaultProxy::new(broker.address());
     let brokers = |at| format!("brokers:\n  up: {{ urls: [\"stomp://{at}\"], vhost: /{broker_settings} }}\n");
-    proxy.cut();
+    proxy.disconnect();
     let forward = format!("forward: {{ to: up, {link_settings} }}");
-    let mut agent = Subject::forwarding(&queue, &brokers(proxy.address()), &forward);
-    let backlog = agent.fill(bench.plaintext(), bench.count(BACKLOG))?;
+    let mut agent = AgentUnderTest::with_forward_config(&queue, &brokers(proxy.address()), &forward);
+    let backlog = agent.fill_backlog(bench.plaintext_payload(), bench.scaled_count(BACKLOG_LINES))?;
 
-    let scratch = Scratch::new("bench");
-    let http = Port::free();
+    let scratch = ScratchDir::new("bench");
+    let http = TestPort::reserve();
     let consumer = format!(
         "mesh: bench\nself_metrics: off\nqueue: {queue}\n{}consumers:\n  graphite:\n    from: up\n    \
          graphite: [\"{graphite}\"]\n    listen: {{ http: \"{}\" }}\n    {consumer_settings}\n",
@@ -78,24 +83,34 @@ fn pass(group: &str, settings: &ExtraSettings, bench: &Bench, report: &mut Repor
         http.address(),
     );
     let topology = scratch.write("topology.yaml", &consumer);
-    let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
+    let _consumer = PacketboatProcess::start_consumer("graphite", &topology, http.address(), &scratch);
 
     proxy.restore();
-    until(LIMIT, "a part of the backlog", || when(forwarded_lines.load(Ordering::SeqCst) > 0, "none"));
+    poll_until(WAIT_TIMEOUT, "a part of the backlog", || {
+        ok_if(forwarded_lines.load(Ordering::SeqCst) > 0, "none")
+    });
 
-    let departures = lines.send(agent.graphite())?;
+    let departures = lines.send(agent.graphite_address())?;
     let drained = forwarded_lines.load(Ordering::SeqCst) - lines.arrived_count() as u64;
-    bench.lasted(backlog, drained as f64)?;
+    bench.ensure_backlog_remains(backlog, drained as f64)?;
 
-    let delays = lines.delays(&departures)?;
+    let delays = lines.wait_for_latencies(&departures)?;
     report.add(group, "p50 ms", percentile_ms(&delays, 50));
-    report.add_marked(group, "p99 ms", percentile_ms(&delays, 99), Mark::AtMost(2000.0));
-    report.add(group, "lines/s of the backlog", drained as f64 / bench.time(TIME).as_secs_f64());
+    report.add_with_target(group, "p99 ms", percentile_ms(&delays, 99), BenchTarget::AtMost(2000.0));
+    report.add(
+        group,
+        "lines/s of the backlog",
+        drained as f64 / bench.scaled_duration(MEASUREMENT_TIME).as_secs_f64(),
+    );
     Ok(())
 }
 
 /// Starts a proxy in front of `carbon` that records arrival times and counts all forwarded lines.
-fn watch(carbon: SocketAddr, lines: &TimedLines, forwarded_lines: &Arc<AtomicU64>) -> Result<SocketAddr> {
+fn start_recording_proxy(
+    carbon: SocketAddr,
+    lines: &LatencyProbes,
+    forwarded_lines: &Arc<AtomicU64>,
+) -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port before carbon")?;
     let address = listener.local_addr()?;
     let lines = lines.clone();
@@ -116,7 +131,7 @@ fn watch(carbon: SocketAddr, lines: &TimedLines, forwarded_lines: &Arc<AtomicU64
 fn relay(
     client: &TcpStream,
     carbon: SocketAddr,
-    lines: &TimedLines,
+    lines: &LatencyProbes,
     forwarded_lines: &AtomicU64,
 ) -> io::Result<()> {
     let mut carbon = TcpStream::connect(carbon)?;
@@ -129,7 +144,7 @@ fn relay(
         if reader.buffer().is_empty() {
             writer.flush()?;
         }
-        lines.arrived(&line);
+        lines.record_arrivals(&line);
         forwarded_lines.fetch_add(1, Ordering::SeqCst);
         line.clear();
     }

@@ -3,72 +3,93 @@
 
 use std::time::Duration;
 
-use ::tests::ports::Port;
+use ::tests::ports::TestPort;
 use anyhow::Result;
 
+use crate::agent_under_test::AgentUnderTest;
 use crate::paced;
-use crate::producer::Sent;
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
-use crate::upstream::Upstream;
+use crate::process_under_test::ProcessUnderTest as _;
+use crate::producer::TransferStats;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
+use crate::upstream::CountingUpstream;
 
 const RATE: usize = 100_000;
 const CONNECTIONS: [usize; 2] = [1, 1_000];
-const TIME: Duration = Duration::from_secs(4);
-const ROWS: Mark = Mark::AtMost(2000.0);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(4);
+const ROW_RATE_TARGET: BenchTarget = BenchTarget::AtMost(2000.0);
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
     let mut costs = Vec::new();
     for connections in CONNECTIONS {
         let plural = if connections == 1 { "" } else { "s" };
         let group = format!("100,000 lines/s over {connections} connection{plural}");
-        costs.push(link_up(&group, bench.count(connections), bench, report)?);
-        link_down(&group, bench.count(connections), bench, report)?;
+        costs.push(measure_with_link_up(&group, bench.scaled_count(connections), bench, report)?);
+        measure_with_link_down(&group, bench.scaled_count(connections), bench, report)?;
     }
 
     let cpu_ratio = costs[1] / costs[0];
-    report.add_marked("1000 connections instead of 1", "times the CPU", cpu_ratio, Mark::AtMost(1.5));
+    report.add_with_target(
+        "1000 connections instead of 1",
+        "times the CPU",
+        cpu_ratio,
+        BenchTarget::AtMost(1.5),
+    );
     Ok(())
 }
 
 /// Returns CPU seconds per million lines.
-fn link_up(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<f64> {
-    let upstream = Port::free();
-    let stub = Upstream::start(&upstream);
-    let agent = Subject::before(upstream.address());
-    agent.linked();
+fn measure_with_link_up(
+    group: &str,
+    connections: usize,
+    bench: &BenchContext,
+    report: &mut BenchReport,
+) -> Result<f64> {
+    let upstream = TestPort::reserve();
+    let stub = CountingUpstream::start(&upstream);
+    let agent = AgentUnderTest::with_upstream(upstream.address());
+    agent.wait_for_link();
 
-    let sent = agent.measured(|| {
+    let sent = agent.measure_cpu(|| {
         let sent = send(&agent, connections, bench)?;
         stub.wait_for_lines(sent.lines);
         Ok(sent)
     })?;
 
-    let received = stub.received();
+    let received = stub.totals();
     let seconds = sent.elapsed.as_secs_f64();
-    report.add(group, "lines/s", sent.per_second());
+    report.add(group, "lines/s", sent.lines_per_second());
     report.add(group, "CPU s/M lines", sent.cpu_seconds_per_million());
-    report.add_marked(group, "rows/s", received.rows_f64() / seconds, ROWS);
+    report.add_with_target(group, "rows/s", received.rows_f64() / seconds, ROW_RATE_TARGET);
     report.add(group, "SENDs/s", received.sends_f64() / seconds);
     Ok(sent.cpu_seconds_per_million())
 }
 
-fn link_down(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<()> {
-    let upstream = Port::free();
-    let mut agent = Subject::before(upstream.address());
+fn measure_with_link_down(
+    group: &str,
+    connections: usize,
+    bench: &BenchContext,
+    report: &mut BenchReport,
+) -> Result<()> {
+    let upstream = TestPort::reserve();
+    let mut agent = AgentUnderTest::with_upstream(upstream.address());
 
     let sent = send(&agent, connections, bench)?;
     let rows = agent.backlog_rows() / sent.elapsed.as_secs_f64();
-    report.add_marked(group, "rows/s, link down", rows, ROWS);
+    report.add_with_target(group, "rows/s, link down", rows, ROW_RATE_TARGET);
 
     agent.stop()?;
-    let bytes = agent.disk_bytes()? / sent.lines_f64();
-    report.add_marked(group, "B/line on disk", bytes, Mark::AtMost(12.0));
+    let bytes = agent.database_bytes()? / sent.lines_f64();
+    report.add_with_target(group, "B/line on disk", bytes, BenchTarget::AtMost(12.0));
     Ok(())
 }
 
-fn send(agent: &Subject, connections: usize, bench: &Bench) -> Result<Sent> {
-    paced::send(agent.graphite(), bench.plaintext(), RATE, connections, bench.time(TIME))
+fn send(agent: &AgentUnderTest, connections: usize, bench: &BenchContext) -> Result<TransferStats> {
+    paced::send_at_rate(
+        agent.graphite_address(),
+        bench.plaintext_payload(),
+        RATE,
+        connections,
+        bench.scaled_duration(MEASUREMENT_TIME),
+    )
 }

@@ -1,36 +1,36 @@
 //! Measures disk bytes per line from the size of the spool database after a graceful shutdown, when the write-ahead log
 //! (WAL) is empty. The fixed-size reserve file is excluded.
 
-use ::tests::ports::Port;
+use ::tests::ports::TestPort;
 use anyhow::Result;
 
-use crate::lines::Payload;
+use crate::agent_under_test::AgentUnderTest;
+use crate::lines::BenchPayload;
+use crate::process_under_test::ProcessUnderTest as _;
 use crate::producer;
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
 
 const LINES: usize = 2_000_000;
 /// The number of distinct tagged lines. They are generated in memory.
 const DISTINCT_LINES: usize = 200_000;
-const DISK: &str = "disk";
+const RESULT_GROUP: &str = "disk";
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let lines = bench.count(LINES);
-    let untagged_bytes = bytes_per_line(bench.plaintext(), lines)?;
-    report.add_marked(DISK, "B/line", untagged_bytes, Mark::AtMost(9.0));
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
+    let lines = bench.scaled_count(LINES);
+    let untagged_bytes = bytes_per_line(bench.plaintext_payload(), lines)?;
+    report.add_with_target(RESULT_GROUP, "B/line", untagged_bytes, BenchTarget::AtMost(9.0));
 
-    let tagged = Payload::tagged(bench.count(DISTINCT_LINES));
+    let tagged = BenchPayload::tagged(bench.scaled_count(DISTINCT_LINES));
     let share = bytes_per_line(&tagged, lines / 4)? / tagged.bytes_per_line();
-    report.add_marked(DISK, "share of raw, tagged", share, Mark::AtMost(0.2));
+    report.add_with_target(RESULT_GROUP, "share of raw, tagged", share, BenchTarget::AtMost(0.2));
     Ok(())
 }
 
-fn bytes_per_line(payload: &Payload, lines: usize) -> Result<f64> {
-    let upstream = Port::free();
-    let mut agent = Subject::before(upstream.address());
-    let sent = producer::plaintext(agent.graphite(), payload, lines)?;
+fn bytes_per_line(payload: &BenchPayload, lines: usize) -> Result<f64> {
+    let upstream = TestPort::reserve();
+    let mut agent = AgentUnderTest::with_upstream(upstream.address());
+    let sent = producer::send_plaintext(agent.graphite_address(), payload, lines)?;
     agent.stop()?;
-    Ok(agent.disk_bytes()? / sent.lines_f64())
+    Ok(agent.database_bytes()? / sent.lines_f64())
 }

@@ -3,36 +3,36 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ::tests::ports::Port;
+use ::tests::ports::TestPort;
 use anyhow::Result;
 
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
-use crate::upstream::Upstream;
-use crate::usage::{cpu_seconds_at_rest, fine_cpu_seconds, own_mib, rss_mib};
+use crate::agent_under_test::AgentUnderTest;
+use crate::process_under_test::ProcessUnderTest as _;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
+use crate::upstream::CountingUpstream;
+use crate::usage::{anonymous_rss_mib, cpu_seconds_when_idle, precise_cpu_seconds, rss_mib};
 
-const TIME: Duration = Duration::from_secs(10);
-const IDLE: &str = "idle";
+const MEASUREMENT_TIME: Duration = Duration::from_secs(10);
+const RESULT_GROUP: &str = "idle";
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let upstream = Port::free();
-    let _stub = Upstream::start(&upstream);
-    let agent = Subject::before(upstream.address());
-    agent.linked();
-    let process = agent.process();
-    cpu_seconds_at_rest(process)?;
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
+    let upstream = TestPort::reserve();
+    let _stub = CountingUpstream::start(&upstream);
+    let agent = AgentUnderTest::with_upstream(upstream.address());
+    agent.wait_for_link();
+    let process = agent.process_id();
+    cpu_seconds_when_idle(process)?;
 
     let start = Instant::now();
-    let cpu_before = fine_cpu_seconds(process)?;
-    thread::sleep(bench.time(TIME));
-    let cpu_seconds = fine_cpu_seconds(process)? - cpu_before;
+    let cpu_before = precise_cpu_seconds(process)?;
+    thread::sleep(bench.scaled_duration(MEASUREMENT_TIME));
+    let cpu_seconds = precise_cpu_seconds(process)? - cpu_before;
     let percent = 100.0 * cpu_seconds / start.elapsed().as_secs_f64();
-    report.add_marked(IDLE, "% of a core", percent, Mark::AtMost(0.1));
+    report.add_with_target(RESULT_GROUP, "% of a core", percent, BenchTarget::AtMost(0.1));
 
     // Most of the RSS is the mapped executable, and the kernel decides how much of that is resident.
-    report.add(IDLE, "RSS MiB", rss_mib(process)?);
-    report.add_marked(IDLE, "own MiB", own_mib(process)?, Mark::AtMost(4.0));
+    report.add(RESULT_GROUP, "RSS MiB", rss_mib(process)?);
+    report.add_with_target(RESULT_GROUP, "own MiB", anonymous_rss_mib(process)?, BenchTarget::AtMost(4.0));
     Ok(())
 }

@@ -5,129 +5,160 @@
 use std::thread::{self, scope, sleep};
 use std::time::{Duration, Instant};
 
-use ::tests::faults::proxy::Proxy;
-use ::tests::ports::Port;
-use ::tests::servers::broker::{Broker, Kind, fresh_queue};
+use ::tests::faults::proxy::FaultProxy;
+use ::tests::ports::TestPort;
+use ::tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use anyhow::{Context as _, Result, ensure};
 
-use super::LIMIT;
-use crate::lines::Payload;
+use super::WAIT_TIMEOUT;
+use crate::agent_under_test::AgentUnderTest;
+use crate::latency_probes::{LatencyProbes, percentile_ms};
+use crate::lines::BenchPayload;
+use crate::process_under_test::ProcessUnderTest as _;
 use crate::producer;
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
-use crate::timed_lines::{TimedLines, percentile_ms};
-use crate::upstream::Upstream;
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
+use crate::upstream::CountingUpstream;
 
 const OUTAGES_SECONDS: [u64; 4] = [5, 20, 80, 600];
-const BURST: usize = 1_000_000;
+const BURST_LINES: usize = 1_000_000;
 /// Lines sent per [`STEP`] during the outage.
-const LINES_OF_STEP: usize = 1000;
+const LINES_PER_STEP: usize = 1000;
 const STEP: Duration = Duration::from_millis(100);
 /// How long fresh lines are timed.
-const TIME: Duration = Duration::from_secs(15);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(15);
 /// Bytes per second, of all connections together.
-const TO_AGENT: u64 = 100_000;
+const AGENT_LINK_BANDWIDTH: u64 = 100_000;
 /// A broker gets the lines without compression.
-const TO_BROKER: u64 = 2_000_000;
+const BROKER_LINK_BANDWIDTH: u64 = 2_000_000;
 
-struct Figures {
+struct RecoveryResults {
     p99_ms: f64,
     share_of_link: f64,
 }
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let broker = if Kind::RabbitMq.is_installed() { Some(Broker::shared(Kind::RabbitMq)) } else { None };
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
+    let broker = if BrokerKind::RabbitMq.is_installed() {
+        Some(BrokerServer::shared(BrokerKind::RabbitMq))
+    } else {
+        None
+    };
 
     // All outages begin together, so that the row lasts as long as the longest one.
     scope(|scope| {
         let mut runs = Vec::new();
         for seconds in OUTAGES_SECONDS {
-            let outage = bench.time(Duration::from_secs(seconds));
-            runs.push((seconds, "an agent", scope.spawn(move || to_agent(bench, outage))));
+            let outage = bench.scaled_duration(Duration::from_secs(seconds));
+            runs.push((seconds, "an agent", scope.spawn(move || measure_agent_link(bench, outage))));
             if let Some(broker) = &broker {
-                runs.push((seconds, "rabbitmq", scope.spawn(move || to_broker(bench, broker, outage))));
+                runs.push((
+                    seconds,
+                    "rabbitmq",
+                    scope.spawn(move || measure_broker_link(bench, broker, outage)),
+                ));
             }
         }
 
         for (seconds, next_hop, run) in runs {
             let results = run.join().ok().context("a measurement panicked")??;
             let group = format!("fresh lines to {next_hop} after {seconds} s");
-            report.add_marked(&group, "p99 ms", results.p99_ms, Mark::AtMost(2000.0));
-            report.add_marked(&group, "share of the link", results.share_of_link, Mark::AtLeast(0.9));
+            report.add_with_target(&group, "p99 ms", results.p99_ms, BenchTarget::AtMost(2000.0));
+            report.add_with_target(
+                &group,
+                "share of the link",
+                results.share_of_link,
+                BenchTarget::AtLeast(0.9),
+            );
         }
         Ok(())
     })
 }
 
-fn to_agent(bench: &Bench, outage: Duration) -> Result<Figures> {
-    let lines = TimedLines::lasting(bench.time(TIME))?;
-    let port = Port::free();
+fn measure_agent_link(bench: &BenchContext, outage: Duration) -> Result<RecoveryResults> {
+    let lines = LatencyProbes::with_duration(bench.scaled_duration(MEASUREMENT_TIME))?;
+    let port = TestPort::reserve();
     let recorder = lines.clone();
-    let _stub = Upstream::watched(&port, move |body| recorder.arrived(body));
-    let hub = Subject::hub_before(port.address());
-    let proxy = Proxy::before(hub.stomp());
-    let edge = Subject::before_hub(proxy.address());
+    let _stub = CountingUpstream::start_with_callback(&port, move |body| recorder.record_arrivals(body));
+    let hub = AgentUnderTest::start_hub_with_upstream(port.address());
+    let proxy = FaultProxy::new(hub.stomp_address());
+    let edge = AgentUnderTest::start_edge(proxy.address());
 
-    proxy.throttle(TO_AGENT);
-    interrupt(bench, &edge, &proxy, outage)?;
-    time(&lines, &edge, &proxy, TO_AGENT)
+    proxy.throttle(AGENT_LINK_BANDWIDTH);
+    simulate_outage(bench, &edge, &proxy, outage)?;
+    measure_fresh_lines(&lines, &edge, &proxy, AGENT_LINK_BANDWIDTH)
 }
 
-fn to_broker(bench: &Bench, broker: &Broker, outage: Duration) -> Result<Figures> {
-    let lines = TimedLines::lasting(bench.time(TIME))?;
-    let queue = fresh_queue("bench");
-    let proxy = Proxy::before(broker.address());
-    let edge = Subject::before_broker(proxy.address(), &queue);
+fn measure_broker_link(
+    bench: &BenchContext,
+    broker: &BrokerServer,
+    outage: Duration,
+) -> Result<RecoveryResults> {
+    let lines = LatencyProbes::with_duration(bench.scaled_duration(MEASUREMENT_TIME))?;
+    let queue = unique_queue("bench");
+    let proxy = FaultProxy::new(broker.address());
+    let edge = AgentUnderTest::with_broker(proxy.address(), &queue);
 
-    proxy.throttle(TO_BROKER);
-    interrupt(bench, &edge, &proxy, outage)?;
+    proxy.throttle(BROKER_LINK_BANDWIDTH);
+    simulate_outage(bench, &edge, &proxy, outage)?;
 
     let mut subscriber = broker.connect();
     let recorder = lines.clone();
     subscriber.subscribe(&queue, 100)?;
     thread::spawn(move || {
-        while let Ok(message) = subscriber.message() {
+        while let Ok(message) = subscriber.read_message() {
             if subscriber.ack(&message).is_err() {
                 break;
             }
-            recorder.arrived(message.text().as_bytes());
+            recorder.record_arrivals(message.body_text().as_bytes());
         }
     });
 
-    time(&lines, &edge, &proxy, TO_BROKER)
+    measure_fresh_lines(&lines, &edge, &proxy, BROKER_LINK_BANDWIDTH)
 }
 
 /// Takes the connection down for `outage`. Returns once the agent has reconnected.
-fn interrupt(bench: &Bench, edge: &Subject, proxy: &Proxy, outage: Duration) -> Result<()> {
-    edge.linked();
-    proxy.cut();
-    producer::plaintext(edge.graphite(), bench.plaintext(), bench.count(BURST))?;
+fn simulate_outage(
+    bench: &BenchContext,
+    edge: &AgentUnderTest,
+    proxy: &FaultProxy,
+    outage: Duration,
+) -> Result<()> {
+    edge.wait_for_link();
+    proxy.disconnect();
+    producer::send_plaintext(
+        edge.graphite_address(),
+        bench.plaintext_payload(),
+        bench.scaled_count(BURST_LINES),
+    )?;
 
     let start = Instant::now();
     let bytes_before = proxy.bytes_up();
-    let step = Payload::plaintext(LINES_OF_STEP);
+    let step = BenchPayload::plaintext(LINES_PER_STEP);
     let mut due = start;
     while proxy.bytes_up() == bytes_before {
-        ensure!(start.elapsed() < outage + LIMIT, "the link did not come back");
-        if start.elapsed() >= outage && proxy.is_cut() {
+        ensure!(start.elapsed() < outage + WAIT_TIMEOUT, "the link did not come back");
+        if start.elapsed() >= outage && proxy.is_disconnected() {
             proxy.restore();
         }
 
-        producer::plaintext(edge.graphite(), &step, LINES_OF_STEP)?;
+        producer::send_plaintext(edge.graphite_address(), &step, LINES_PER_STEP)?;
         due += STEP;
         sleep(due.saturating_duration_since(Instant::now()));
     }
     Ok(())
 }
 
-fn time(lines: &TimedLines, edge: &Subject, proxy: &Proxy, bytes_per_second: u64) -> Result<Figures> {
+fn measure_fresh_lines(
+    lines: &LatencyProbes,
+    edge: &AgentUnderTest,
+    proxy: &FaultProxy,
+    bytes_per_second: u64,
+) -> Result<RecoveryResults> {
     let start = Instant::now();
     let bytes_before = proxy.bytes_up();
-    let send_times = lines.send(edge.graphite())?;
+    let send_times = lines.send(edge.graphite_address())?;
     let throughput = (proxy.bytes_up() - bytes_before) as f64 / start.elapsed().as_secs_f64();
 
-    let p99_ms = percentile_ms(&lines.delays(&send_times)?, 99);
-    Ok(Figures { p99_ms, share_of_link: throughput / bytes_per_second as f64 })
+    let p99_ms = percentile_ms(&lines.wait_for_latencies(&send_times)?, 99);
+    Ok(RecoveryResults { p99_ms, share_of_link: throughput / bytes_per_second as f64 })
 }

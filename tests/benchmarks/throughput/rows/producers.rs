@@ -6,62 +6,67 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ::tests::ports::Port;
+use ::tests::ports::TestPort;
 use anyhow::{Result, anyhow, ensure};
 use socket2::{Domain, Socket, Type};
 
-use crate::producer::{self, Sent};
-use crate::report::{Mark, Report};
-use crate::settings::Bench;
-use crate::spool::Spool as _;
-use crate::subject::Subject;
-use crate::upstream::Upstream;
+use crate::agent_under_test::AgentUnderTest;
+use crate::process_under_test::ProcessUnderTest as _;
+use crate::producer::{self, TransferStats};
+use crate::report::{BenchReport, BenchTarget};
+use crate::settings::BenchContext;
+use crate::upstream::CountingUpstream;
 use crate::usage::rss_mib;
 
 const PRODUCERS: usize = 10_000;
 /// The time between two lines of one producer.
-const PERIOD: Duration = Duration::from_secs(10);
-const TIME: Duration = Duration::from_secs(8);
+const SEND_INTERVAL: Duration = Duration::from_secs(10);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(8);
 /// The number of threads that write at the same time.
 const THREADS: usize = 32;
 /// The number of source addresses. A closed connection holds its port for a minute, and one address has only
 /// 28,000 ports.
 const ADDRESSES: usize = 64;
 /// The number of sessions that are opened together.
-const AT_A_TIME: usize = 100;
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-const METRIC: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
+const MAX_CONCURRENT_CONNECTS: usize = 100;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_FRAME: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
 
-pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let upstream = Port::free();
-    let stub = Upstream::start(&upstream);
-    let agent = Subject::before(upstream.address());
-    agent.linked();
+pub(super) fn measure(bench: &BenchContext, report: &mut BenchReport) -> Result<()> {
+    let upstream = TestPort::reserve();
+    let stub = CountingUpstream::start(&upstream);
+    let agent = AgentUnderTest::with_upstream(upstream.address());
+    agent.wait_for_link();
 
-    let sent = agent.measured(|| {
-        let sent = come_and_go(agent.graphite(), bench)?;
+    let sent = agent.measure_cpu(|| {
+        let sent = run_short_lived_producers(agent.graphite_address(), bench)?;
         stub.wait_for_lines(sent.lines);
         Ok(sent)
     })?;
     let percent = 100.0 * sent.cpu_seconds / sent.elapsed.as_secs_f64();
-    report.add("10,000 producers that come and go", "lines/s", sent.per_second());
-    report.add_marked("10,000 producers that come and go", "% of a core", percent, Mark::AtMost(10.0));
+    report.add("10,000 producers that come and go", "lines/s", sent.lines_per_second());
+    report.add_with_target(
+        "10,000 producers that come and go",
+        "% of a core",
+        percent,
+        BenchTarget::AtMost(10.0),
+    );
     drop((agent, stub));
 
-    let agent = Subject::before(upstream.address());
-    let sessions = stand(agent.stomp(), bench.count(PRODUCERS))?;
-    let rss = rss_mib(agent.process())?;
-    report.add_marked("10,000 STOMP sessions that stay", "RSS MiB", rss, Mark::AtMost(100.0));
+    let agent = AgentUnderTest::with_upstream(upstream.address());
+    let sessions = open_idle_sessions(agent.stomp_address(), bench.scaled_count(PRODUCERS))?;
+    let rss = rss_mib(agent.process_id())?;
+    report.add_with_target("10,000 STOMP sessions that stay", "RSS MiB", rss, BenchTarget::AtMost(100.0));
     drop(sessions);
     Ok(())
 }
 
 /// Sends each line when it is due, over its own connection.
-fn come_and_go(to: SocketAddr, bench: &Bench) -> Result<Sent> {
-    let rate = bench.count(PRODUCERS) as f64 / PERIOD.as_secs_f64();
+fn run_short_lived_producers(to: SocketAddr, bench: &BenchContext) -> Result<TransferStats> {
+    let rate = bench.scaled_count(PRODUCERS) as f64 / SEND_INTERVAL.as_secs_f64();
     let start = Instant::now();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a few thousand")]
-    let total = ((rate * bench.time(TIME).as_secs_f64()) as usize).max(1);
+    let total = ((rate * bench.scaled_duration(MEASUREMENT_TIME).as_secs_f64()) as usize).max(1);
 
     let lines = thread::scope(|threads| {
         let mut producers = Vec::with_capacity(THREADS);
@@ -81,7 +86,7 @@ fn come_and_go(to: SocketAddr, bench: &Bench) -> Result<Sent> {
         }
         Ok::<_, anyhow::Error>(total as u64)
     })?;
-    Ok(Sent { lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
+    Ok(TransferStats { lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
 }
 
 fn send_one(to: SocketAddr, number: usize) -> Result<()> {
@@ -91,7 +96,7 @@ fn send_one(to: SocketAddr, number: usize) -> Result<()> {
     socket.connect(&to.into())?;
 
     let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(format!("bench.host{number:05}.up 1 1700000000\n").as_bytes())?;
     stream.shutdown(Shutdown::Write)?;
     ensure!(stream.read(&mut [0])? == 0, "a plaintext receiver answered by bytes");
@@ -99,13 +104,13 @@ fn send_one(to: SocketAddr, number: usize) -> Result<()> {
 }
 
 /// Opens `count` sessions, each of which has sent one metric.
-fn stand(to: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
+fn open_idle_sessions(to: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
     let mut sessions = Vec::with_capacity(count);
     while sessions.len() < count {
         let mut new_sessions = Vec::new();
-        for _ in 0..AT_A_TIME.min(count - sessions.len()) {
+        for _ in 0..MAX_CONCURRENT_CONNECTS.min(count - sessions.len()) {
             let mut stream = producer::connect(to)?;
-            write!(stream, "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0{METRIC}")?;
+            write!(stream, "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0{SEND_FRAME}")?;
             new_sessions.push(stream);
         }
 

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use super::{Direction, Line};
-use crate::checks::in_flight::{Flight, Session};
-use crate::checks::ledger::Reader;
+use super::{FaultProxyState, TrafficDirection};
+use crate::checks::in_flight::{InFlightMonitor, TrackedSession};
+use crate::checks::ledger::LineRecorder;
 
 /// How long a thread may take to notice a change of its relay.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CHUNK_BYTES: usize = 16 * 1024;
 /// The maximum number of bytes in flight per direction.
-const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const MAX_QUEUE_BYTES: usize = 4 * 1024 * 1024;
 /// With a rate limit, the queue holds this much transmission time in addition to the delay.
 const THROTTLE_BUFFER: Duration = Duration::from_millis(50);
 /// The pause between writes while nothing more can be read.
@@ -25,14 +25,14 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A client and its upstream. Both sockets close once both threads have exited.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(super) struct ConnectionRelay {
     client: TcpStream,
     upstream: TcpStream,
-    line: Arc<Line>,
-    ended: AtomicBool,
+    proxy: Arc<FaultProxyState>,
+    has_ended: AtomicBool,
     half_closed_by_client: AtomicBool,
-    reader: Mutex<Reader>,
-    session: Mutex<Session>,
+    recorder: Mutex<LineRecorder>,
+    session: Mutex<TrackedSession>,
 }
 
 /// Makes the kernel send an RST when this socket is closed.
@@ -46,29 +46,33 @@ fn send_fin(socket: &TcpStream) -> io::Result<()> {
     socket.shutdown(Shutdown::Write)
 }
 
-impl Relay {
-    pub(super) fn start(client: TcpStream, upstream: TcpStream, proxy: &Arc<Line>) -> io::Result<Weak<Self>> {
+impl ConnectionRelay {
+    pub(super) fn start(
+        client: TcpStream,
+        upstream: TcpStream,
+        proxy: &Arc<FaultProxyState>,
+    ) -> io::Result<Weak<Self>> {
         for socket in [&client, &upstream] {
             socket.set_nonblocking(false)?;
             socket.set_nodelay(true)?;
-            socket.set_read_timeout(Some(POLL))?;
-            socket.set_write_timeout(Some(POLL))?;
+            socket.set_read_timeout(Some(POLL_INTERVAL))?;
+            socket.set_write_timeout(Some(POLL_INTERVAL))?;
             reset_on_close(socket)?;
         }
 
         let relay = Arc::new(Self {
             client,
             upstream,
-            line: Arc::clone(proxy),
-            ended: AtomicBool::new(false),
+            proxy: Arc::clone(proxy),
+            has_ended: AtomicBool::new(false),
             half_closed_by_client: AtomicBool::new(false),
-            reader: Mutex::default(),
+            recorder: Mutex::default(),
             session: Mutex::default(),
         });
 
-        for direction in [Direction::Up, Direction::Down] {
+        for direction in [TrafficDirection::Up, TrafficDirection::Down] {
             let relay = Arc::clone(&relay);
-            std::thread::spawn(move || Pump::new(&relay, direction).run());
+            std::thread::spawn(move || StreamCopier::new(&relay, direction).run());
         }
         Ok(Arc::downgrade(&relay))
     }
@@ -79,7 +83,7 @@ impl Relay {
             // A socket that is gone needs no RST.
             reset_on_close(socket).ok();
         }
-        self.ended.store(true, Ordering::SeqCst);
+        self.has_ended.store(true, Ordering::SeqCst);
     }
 
     /// Closes the connection with a FIN to both sides.
@@ -88,33 +92,33 @@ impl Relay {
             // A socket that is gone needs no FIN.
             send_fin(socket).ok();
         }
-        self.ended.store(true, Ordering::SeqCst);
+        self.has_ended.store(true, Ordering::SeqCst);
     }
 
     fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::SeqCst)
+        self.has_ended.load(Ordering::SeqCst)
     }
 
     /// Records bytes that the upstream's kernel has accepted.
-    fn passed_up(&self, bytes: &[u8]) {
-        if let Some(ledger) = &self.line.ledger {
-            self.reader().take(bytes, ledger);
+    fn on_forwarded_to_upstream(&self, bytes: &[u8]) {
+        if let Some(ledger) = &self.proxy.ledger {
+            self.lock_recorder().record_bytes(bytes, ledger);
         }
     }
 
     /// Its STOMP session, if the proxy records the batches in flight.
-    fn watched(&self) -> Option<(MutexGuard<'_, Session>, &Flight)> {
-        let monitor = self.line.flight.as_deref()?;
+    fn lock_tracked_session(&self) -> Option<(MutexGuard<'_, TrackedSession>, &InFlightMonitor)> {
+        let monitor = self.proxy.in_flight.as_deref()?;
         Some((self.session.lock().expect("no code panics while it reads"), monitor))
     }
 
     /// The number of forwarded lines that are unconfirmed.
     pub(super) fn unconfirmed_lines(&self) -> u64 {
-        self.reader().unconfirmed_lines()
+        self.lock_recorder().unconfirmed_lines()
     }
 
-    fn reader(&self) -> MutexGuard<'_, Reader> {
-        self.reader.lock().expect("no code panics while it reads")
+    fn lock_recorder(&self) -> MutexGuard<'_, LineRecorder> {
+        self.recorder.lock().expect("no code panics while it reads")
     }
 
     /// Handles the FIN of a Graphite. After the client's half-close, the FIN is the receipt for all lines. A
@@ -123,48 +127,48 @@ impl Relay {
     /// Without a proxy, Graphite's kernel would respond with an RST to bytes that arrive after an early close. Through
     /// the proxy, an early FIN could race with the client's last bytes and look like a receipt, so the client gets an
     /// RST instead.
-    fn upstream_said_fin(&self) {
-        let Some(ledger) = &self.line.ledger else { return };
+    fn on_upstream_fin(&self) {
+        let Some(ledger) = &self.proxy.ledger else { return };
         if self.half_closed_by_client.load(Ordering::SeqCst) {
-            let lines = self.reader().confirm(ledger);
-            self.line.confirmed().push((Instant::now(), lines));
+            let lines = self.lock_recorder().confirm(ledger);
+            self.proxy.lock_confirmations().push((Instant::now(), lines));
         } else {
             self.reset();
         }
     }
 }
 
-impl Drop for Relay {
+impl Drop for ConnectionRelay {
     fn drop(&mut self) {
-        if let (Some(ledger), Ok(reader)) = (&self.line.ledger, self.reader.lock()) {
-            reader.end(ledger);
-            self.line.lost_lines.fetch_add(reader.unconfirmed_lines(), Ordering::SeqCst);
+        if let (Some(ledger), Ok(reader)) = (&self.proxy.ledger, self.recorder.lock()) {
+            reader.on_close(ledger);
+            self.proxy.lost_lines.fetch_add(reader.unconfirmed_lines(), Ordering::SeqCst);
         }
-        if let (Some(monitor), Ok(session)) = (&self.line.flight, self.session.lock()) {
-            session.end(monitor);
+        if let (Some(monitor), Ok(session)) = (&self.proxy.in_flight, self.session.lock()) {
+            session.on_close(monitor);
         }
     }
 }
 
 /// Copies the bytes of one direction.
-struct Pump<'a> {
-    relay: &'a Relay,
-    direction: Direction,
+struct StreamCopier<'a> {
+    relay: &'a ConnectionRelay,
+    direction: TrafficDirection,
     from: &'a TcpStream,
     to: &'a TcpStream,
-    passed: &'a AtomicU64,
+    forwarded_bytes: &'a AtomicU64,
     /// Chunks that were read, each with the time at which it may be written.
     queue: VecDeque<(Instant, Vec<u8>)>,
     queued_bytes: usize,
     buffer: Vec<u8>,
-    at_end: bool,
+    is_at_eof: bool,
 }
 
-impl<'a> Pump<'a> {
-    fn new(relay: &'a Relay, direction: Direction) -> Self {
+impl<'a> StreamCopier<'a> {
+    fn new(relay: &'a ConnectionRelay, direction: TrafficDirection) -> Self {
         let (from, to) = match direction {
-            Direction::Up => (&relay.client, &relay.upstream),
-            Direction::Down => (&relay.upstream, &relay.client),
+            TrafficDirection::Up => (&relay.client, &relay.upstream),
+            TrafficDirection::Down => (&relay.upstream, &relay.client),
         };
 
         Self {
@@ -172,26 +176,26 @@ impl<'a> Pump<'a> {
             direction,
             from,
             to,
-            passed: relay.line.bytes(direction),
+            forwarded_bytes: relay.proxy.byte_counter(direction),
             queue: VecDeque::new(),
             queued_bytes: 0,
             buffer: vec![0; CHUNK_BYTES],
-            at_end: false,
+            is_at_eof: false,
         }
     }
 
     /// Runs until both sides have closed this direction, or the relay ends.
     fn run(mut self) {
         while !self.relay.has_ended() {
-            if self.relay.line.is_held() {
-                std::thread::sleep(POLL);
+            if self.relay.proxy.is_stalled() {
+                std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
 
             if self.transfer().is_err() {
                 self.relay.reset();
-            } else if self.at_end && self.queue.is_empty() {
-                self.pass_end_on();
+            } else if self.is_at_eof && self.queue.is_empty() {
+                self.forward_eof();
                 return;
             }
         }
@@ -199,28 +203,29 @@ impl<'a> Pump<'a> {
 
     /// Reads at most one chunk, and writes all chunks that are due.
     fn transfer(&mut self) -> io::Result<()> {
-        self.read()?;
-        self.write_what_is_due()
+        self.read_chunk()?;
+        self.write_due_chunks()
     }
 
-    fn read(&mut self) -> io::Result<()> {
-        if self.at_end || self.queued_bytes > self.queue_bytes_max() {
+    fn read_chunk(&mut self) -> io::Result<()> {
+        if self.is_at_eof || self.queued_bytes > self.max_queue_bytes() {
             std::thread::sleep(DRAIN_POLL_INTERVAL);
             return Ok(());
         }
 
         match self.from.read(&mut self.buffer) {
-            Ok(0) => self.at_end = true,
+            Ok(0) => self.is_at_eof = true,
             Ok(length) => {
                 let chunk = self.buffer[..length].to_vec();
-                if let Some((mut session, _)) = self.relay.watched()
-                    && self.direction == Direction::Down
+                if let Some((mut session, _)) = self.relay.lock_tracked_session()
+                    && self.direction == TrafficDirection::Down
                 {
-                    session.came_down(&chunk);
+                    session.on_read_from_upstream(&chunk);
                 }
 
                 self.queued_bytes += length;
-                let due_at = self.relay.line.leaves_at(self.direction, length) + self.relay.line.delay();
+                let due_at =
+                    self.relay.proxy.reserve_bandwidth(self.direction, length) + self.relay.proxy.delay();
                 self.queue.push_back((due_at, chunk));
             }
             Err(error) if is_timeout(&error) => {}
@@ -230,34 +235,34 @@ impl<'a> Pump<'a> {
     }
 
     /// The queue capacity in bytes. With a rate limit, this is the bandwidth-delay product plus [`THROTTLE_BUFFER`].
-    fn queue_bytes_max(&self) -> usize {
-        let Some(bytes_per_second) = self.relay.line.bytes_per_second_max() else {
-            return QUEUE_BYTES_MAX;
+    fn max_queue_bytes(&self) -> usize {
+        let Some(bytes_per_second) = self.relay.proxy.max_bytes_per_second() else {
+            return MAX_QUEUE_BYTES;
         };
 
-        let milliseconds = self.relay.line.delay().as_millis() + THROTTLE_BUFFER.as_millis();
+        let milliseconds = self.relay.proxy.delay().as_millis() + THROTTLE_BUFFER.as_millis();
         usize::try_from(u128::from(bytes_per_second) * milliseconds / 1000).unwrap_or(usize::MAX)
     }
 
-    fn write_what_is_due(&mut self) -> io::Result<()> {
+    fn write_due_chunks(&mut self) -> io::Result<()> {
         while let Some((due_at, chunk)) = self.queue.front_mut() {
-            if *due_at > Instant::now() || self.relay.line.is_held() {
+            if *due_at > Instant::now() || self.relay.proxy.is_stalled() {
                 return Ok(());
             }
 
-            let allowed_bytes = self.relay.line.allow(self.direction, chunk.len());
+            let allowed_bytes = self.relay.proxy.take_byte_budget(self.direction, chunk.len());
             if allowed_bytes == 0 {
-                self.relay.line.blow();
+                self.relay.proxy.fire_trigger();
                 return Ok(());
             }
 
             let written_bytes =
-                write_as_far_as_possible(self.relay, self.direction, self.to, &chunk[..allowed_bytes])?;
-            self.relay.line.give_back(self.direction, allowed_bytes - written_bytes);
-            if self.direction == Direction::Up {
-                self.relay.passed_up(&chunk[..written_bytes]);
+                write_and_track(self.relay, self.direction, self.to, &chunk[..allowed_bytes])?;
+            self.relay.proxy.refund_byte_budget(self.direction, allowed_bytes - written_bytes);
+            if self.direction == TrafficDirection::Up {
+                self.relay.on_forwarded_to_upstream(&chunk[..written_bytes]);
             }
-            self.passed.fetch_add(written_bytes as u64, Ordering::SeqCst);
+            self.forwarded_bytes.fetch_add(written_bytes as u64, Ordering::SeqCst);
             self.queued_bytes -= written_bytes;
 
             chunk.drain(..written_bytes);
@@ -270,10 +275,10 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    fn pass_end_on(&self) {
+    fn forward_eof(&self) {
         match self.direction {
-            Direction::Up => self.relay.half_closed_by_client.store(true, Ordering::SeqCst),
-            Direction::Down => self.relay.upstream_said_fin(),
+            TrafficDirection::Up => self.relay.half_closed_by_client.store(true, Ordering::SeqCst),
+            TrafficDirection::Down => self.relay.on_upstream_fin(),
         }
         if self.relay.has_ended() {
             return;
@@ -287,14 +292,14 @@ impl<'a> Pump<'a> {
 }
 
 /// Returns how many bytes `to` has accepted, or 0 if the write timed out.
-fn write_as_far_as_possible(
-    relay: &Relay,
-    direction: Direction,
+fn write_and_track(
+    relay: &ConnectionRelay,
+    direction: TrafficDirection,
     mut to: &TcpStream,
     bytes: &[u8],
 ) -> io::Result<usize> {
     // Hold the lock during the write, so that a response is never recorded before its request.
-    let mut tracked_session = relay.watched();
+    let mut tracked_session = relay.lock_tracked_session();
     let written_bytes = match to.write(bytes) {
         Ok(written_bytes) => written_bytes,
         Err(error) if is_timeout(&error) => 0,
@@ -303,8 +308,8 @@ fn write_as_far_as_possible(
 
     if let Some((session, monitor)) = &mut tracked_session {
         match direction {
-            Direction::Up => session.went_up(&bytes[..written_bytes], monitor),
-            Direction::Down => session.went_down(&bytes[..written_bytes]),
+            TrafficDirection::Up => session.on_forwarded_to_upstream(&bytes[..written_bytes], monitor),
+            TrafficDirection::Down => session.on_forwarded_to_sender(&bytes[..written_bytes]),
         }
     }
     Ok(written_bytes)

@@ -2,36 +2,36 @@
 
 use std::path::Path;
 
-use crate::process::Process;
+use crate::process::ChildProcess;
 
-use super::{LOGIN, PASSCODE, Ports};
+use super::{BrokerPorts, LOGIN, PASSCODE};
 
-const HOME: &str = "/usr/share/activemq";
-pub(super) const PROGRAM: &str = "/usr/share/activemq/bin/activemq.jar";
+const ACTIVEMQ_HOME: &str = "/usr/share/activemq";
+pub(super) const JAR_PATH: &str = "/usr/share/activemq/bin/activemq.jar";
 
 /// Starts the broker with the files in `dir`.
-pub(super) fn launch(dir: &Path, ports: &Ports) -> Vec<Process> {
+pub(super) fn launch(dir: &Path, ports: &BrokerPorts) -> Vec<ChildProcess> {
     let configuration = dir.join("activemq.xml");
     let text = configuration_text(dir, ports);
     std::fs::write(&configuration, text).expect("the broker's folder can be written");
 
     let property = |name: &str, value: &Path| format!("-D{name}={}", value.display());
-    let mut command = Process::command("java");
+    let mut command = ChildProcess::command("java");
     command
         .current_dir(dir)
         .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"])
-        .arg(property("activemq.home", Path::new(HOME)))
+        .arg(property("activemq.home", Path::new(ACTIVEMQ_HOME)))
         .arg(property("activemq.base", dir))
         .arg(property("activemq.conf", dir))
         .arg(property("activemq.data", &dir.join("data")))
         .arg(property("java.io.tmpdir", dir))
         .arg("-jar")
-        .arg(PROGRAM)
+        .arg(JAR_PATH)
         .args(["start", &format!("xbean:file:{}", configuration.display())]);
-    vec![Process::spawn("activemq", &mut command, &dir.join("activemq.log"))]
+    vec![ChildProcess::spawn("activemq", &mut command, &dir.join("activemq.log"))]
 }
 
-fn configuration_text(dir: &Path, ports: &Ports) -> String {
+fn configuration_text(dir: &Path, ports: &BrokerPorts) -> String {
     format!(
         r#"<beans xmlns="http://www.springframework.org/schema/beans"
        xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance"

@@ -6,37 +6,38 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::ports::Port;
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::{until, when};
+use crate::ports::TestPort;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::{ok_if, poll_until};
 
-use super::{Kind, Ports, START_LIMIT, login, rabbitmq};
+use super::{BrokerKind, BrokerPorts, START_TIMEOUT, login, rabbitmq};
 
-const COOKIE: &str = "packetboat";
+const ERLANG_COOKIE: &str = "packetboat";
 
 /// A cluster whose nodes can be killed and started again.
 #[derive(Debug)]
-pub struct Cluster {
-    nodes: Vec<Node>,
-    _epmd: Process,
-    scratch: Scratch,
+pub struct RabbitMqCluster {
+    nodes: Vec<RabbitMqNode>,
+    _epmd: ChildProcess,
+    scratch: ScratchDir,
 }
 
 /// Fields are dropped in order, so the process exits before its ports are released.
 #[derive(Debug)]
-struct Node {
-    process: Process,
-    ports: Ports,
-    folder: PathBuf,
+struct RabbitMqNode {
+    process: ChildProcess,
+    ports: BrokerPorts,
+    dir: PathBuf,
 }
 
-impl Cluster {
+impl RabbitMqCluster {
     /// Starts a cluster of this many nodes. Waits until they have found each other and accept a CONNECT.
     pub fn start(size: usize) -> Self {
-        let scratch = Scratch::new("rabbitmq-cluster");
-        let epmd_port = Arc::new(Port::free());
-        let node_ports: Vec<Ports> = (0..size).map(|_| Ports::free(Arc::clone(&epmd_port))).collect();
+        let scratch = ScratchDir::new("rabbitmq-cluster");
+        let epmd_port = Arc::new(TestPort::reserve());
+        let node_ports: Vec<BrokerPorts> =
+            (0..size).map(|_| BrokerPorts::reserve(Arc::clone(&epmd_port))).collect();
         let epmd = rabbitmq::launch_epmd(scratch.path(), &node_ports[0]);
         let formation = peer_discovery_settings(&node_ports);
 
@@ -45,21 +46,21 @@ impl Cluster {
             let dir = cluster.scratch.path().join(format!("node{index}"));
             std::fs::create_dir(&dir).expect("a folder can be made in the temporary folder");
             write_cookie(dir.join(".erlang.cookie"));
-            rabbitmq::configure(&dir, &ports, &formation);
+            rabbitmq::write_config(&dir, &ports, &formation);
 
-            let process = rabbitmq::launch_node(Kind::RabbitMq, &dir, &ports);
-            cluster.nodes.push(Node { process, ports, folder: dir });
+            let process = rabbitmq::launch_node(BrokerKind::RabbitMq, &dir, &ports);
+            cluster.nodes.push(RabbitMqNode { process, ports, dir });
             if index == 0 {
                 // The others join the first node, so it must be ready before they start. Otherwise they could
                 // form a second cluster.
-                cluster.ready(0);
+                cluster.wait_for_node(0);
             }
         }
 
         for index in 1..size {
-            cluster.ready(index);
+            cluster.wait_for_node(index);
         }
-        cluster.wait_until_it_has_formed();
+        cluster.wait_until_formed();
         cluster
     }
 
@@ -76,39 +77,39 @@ impl Cluster {
     /// Starts a node again on the same ports and files, and waits until it accepts a CONNECT.
     pub fn restart(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        node.process = rabbitmq::launch_node(Kind::RabbitMq, &node.folder, &node.ports);
-        self.ready(index);
+        node.process = rabbitmq::launch_node(BrokerKind::RabbitMq, &node.dir, &node.ports);
+        self.wait_for_node(index);
     }
 
     /// Runs `rabbitmqctl ARGUMENTS` on one node, and returns what it printed.
-    pub fn control(&self, index: usize, arguments: &[&str]) -> String {
+    pub fn rabbitmqctl(&self, index: usize, arguments: &[&str]) -> String {
         let node = &self.nodes[index];
-        rabbitmq::control(Kind::RabbitMq, &node.folder, &node.ports, arguments)
+        rabbitmq::rabbitmqctl(BrokerKind::RabbitMq, &node.dir, &node.ports, arguments)
     }
 
-    fn ready(&mut self, index: usize) {
+    fn wait_for_node(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        until(START_LIMIT, &format!("CONNECTED from node {index}"), || {
-            if let Some(status) = node.process.ended() {
+        poll_until(START_TIMEOUT, &format!("CONNECTED from node {index}"), || {
+            if let Some(status) = node.process.exit_status() {
                 panic!("node {index} ended with {status} while it was waited for");
             }
             login(node.ports.stomp.address()).map(drop)
         });
     }
 
-    fn wait_until_it_has_formed(&self) {
-        until(START_LIMIT, "one cluster", || {
-            let status = self.control(0, &["cluster_status", "--formatter", "json"]);
+    fn wait_until_formed(&self) {
+        poll_until(START_TIMEOUT, "one cluster", || {
+            let status = self.rabbitmqctl(0, &["cluster_status", "--formatter", "json"]);
             let status: serde_json::Value =
                 serde_json::from_str(&status).map_err(|error| error.to_string())?;
             let running_nodes = status["running_nodes"].as_array().map_or(0, Vec::len);
-            when(running_nodes == self.nodes.len(), format!("{running_nodes} nodes"))
+            ok_if(running_nodes == self.nodes.len(), format!("{running_nodes} nodes"))
         });
     }
 }
 
 /// The `rabbitmq.conf` lines that list all nodes of the cluster.
-fn peer_discovery_settings(node_ports: &[Ports]) -> String {
+fn peer_discovery_settings(node_ports: &[BrokerPorts]) -> String {
     let mut settings =
         "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_classic_config\n".to_owned();
     for (index, ports) in node_ports.iter().enumerate() {
@@ -119,7 +120,7 @@ fn peer_discovery_settings(node_ports: &[Ports]) -> String {
 }
 
 fn write_cookie(file: PathBuf) {
-    std::fs::write(&file, COOKIE).expect("the node's folder can be written");
+    std::fs::write(&file, ERLANG_COOKIE).expect("the node's folder can be written");
     let owner_only = std::fs::Permissions::from_mode(0o400);
     std::fs::set_permissions(file, owner_only).expect("what was just written can be changed");
 }

@@ -3,39 +3,39 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::process::Process;
+use crate::process::ChildProcess;
 use crate::programs::debian13_command;
-use crate::wait::until;
+use crate::wait::poll_until;
 
-use super::{ERLANG_ENVIRONMENT, Kind, LOGIN, PASSCODE, Ports, START_LIMIT, WATCHER};
+use super::{BrokerKind, BrokerPorts, ERLANG_ENVIRONMENT, LOGIN, MONITORING_LOGIN, PASSCODE, START_TIMEOUT};
 
-const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
-pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
-const EPMD_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);
+const RABBITMQCTL_PATH: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
+pub(super) const SERVER_PATH: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
+const EPMD_START_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Starts epmd and the node with the files in `dir`. The node comes first in the result, because it must exit first.
-pub(super) fn launch(kind: Kind, dir: &Path, ports: &Ports, settings: &str) -> Vec<Process> {
-    configure(dir, ports, settings);
+pub(super) fn launch(kind: BrokerKind, dir: &Path, ports: &BrokerPorts, settings: &str) -> Vec<ChildProcess> {
+    write_config(dir, ports, settings);
     let epmd = launch_epmd(dir, ports);
     vec![launch_node(kind, dir, ports), epmd]
 }
 
-/// Starts only the node, with the files that [`configure`] has written. Its epmd must be running.
-pub(super) fn launch_node(kind: Kind, dir: &Path, ports: &Ports) -> Process {
+/// Starts only the node, with the files that [`write_config`] has written. Its epmd must be running.
+pub(super) fn launch_node(kind: BrokerKind, dir: &Path, ports: &BrokerPorts) -> ChildProcess {
     let log = dir.join("rabbitmq.log");
-    let mut command = command(kind, SERVER);
-    environment(&mut command, dir, ports);
-    Process::spawn("rabbitmq", &mut command, &log)
+    let mut command = command(kind, SERVER_PATH);
+    set_environment(&mut command, dir, ports);
+    ChildProcess::spawn("rabbitmq", &mut command, &log)
 }
 
 /// Runs `rabbitmqctl` on the node, and returns what it printed.
-pub(super) fn control(kind: Kind, dir: &Path, ports: &Ports, arguments: &[&str]) -> String {
-    let mut command = command(kind, CONTROL);
-    environment(&mut command, dir, ports);
+pub(super) fn rabbitmqctl(kind: BrokerKind, dir: &Path, ports: &BrokerPorts, arguments: &[&str]) -> String {
+    let mut command = command(kind, RABBITMQCTL_PATH);
+    set_environment(&mut command, dir, ports);
     command.args(arguments).stdin(Stdio::null());
 
     // A starting node accepts logins before it accepts commands.
-    let output = until(START_LIMIT, "the end of RabbitMQ's start", || {
+    let output = poll_until(START_TIMEOUT, "the end of RabbitMQ's start", || {
         let output = command.output().expect("rabbitmqctl can be run");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         if stderr.contains("requires the 'rabbit' app to be running") { Err(stderr) } else { Ok(output) }
@@ -47,16 +47,16 @@ pub(super) fn control(kind: Kind, dir: &Path, ports: &Ports, arguments: &[&str])
     stdout.into_owned()
 }
 
-pub(super) fn launch_epmd(dir: &Path, ports: &Ports) -> Process {
-    let mut command = Process::command("epmd");
+pub(super) fn launch_epmd(dir: &Path, ports: &BrokerPorts) -> ChildProcess {
+    let mut command = ChildProcess::command("epmd");
     command.args(["-address", "127.0.0.1", "-port", &ports.epmd.number().to_string()]);
-    let epmd = Process::spawn("epmd", &mut command, &dir.join("epmd.log"));
-    until(EPMD_LIMIT, "epmd", || std::net::TcpStream::connect(ports.epmd.address()));
+    let epmd = ChildProcess::spawn("epmd", &mut command, &dir.join("epmd.log"));
+    poll_until(EPMD_START_TIMEOUT, "epmd", || std::net::TcpStream::connect(ports.epmd.address()));
     epmd
 }
 
 /// Writes the files of a node into `dir`; `extra_settings` are further lines of its configuration.
-pub(super) fn configure(dir: &Path, ports: &Ports, extra_settings: &str) {
+pub(super) fn write_config(dir: &Path, ports: &BrokerPorts, extra_settings: &str) {
     let definitions = dir.join("definitions.json");
     let mut settings = format!(
         "listeners.tcp.1 = 127.0.0.1:{native}\n\
@@ -83,43 +83,42 @@ pub(super) fn configure(dir: &Path, ports: &Ports, extra_settings: &str) {
         plugins += ", rabbitmq_management";
     }
 
-    write(dir, "rabbitmq.conf", &settings);
-    write(dir, "definitions.json", &contents().to_string());
-    write(dir, "enabled_plugins", &format!("[{plugins}].\n"));
-    write(dir, "env.conf", "");
+    write_file(dir, "rabbitmq.conf", &settings);
+    write_file(dir, "definitions.json", &user_definitions().to_string());
+    write_file(dir, "enabled_plugins", &format!("[{plugins}].\n"));
+    write_file(dir, "env.conf", "");
 }
 
 /// The command of a program, which has the same path in all versions.
-fn command(kind: Kind, program: &str) -> Command {
+fn command(kind: BrokerKind, program: &str) -> Command {
     match kind {
-        Kind::RabbitMq4 => debian13_command(program),
-        _ => Process::command(program),
+        BrokerKind::RabbitMq4 => debian13_command(program),
+        _ => ChildProcess::command(program),
     }
 }
 
 /// The users and the vhost.
-fn contents() -> serde_json::Value {
+fn user_definitions() -> serde_json::Value {
     let full_access = |user| serde_json::json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
-    let no_access =
-        serde_json::json!({ "user": WATCHER, "vhost": "/", "configure": "^$", "write": "^$", "read": "^$" });
+    let no_access = serde_json::json!({ "user": MONITORING_LOGIN, "vhost": "/", "configure": "^$", "write": "^$", "read": "^$" });
 
     serde_json::json!({
         "vhosts": [{ "name": "/" }],
         "users": [
             { "name": "guest", "password": "guest", "tags": "" },
             { "name": LOGIN, "password": PASSCODE, "tags": "" },
-            { "name": WATCHER, "password": PASSCODE, "tags": "monitoring" },
+            { "name": MONITORING_LOGIN, "password": PASSCODE, "tags": "monitoring" },
         ],
         "permissions": [full_access("guest"), full_access(LOGIN), no_access],
     })
 }
 
 /// The name of the node within a cluster.
-pub(super) fn node_name(ports: &Ports) -> String {
+pub(super) fn node_name(ports: &BrokerPorts) -> String {
     format!("packetboat{}@localhost", ports.stomp.number())
 }
 
-fn environment(command: &mut Command, dir: &Path, ports: &Ports) {
+fn set_environment(command: &mut Command, dir: &Path, ports: &BrokerPorts) {
     let file = |name: &str| dir.join(name);
     command
         .current_dir(dir)
@@ -140,6 +139,6 @@ fn environment(command: &mut Command, dir: &Path, ports: &Ports) {
         .env("RUNNING_UNDER_SYSTEMD", "true");
 }
 
-fn write(dir: &Path, name: &str, text: &str) {
+fn write_file(dir: &Path, name: &str, text: &str) {
     std::fs::write(dir.join(name), text).expect("the broker's folder can be written");
 }

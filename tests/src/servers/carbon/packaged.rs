@@ -2,19 +2,19 @@
 
 use std::fmt::Write as _;
 
-use crate::checks::whisper::Whisper;
+use crate::checks::whisper::WhisperDir;
 use crate::points::now_seconds;
 
 /// The default whisper resolution, in seconds.
-pub const MINUTE: i64 = 60;
+pub const SECONDS_PER_MINUTE: i64 = 60;
 
 /// Generates points for `metrics` new series, one for each of the last three minutes.
-pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
-    let previous_minute = now_seconds() / MINUTE * MINUTE - MINUTE;
+pub fn points_for_new_series(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
+    let previous_minute = now_seconds() / SECONDS_PER_MINUTE * SECONDS_PER_MINUTE - SECONDS_PER_MINUTE;
 
     let mut points = Vec::new();
     for minutes_earlier in 0..3 {
-        let timestamp = previous_minute - minutes_earlier * MINUTE;
+        let timestamp = previous_minute - minutes_earlier * SECONDS_PER_MINUTE;
         for metric in 0..metrics {
             points.push((format!("{prefix}.m{metric}"), timestamp, 7.0));
         }
@@ -23,7 +23,7 @@ pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
 }
 
 /// Formats the points as Graphite lines.
-pub fn lines(points: &[(String, i64, f64)]) -> String {
+pub fn format_lines(points: &[(String, i64, f64)]) -> String {
     let mut text = String::new();
     for (name, time, value) in points {
         writeln!(text, "{name} {value} {time}").unwrap();
@@ -32,6 +32,6 @@ pub fn lines(points: &[(String, i64, f64)]) -> String {
 }
 
 /// How many of the points carbon has not written.
-pub fn missing(whisper: &Whisper, points: &[(String, i64, f64)]) -> usize {
+pub fn count_missing(whisper: &WhisperDir, points: &[(String, i64, f64)]) -> usize {
     points.iter().filter(|(name, time, value)| whisper.value(name, *time) != Some(*value)).count()
 }

@@ -11,27 +11,27 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{PYTHON, listens};
-use crate::ports::Port;
-use crate::process::Process;
-use crate::scratch::Scratch;
-use crate::wait::{until, when};
+use super::{PYTHON, wait_until_listening};
+use crate::ports::TestPort;
+use crate::process::ChildProcess;
+use crate::scratch::ScratchDir;
+use crate::wait::{ok_if, poll_until};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A plaintext relay whose queue is large enough for all test input.
 #[derive(Debug)]
-pub struct Relay {
-    _process: Process,
-    lines: Port,
-    scratch: Scratch,
+pub struct CarbonRelayProcess {
+    _process: ChildProcess,
+    line_port: TestPort,
+    scratch: ScratchDir,
 }
 
-impl Relay {
+impl CarbonRelayProcess {
     /// Starts carbon-relay with these further `settings` of `[relay]`, and with these `rules` in `relay-rules.conf`.
-    pub fn carbon(settings: &str, rules: &str) -> Self {
-        let scratch = Scratch::new("carbon-relay");
-        let line_port = Port::free();
+    pub fn start_carbon_relay(settings: &str, rules: &str) -> Self {
+        let scratch = ScratchDir::new("carbon-relay");
+        let line_port = TestPort::reserve();
 
         let dir_keys = ["STORAGE_DIR", "LOCAL_DATA_DIR", "CONF_DIR", "LOG_DIR", "PID_DIR"];
         let dir_settings = dir_keys.map(|key| format!("{key} = {}\n", scratch.path().display())).concat();
@@ -43,35 +43,35 @@ impl Relay {
         scratch.write("storage-schemas.conf", "");
         scratch.write("relay-rules.conf", rules);
 
-        let mut command = Process::command(PYTHON);
+        let mut command = ChildProcess::command(PYTHON);
         command.args(["/usr/bin/carbon-relay", "--config"]).arg(scratch.write("carbon.conf", &text));
         command.arg("--pidfile").arg(scratch.path().join("relay.pid")).args(["--nodaemon", "start"]);
-        let process = Process::spawn("carbon-relay", &mut command, &scratch.path().join("relay.log"));
-        Self::listening(process, line_port, scratch)
+        let process = ChildProcess::spawn("carbon-relay", &mut command, &scratch.path().join("relay.log"));
+        Self::from_process(process, line_port, scratch)
     }
 
     /// Starts carbon-c-relay with this configuration and no self-metrics. `extra_chars` lists extra characters to allow in
     /// names.
-    pub fn c(configuration: &str, extra_chars: &str) -> Self {
-        let scratch = Scratch::new("carbon-c-relay");
-        let line_port = Port::free();
+    pub fn start_carbon_c_relay(configuration: &str, extra_chars: &str) -> Self {
+        let scratch = ScratchDir::new("carbon-c-relay");
+        let line_port = TestPort::reserve();
         let text = format!("listen type linemode {} proto tcp;\n{configuration}", line_port.address());
 
-        let mut command = Process::command("carbon-c-relay");
+        let mut command = ChildProcess::command("carbon-c-relay");
         command.args(["-s", "-w", "1", "-q", "1000000", "-f"]).arg(scratch.write("relay.conf", &text));
         command.arg("-c").arg(OsStr::from_bytes(format!("-_:#{extra_chars}").as_bytes()));
-        let process = Process::spawn("carbon-c-relay", &mut command, &scratch.path().join("relay.log"));
-        Self::listening(process, line_port, scratch)
+        let process = ChildProcess::spawn("carbon-c-relay", &mut command, &scratch.path().join("relay.log"));
+        Self::from_process(process, line_port, scratch)
     }
 
-    fn listening(mut process: Process, line_port: Port, scratch: Scratch) -> Self {
-        listens(&mut process, line_port.address());
-        Self { _process: process, lines: line_port, scratch }
+    fn from_process(mut process: ChildProcess, line_port: TestPort, scratch: ScratchDir) -> Self {
+        wait_until_listening(&mut process, line_port.address());
+        Self { _process: process, line_port, scratch }
     }
 
     /// The address of its line receiver.
     pub fn address(&self) -> SocketAddr {
-        self.lines.address()
+        self.line_port.address()
     }
 
     /// One of its files, such as `carbon.conf`, or the `relay.conf` of carbon-c-relay.
@@ -81,40 +81,40 @@ impl Relay {
 }
 
 /// Sends lines over a new connection, and waits until the receiver has closed it.
-pub fn send(address: SocketAddr, lines: &str) {
+pub fn send_and_wait_for_close(address: SocketAddr, lines: &str) {
     let mut stream = TcpStream::connect(address).expect("the receiver listens");
-    stream.set_read_timeout(Some(LIMIT)).expect("the limit is not zero");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the limit is not zero");
     stream.write_all(lines.as_bytes()).expect("the receiver reads");
     stream.shutdown(Shutdown::Write).expect("the connection stands");
     stream.read_to_end(&mut Vec::new()).expect("the receiver closes the connection");
 }
 
 /// Maps each name to the sorted indexes of the shards that received it, with one entry per copy.
-pub type Places = BTreeMap<String, Vec<usize>>;
+pub type ShardsByName = BTreeMap<String, Vec<usize>>;
 
 /// The name of each line that has arrived, and the index of the shard that received it.
 type ShardArrivals = Mutex<Vec<(String, usize)>>;
 
 /// Line receivers that record the names.
 #[derive(Debug)]
-pub struct Shards {
+pub struct MockShards {
     addresses: Vec<SocketAddr>,
-    arrived: Arc<ShardArrivals>,
+    arrivals: Arc<ShardArrivals>,
     listeners: Vec<Arc<TcpListener>>,
-    _ports: Vec<Port>,
+    _ports: Vec<TestPort>,
 }
 
-impl Shards {
+impl MockShards {
     /// Starts one shard on 127.0.0.N for each N in `hosts`.
-    pub fn on(hosts: &[u8]) -> Self {
-        let ports: Vec<Port> = hosts.iter().map(|_| Port::free()).collect();
+    pub fn start(hosts: &[u8]) -> Self {
+        let ports: Vec<TestPort> = hosts.iter().map(|_| TestPort::reserve()).collect();
         let arrivals = Arc::<ShardArrivals>::default();
 
         let mut addresses = Vec::new();
         let mut listeners = Vec::new();
         for (&host, port) in hosts.iter().zip(&ports) {
             let address = SocketAddr::from((Ipv4Addr::new(127, 0, 0, host), port.number()));
-            let listener = until(LIMIT, "a free port", || TcpListener::bind(address));
+            let listener = poll_until(WAIT_TIMEOUT, "a free port", || TcpListener::bind(address));
             addresses.push(address);
             listeners.push(Arc::new(listener));
         }
@@ -124,7 +124,7 @@ impl Shards {
             std::thread::spawn(move || serve_shard(shard, &listener, &arrivals));
         }
 
-        Self { addresses, arrived: arrivals, listeners, _ports: ports }
+        Self { addresses, arrivals, listeners, _ports: ports }
     }
 
     /// Where they listen.
@@ -133,14 +133,14 @@ impl Shards {
     }
 
     /// Waits for at least `lines` lines, then returns their placement and clears the record.
-    pub fn take(&self, lines: usize) -> Places {
-        until(LIMIT, &format!("{lines} lines at the stores"), || {
-            let count = self.arrived.lock().len();
-            when(count >= lines, count)
+    pub fn wait_for_placement(&self, lines: usize) -> ShardsByName {
+        poll_until(WAIT_TIMEOUT, &format!("{lines} lines at the stores"), || {
+            let count = self.arrivals.lock().len();
+            ok_if(count >= lines, count)
         });
 
-        let mut placement = Places::new();
-        for (name, shard) in std::mem::take(&mut *self.arrived.lock()) {
+        let mut placement = ShardsByName::new();
+        for (name, shard) in std::mem::take(&mut *self.arrivals.lock()) {
             placement.entry(name).or_default().push(shard);
         }
         for shards in placement.values_mut() {
@@ -150,7 +150,7 @@ impl Shards {
     }
 }
 
-impl Drop for Shards {
+impl Drop for MockShards {
     /// Stops the accept threads and frees the ports.
     fn drop(&mut self) {
         for listener in &self.listeners {

@@ -1,27 +1,28 @@
 //! Runs Debian's graphite-web on the whisper files of a carbon-cache.
 
-use super::{Carbon, PYTHON, listens};
-use crate::ports::Port;
-use crate::process::Process;
+use super::{CarbonCache, PYTHON, wait_until_listening};
+use crate::ports::TestPort;
+use crate::process::ChildProcess;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/serve.py");
+const SERVER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/serve.py");
 
 /// A running graphite-web.
 #[derive(Debug)]
 pub struct GraphiteWeb {
-    _process: Process,
-    port: Port,
+    _process: ChildProcess,
+    port: TestPort,
 }
 
 impl GraphiteWeb {
     /// Starts it and waits until it is listening.
-    pub fn start(carbon: &Carbon) -> Self {
-        let port = Port::free();
-        let mut command = Process::command(PYTHON);
-        command.arg(SCRIPT).arg(carbon.storage()).arg(port.number().to_string());
+    pub fn start(carbon: &CarbonCache) -> Self {
+        let port = TestPort::reserve();
+        let mut command = ChildProcess::command(PYTHON);
+        command.arg(SERVER_SCRIPT).arg(carbon.storage_dir()).arg(port.number().to_string());
 
-        let mut process = Process::spawn("graphite-web", &mut command, &carbon.storage().join("web.log"));
-        listens(&mut process, port.address());
+        let mut process =
+            ChildProcess::spawn("graphite-web", &mut command, &carbon.storage_dir().join("web.log"));
+        wait_until_listening(&mut process, port.address());
         Self { _process: process, port }
     }
 

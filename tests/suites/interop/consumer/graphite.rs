@@ -2,71 +2,73 @@
 
 use std::time::{Duration, Instant};
 
-use tests::deployment::consumer_group::{LIMIT, Plan};
-use tests::faults::proxy::Proxy;
-use tests::mocks::graphite::Sink;
-use tests::points::Points;
-use tests::servers::broker::{Broker, Kind};
+use tests::deployment::consumer_group::{ConsumerGroupConfig, WAIT_TIMEOUT};
+use tests::faults::proxy::FaultProxy;
+use tests::mocks::graphite::MockGraphite;
+use tests::points::TestPoints;
+use tests::servers::broker::{BrokerKind, BrokerServer};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-const POINTS: usize = 10_000;
+const POINT_COUNT: usize = 10_000;
 
 #[test]
 fn without_graphite_messages_of_rabbitmq_go_to_other_consumers() {
-    without_graphite_messages_go_to_other_consumers(Kind::RabbitMq, Proxy::leave);
+    without_graphite_messages_go_to_other_consumers(BrokerKind::RabbitMq, FaultProxy::go_offline);
 }
 
 #[test]
 fn without_graphite_messages_of_activemq_go_to_other_consumers() {
-    without_graphite_messages_go_to_other_consumers(Kind::ActiveMq, Proxy::leave);
+    without_graphite_messages_go_to_other_consumers(BrokerKind::ActiveMq, FaultProxy::go_offline);
 }
 
 /// The proxy accepts each connection and resets it at once.
 #[test]
 fn a_proxy_without_a_graphite_behind_it_counts_as_no_graphite() {
-    without_graphite_messages_go_to_other_consumers(Kind::RabbitMq, Proxy::cut);
+    without_graphite_messages_go_to_other_consumers(BrokerKind::RabbitMq, FaultProxy::disconnect);
 }
 
 /// Some time after losing its last Graphite connection, the consumer closes its session, so that its messages are
 /// requeued. It resubscribes once a Graphite is back and has accepted a batch.
-fn without_graphite_messages_go_to_other_consumers(kind: Kind, start_outage: fn(&Proxy)) {
-    let group = Plan::of(Broker::shared(kind), 2).subscribe();
-    let points = Points::new(&format!("down.{kind}"), 100, 2 * POINTS);
+fn without_graphite_messages_go_to_other_consumers(kind: BrokerKind, start_outage: fn(&FaultProxy)) {
+    let group = ConsumerGroupConfig::new(BrokerServer::shared(kind), 2).start_and_subscribe();
+    let points = TestPoints::new(&format!("down.{kind}"), 100, 2 * POINT_COUNT);
     let [affected_consumer, healthy_consumer] = &group.consumers[..] else {
         panic!("there are two consumers")
     };
 
-    affected_consumer.sink.proxy().hold_after(5_000);
-    group.fill(&points, 0..POINTS);
-    until(LIMIT, "lines in flight", || when(affected_consumer.sink.proxy().is_held(), "not yet"));
+    affected_consumer.sink.proxy().stall_after(5_000);
+    group.fill_queue(&points, 0..POINT_COUNT);
+    poll_until(WAIT_TIMEOUT, "lines in flight", || {
+        ok_if(affected_consumer.sink.proxy().is_stalled(), "not yet")
+    });
 
     #[expect(clippy::disallowed_methods, reason = "the consumer logs by the real time")]
     let outage_start = Instant::now();
     start_outage(affected_consumer.sink.proxy());
 
-    until(LIMIT, "everything at the other one", || {
-        when(healthy_consumer.delivered() == POINTS, healthy_consumer.delivered())
+    poll_until(WAIT_TIMEOUT, "everything at the other one", || {
+        ok_if(healthy_consumer.delivered_count() == POINT_COUNT, healthy_consumer.delivered_count())
     });
-    let link = affected_consumer.link();
+    let link = affected_consumer.link_status();
     let error = link["last_error"].as_str().unwrap();
     assert!(error.contains("no connection to Graphite"), "{error}");
-    assert_eq!(affected_consumer.delivered(), 0);
+    assert_eq!(affected_consumer.delivered_count(), 0);
     check_each_cause_is_logged_once_a_minute(&affected_consumer.process.log(), outage_start);
 
     affected_consumer.sink.proxy().restore();
-    affected_consumer.subscribed();
-    group.fill(&points, POINTS..2 * POINTS);
+    affected_consumer.wait_for_subscription();
+    group.fill_queue(&points, POINT_COUNT..2 * POINT_COUNT);
 
-    until(LIMIT, "the rest at both", || {
-        let affected_count = affected_consumer.delivered();
-        let healthy_count = healthy_consumer.delivered();
-        let is_complete = affected_count + healthy_count == 2 * POINTS;
-        when(is_complete && affected_count > 0, format!("{:?}", (affected_count, healthy_count)))
+    poll_until(WAIT_TIMEOUT, "the rest at both", || {
+        let affected_count = affected_consumer.delivered_count();
+        let healthy_count = healthy_consumer.delivered_count();
+        let is_complete = affected_count + healthy_count == 2 * POINT_COUNT;
+        ok_if(is_complete && affected_count > 0, format!("{:?}", (affected_count, healthy_count)))
     });
     assert_eq!(healthy_consumer.sink.ledger().compare(&points, points.all()).duplicates, 0);
     assert_eq!(healthy_consumer.reconnects(), 0);
-    group.ends_empty();
+    group.stop_and_assert_empty();
 }
 
 /// The number of causes varies, because a reset may interrupt a connect, a read or a write. "connected to Graphite" is
@@ -86,72 +88,77 @@ fn cause_words(line: &str) -> Vec<&str> {
 
 #[test]
 fn a_slow_graphite_does_not_end_the_session_with_rabbitmq() {
-    a_slow_graphite_does_not_end_the_session(Kind::RabbitMq);
+    a_slow_graphite_does_not_end_the_session(BrokerKind::RabbitMq);
 }
 
 #[test]
 fn a_slow_graphite_does_not_end_the_session_with_activemq() {
-    a_slow_graphite_does_not_end_the_session(Kind::ActiveMq);
+    a_slow_graphite_does_not_end_the_session(BrokerKind::ActiveMq);
 }
 
 /// Graphite stops reading for so long that its acknowledgement is overdue.
-fn a_slow_graphite_does_not_end_the_session(kind: Kind) {
-    let group = Plan::of(Broker::shared(kind), 1).subscribe();
-    let points = Points::new(&format!("slow.{kind}"), 100, POINTS);
+fn a_slow_graphite_does_not_end_the_session(kind: BrokerKind) {
+    let group = ConsumerGroupConfig::new(BrokerServer::shared(kind), 1).start_and_subscribe();
+    let points = TestPoints::new(&format!("slow.{kind}"), 100, POINT_COUNT);
     let consumer = &group.consumers[0];
 
-    consumer.sink.proxy().hold_after(5_000);
-    group.fill(&points, points.all());
-    until(LIMIT, "lines in flight", || when(consumer.sink.proxy().is_held(), "not yet"));
+    consumer.sink.proxy().stall_after(5_000);
+    group.fill_queue(&points, points.all());
+    poll_until(WAIT_TIMEOUT, "lines in flight", || ok_if(consumer.sink.proxy().is_stalled(), "not yet"));
 
     #[expect(clippy::disallowed_methods, reason = "Graphite is to hang for so long in real time")]
     std::thread::sleep(short_or_full(Duration::from_secs(12), Duration::from_secs(90)));
-    assert_eq!((consumer.delivered(), consumer.reconnects()), (0, 0));
-    assert_ne!(consumer.link()["state"], "down");
+    assert_eq!((consumer.delivered_count(), consumer.reconnects()), (0, 0));
+    assert_ne!(consumer.link_status()["state"], "down");
 
     consumer.sink.proxy().restore();
-    consumer.all_arrived(&points);
-    until(LIMIT, "a receipt for every line", || {
-        let delivered = consumer.delivered();
-        when(delivered == points.count(), delivered)
+    consumer.wait_for_all_arrived(&points);
+    poll_until(WAIT_TIMEOUT, "a receipt for every line", || {
+        let delivered = consumer.delivered_count();
+        ok_if(delivered == points.count(), delivered)
     });
     assert_eq!(consumer.reconnects(), 0);
-    group.ends_empty();
+    group.stop_and_assert_empty();
 }
 
 #[test]
-fn with_confirm_kernel_a_receiver_need_not_answer_the_half_close() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let sinks = vec![Sink::silent()];
-    let group = Plan { sinks, setting: "confirm: kernel", ..Plan::of(broker, 0) }.subscribe();
+fn with_confirm_kernel_a_receiver_need_not_respond_to_the_half_close() {
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let sinks = vec![MockGraphite::without_receipts()];
+    let group =
+        ConsumerGroupConfig { sinks, setting: "confirm: kernel", ..ConsumerGroupConfig::new(broker, 0) }
+            .start_and_subscribe();
 
-    let points = Points::new("kernel", 100, POINTS);
-    group.fill(&points, points.all());
-    group.consumers[0].all_confirmed(&points);
-    group.ends_empty();
+    let points = TestPoints::new("kernel", 100, POINT_COUNT);
+    group.fill_queue(&points, points.all());
+    group.consumers[0].wait_for_all_confirmed(&points);
+    group.stop_and_assert_empty();
 }
 
 #[test]
-fn without_an_answer_to_the_half_close_no_message_is_acknowledged() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let sinks = vec![Sink::silent()];
-    let mut group = Plan { sinks, ..Plan::of(broker, 0) }.subscribe();
-    let points = Points::new("silent", 10, 500);
-    let connections = group.consumers[0].sink.proxy().accepted();
+fn without_a_response_to_the_half_close_no_message_is_acknowledged() {
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let sinks = vec![MockGraphite::without_receipts()];
+    let mut group =
+        ConsumerGroupConfig { sinks, ..ConsumerGroupConfig::new(broker, 0) }.start_and_subscribe();
+    let points = TestPoints::new("silent", 10, 500);
+    let connections = group.consumers[0].sink.proxy().accepted_connections();
 
-    group.fill(&points, points.all());
+    group.fill_queue(&points, points.all());
     let consumer = &mut group.consumers[0];
     let sink = &consumer.sink;
-    until(LIMIT, "all lines", || when(sink.ledger().distinct() == points.count(), sink.ledger().distinct()));
-    until(LIMIT, "the half-close, which comes once a successor is open", || {
-        when(sink.proxy().accepted() > connections, sink.proxy().accepted())
+    poll_until(WAIT_TIMEOUT, "all lines", || {
+        ok_if(sink.ledger().distinct_count() == points.count(), sink.ledger().distinct_count())
+    });
+    poll_until(WAIT_TIMEOUT, "the half-close, which comes once a successor is open", || {
+        ok_if(sink.proxy().accepted_connections() > connections, sink.proxy().accepted_connections())
     });
 
-    assert_eq!(consumer.delivered(), 0);
+    assert_eq!(consumer.delivered_count(), 0);
     consumer.process.kill();
 
     let mut session = group.broker.connect();
     session.subscribe(&group.queue, 1_000).unwrap();
-    let first_message = session.message().unwrap();
-    assert_eq!(first_message.text(), points.lines(0..5), "the first message was not acknowledged");
+    let first_message = session.read_message().unwrap();
+    assert_eq!(first_message.body_text(), points.lines(0..5), "the first message was not acknowledged");
 }

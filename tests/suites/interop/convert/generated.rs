@@ -4,13 +4,14 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use fastrand::{bool, usize};
-use tests::scratch::Scratch;
+use tests::scratch::ScratchDir;
 use tests::short_or_full;
 
-use super::{convert, report};
+use super::{run_convert, stderr_text};
 
-const SEGMENTS: [&str; 10] = ["web", "webs", "WEB", "db1", "db22", "cpu", "cpus", "a_b", "a/b%", "count"];
-const ATOMS: [&str; 12] = [
+const NAME_SEGMENTS: [&str; 10] =
+    ["web", "webs", "WEB", "db1", "db22", "cpu", "cpus", "a_b", "a/b%", "count"];
+const REGEX_ATOMS: [&str; 12] = [
     "web",
     "web",
     "db1",
@@ -25,35 +26,42 @@ const ATOMS: [&str; 12] = [
     "webs?",
 ];
 
-fn pick<'t>(choices: &[&'t str]) -> &'t str {
+fn pick_random<'t>(choices: &[&'t str]) -> &'t str {
     choices[usize(..choices.len())]
 }
 
 /// Joins a random number of parts. `make_part` receives the index of each part.
-fn some(count: RangeInclusive<usize>, separator: &str, make_part: impl FnMut(usize) -> String) -> String {
+fn join_random_count(
+    count: RangeInclusive<usize>,
+    separator: &str,
+    make_part: impl FnMut(usize) -> String,
+) -> String {
     let parts: Vec<String> = (0..usize(count)).map(make_part).collect();
     parts.join(separator)
 }
 
-fn name() -> String {
-    let path = some(1..=4, pick(&[".", ".", ".", ".."]), |_| pick(&SEGMENTS).to_owned());
-    path + pick(&["", "", "", ".", ";z=web;a=1"])
+fn random_metric_name() -> String {
+    let path = join_random_count(1..=4, pick_random(&[".", ".", ".", ".."]), |_| {
+        pick_random(&NAME_SEGMENTS).to_owned()
+    });
+    path + pick_random(&["", "", "", ".", ";z=web;a=1"])
 }
 
-fn expression() -> String {
-    let atoms = some(1..=2, pick(&[r"\.", r"\.", "."]), |_| pick(&ATOMS).to_owned());
-    format!("{}{atoms}{}", pick(&["^", "^", ""]), pick(&["", r"\.", "$"]))
+fn random_regex() -> String {
+    let atoms =
+        join_random_count(1..=2, pick_random(&[r"\.", r"\.", "."]), |_| pick_random(&REGEX_ATOMS).to_owned());
+    format!("{}{atoms}{}", pick_random(&["^", "^", ""]), pick_random(&["", r"\.", "$"]))
 }
 
-fn cluster(number: usize) -> String {
-    let kind = pick(&["forward", "any_of", "failover", "carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"]);
+fn random_cluster(number: usize) -> String {
+    let kind = pick_random(&["forward", "any_of", "failover", "carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"]);
     let is_ring = kind.ends_with("_ch");
-    let instance = pick(&["", "=0@", "=i@", "=\"0@\""]);
+    let instance = pick_random(&["", "=0@", "=i@", "=\"0@\""]);
 
     // Only clusters that forward may share a member.
     let port = if kind == "forward" { 3000 } else { 3001 + number };
     let min_members = if is_ring { 2 } else { 1 };
-    let members = some(min_members..=4, " ", |member| {
+    let members = join_random_count(min_members..=4, " ", |member| {
         let instance =
             if is_ring { instance.replace('@', &(11 - member).to_string()) } else { String::new() };
         format!("127.0.0.{}:{port}{instance}", member + 1)
@@ -63,27 +71,30 @@ fn cluster(number: usize) -> String {
     format!("cluster c{number} {kind} {replication} {members};\n")
 }
 
-fn statement() -> String {
-    let send_clause =
-        format!("send to {} {}", some(1..=2, " ", |_| format!("c{}", usize(..5))), pick(&["", "stop"]));
-    let replacement = some(1..=3, pick(&[".", "-", ""]), |_| {
-        pick(&[r"\1", r"\_1", r"\^1", r"\.1", r"\_.1", "web"]).to_owned()
+fn random_statement() -> String {
+    let send_clause = format!(
+        "send to {} {}",
+        join_random_count(1..=2, " ", |_| format!("c{}", usize(..5))),
+        pick_random(&["", "stop"])
+    );
+    let replacement = join_random_count(1..=3, pick_random(&[".", "-", ""]), |_| {
+        pick_random(&[r"\1", r"\_1", r"\^1", r"\.1", r"\_.1", "web"]).to_owned()
     });
 
     match usize(..12) {
-        0..3 => format!("rewrite ({}) into {replacement};", expression()),
-        3 => format!("match {} send to blackhole;", expression()),
-        4 => format!("match ({}) route using {replacement} {send_clause};", expression()),
+        0..3 => format!("rewrite ({}) into {replacement};", random_regex()),
+        3 => format!("match {} send to blackhole;", random_regex()),
+        4 => format!("match ({}) route using {replacement} {send_clause};", random_regex()),
         5 => format!(r"match * validate ^[-0-9.]+\ [0-9]+$ else drop {send_clause};"),
-        _ => format!("match {} {send_clause};", some(1..=2, " ", |_| expression())),
+        _ => format!("match {} {send_clause};", join_random_count(1..=2, " ", |_| random_regex())),
     }
 }
 
-fn verify(seed: u64, scratch: &Scratch, file: &Path, program: &str) {
-    let names = scratch.write("names", &some(400..=400, "\n", |_| name()));
-    let output = convert(file, &["--verify", names.to_str().unwrap()]);
+fn verify_conversion(seed: u64, scratch: &ScratchDir, file: &Path, program: &str) {
+    let names = scratch.write("names", &join_random_count(400..=400, "\n", |_| random_metric_name()));
+    let output = run_convert(file, &["--verify", names.to_str().unwrap()]);
     let summary = String::from_utf8_lossy(&output.stdout);
-    let notes = report(&output);
+    let notes = stderr_text(&output);
     let text = std::fs::read_to_string(file).unwrap();
 
     let agrees = summary
@@ -96,30 +107,30 @@ fn verify(seed: u64, scratch: &Scratch, file: &Path, program: &str) {
 
 #[test]
 fn carbon_c_relay_agrees() {
-    let scratch = Scratch::new("generated");
+    let scratch = ScratchDir::new("generated");
     for seed in 0..short_or_full(60, 600) {
         fastrand::seed(seed);
-        let clusters = some(5..=5, "", cluster);
-        let statements = some(2..=12, "\n", |_| statement());
-        let text = format!("{clusters}{statements}\nmatch {} send to c0;\n", pick(&["*", "^web"]));
+        let clusters = join_random_count(5..=5, "", random_cluster);
+        let statements = join_random_count(2..=12, "\n", |_| random_statement());
+        let text = format!("{clusters}{statements}\nmatch {} send to c0;\n", pick_random(&["*", "^web"]));
 
-        verify(seed, &scratch, &scratch.write("relay.conf", &text), "`carbon-c-relay -t`");
+        verify_conversion(seed, &scratch, &scratch.write("relay.conf", &text), "`carbon-c-relay -t`");
     }
 }
 
 #[test]
 fn carbon_relay_agrees() {
-    let scratch = Scratch::new("generated");
+    let scratch = ScratchDir::new("generated");
     let shard = |number: usize| format!("127.0.0.{}:3{number}04:i{number}", 1 + number / 2);
-    let shards = || some(1..=2, ", ", |_| shard(usize(..6)));
+    let shards = || join_random_count(1..=2, ", ", |_| shard(usize(..6)));
 
     for seed in 0..short_or_full(12, 100) {
         fastrand::seed(seed);
-        let rules = some(1..=8, "", |number| {
-            let start = pick(&["", "", "", r"^db\d\d|", "^(?!web)"]);
+        let rules = join_random_count(1..=8, "", |number| {
+            let start = pick_random(&["", "", "", r"^db\d\d|", "^(?!web)"]);
             format!(
                 "[r{number}]\npattern = {start}{}\ncontinue = {}\ndestinations = {}\n",
-                expression(),
+                random_regex(),
                 bool(),
                 shards()
             )
@@ -128,20 +139,25 @@ fn carbon_relay_agrees() {
             "relay-rules.conf",
             &format!("[default]\ndefault = true\ndestinations = {}\n{rules}", shards()),
         );
-        scratch.write("blacklist.conf", &some(0..=2, "\n", |_| expression()));
-        scratch.write("whitelist.conf", &some(0..=5, "\n", |_| expression()));
+        scratch.write("blacklist.conf", &join_random_count(0..=2, "\n", |_| random_regex()));
+        scratch.write("whitelist.conf", &join_random_count(0..=5, "\n", |_| random_regex()));
 
         let flags = ["USE_WHITELIST", "TAG_RELAY_NORMALIZED", "DIVERSE_REPLICAS"]
             .map(|key| format!("{key} = {}\n", bool()));
         let text = format!(
             "[relay]\nRELAY_METHOD = {}\nROUTER_HASH_TYPE = {}\nREPLICATION_FACTOR = {}\nDESTINATIONS = {}\n{}",
-            pick(&["rules", "rules", "rules", "consistent-hashing", "consistent-hashing"]),
-            pick(&["carbon_ch", "fnv1a_ch"]),
+            pick_random(&["rules", "rules", "rules", "consistent-hashing", "consistent-hashing"]),
+            pick_random(&["carbon_ch", "fnv1a_ch"]),
             usize(1..=4),
-            some(5..=6, ", ", shard),
+            join_random_count(5..=6, ", ", shard),
             flags.concat()
         );
 
-        verify(seed, &scratch, &scratch.write("carbon.conf", &text), "the router of the installed carbon");
+        verify_conversion(
+            seed,
+            &scratch,
+            &scratch.write("carbon.conf", &text),
+            "the router of the installed carbon",
+        );
     }
 }

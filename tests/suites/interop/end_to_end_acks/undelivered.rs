@@ -6,9 +6,9 @@ use std::process::Output;
 use super::*;
 
 /// Starts a mesh whose sites have spools of 16 MiB, and whose points are about 1 kB each.
-fn with_small_spools(broker: &Broker) -> AckedMesh {
-    let mut mesh = AckedMesh::start(broker, &[ACKS]);
-    mesh.points = Points::incompressible("acked", 1_000_000);
+fn start_mesh_with_small_spools(broker: &BrokerServer) -> AckedMesh {
+    let mut mesh = AckedMesh::start(broker, &[END_TO_END_ACKS_SETTING]);
+    mesh.points = TestPoints::incompressible("acked", 1_000_000);
     mesh.edit_topology("spool: { dir", "spool: { max_size: 16MiB, dir");
     mesh
 }
@@ -17,22 +17,26 @@ impl AckedMesh {
     /// Sends points to `us` until its status satisfies `is_enough`.
     fn send_to_us_until(&mut self, is_enough: impl Fn(&Value) -> bool) {
         while !is_enough(&self.sites[0].status()["spool"]) {
-            assert!(self.sent < 100_000, "{}", self.sites[0].status()["spool"]);
-            plaintext(self.deployment.node("us").graphite(), &self.points, self.sent..self.sent + 100)
-                .unwrap();
-            self.sent += 100;
+            assert!(self.sent_count < 100_000, "{}", self.sites[0].status()["spool"]);
+            send_plaintext(
+                self.deployment.node("us").graphite_address(),
+                &self.points,
+                self.sent_count..self.sent_count + 100,
+            )
+            .unwrap();
+            self.sent_count += 100;
         }
     }
 
     /// Runs a command on the spool of `us`.
-    fn on_us(&self, command_line: &str) -> Output {
-        let dir = self.file("us");
+    fn run_on_us(&self, command_line: &str) -> Output {
+        let dir = self.file_path("us");
         let arguments: Vec<_> = command_line.split(' ').chain(["--dir", &dir]).collect();
-        command(&arguments)
+        run_packetboat(&arguments)
     }
 
-    fn missing(&self) -> usize {
-        self.graphite.ledger().compare(&self.points, 0..self.sent).missing.len()
+    fn missing_count(&self) -> usize {
+        self.graphite.ledger().compare(&self.points, 0..self.sent_count).missing.len()
     }
 }
 
@@ -44,81 +48,88 @@ fn is_nearly_full(spool: &Value) -> bool {
 
 #[test]
 fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
-    let mut broker = Broker::start(Kind::RabbitMq);
-    let mut mesh = with_small_spools(&broker);
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    let mut mesh = start_mesh_with_small_spools(&broker);
     mesh.stop_consumers();
     mesh.send_to_us_until(is_nearly_full);
 
-    assert!(!mesh.on_us("drain --timeout 1s").status.success());
-    drained(&mesh.sites[0], "eu");
-    has_problem(&mesh.sites[0], "full in").unwrap();
-    assert_eq!(text(&mesh.on_us("spool export").stdout).lines().count(), mesh.sent);
+    assert!(!mesh.run_on_us("drain --timeout 1s").status.success());
+    wait_for_empty_backlog(&mesh.sites[0], "eu");
+    check_problem_reported(&mesh.sites[0], "full in").unwrap();
+    assert_eq!(lossy_text(&mesh.run_on_us("spool export").stdout).lines().count(), mesh.sent_count);
 
-    broker.purge(&mesh.queue);
+    broker.purge_queue(&mesh.queue);
     mesh.restart_consumers();
-    assert!(mesh.on_us("drain --timeout 4m").status.success());
-    assert_eq!(mesh.missing(), 0);
-    mesh.reports_no_loss();
+    assert!(mesh.run_on_us("drain --timeout 4m").status.success());
+    assert_eq!(mesh.missing_count(), 0);
+    mesh.assert_no_loss_reported();
     assert!(mesh.sites[0].log().contains("resending metrics"));
 }
 
 #[test]
 fn evicted_metrics_end_as_delivered_or_as_a_loss() {
-    let mut broker = Broker::start(Kind::RabbitMq);
-    let mut mesh = with_small_spools(&broker);
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    let mut mesh = start_mesh_with_small_spools(&broker);
     let overflow = |mesh: &mut AckedMesh| {
         mesh.stop_consumers();
         mesh.send_to_us_until(|spool| spool["links"][0]["evicted_lines"].as_i64() > Some(1000));
-        until(LIMIT, "the warning", || has_problem(&mesh.sites[0], "it evicted batches"));
+        poll_until(WAIT_TIMEOUT, "the warning", || {
+            check_problem_reported(&mesh.sites[0], "it evicted batches")
+        });
     };
 
     overflow(&mut mesh);
-    assert!(!mesh.on_us("spool export").status.success());
+    assert!(!mesh.run_on_us("spool export").status.success());
     mesh.restart_consumers();
-    mesh.settles();
-    until(LIMIT, "the end of the warning", || when(mesh.sites[0].status()["unverified"] == json!([]), ""));
-    assert_eq!(mesh.missing(), 0);
-    mesh.reports_no_loss();
+    mesh.wait_for_all_acks();
+    poll_until(WAIT_TIMEOUT, "the end of the warning", || {
+        ok_if(mesh.sites[0].status()["unverified"] == json!([]), "")
+    });
+    assert_eq!(mesh.missing_count(), 0);
+    mesh.assert_no_loss_reported();
 
     overflow(&mut mesh);
-    broker.purge(&mesh.queue);
+    broker.purge_queue(&mesh.queue);
     mesh.restart_consumers();
-    let drain = mesh.on_us("drain --timeout 4m");
-    assert!(text(&drain.stderr).contains("metrics were lost"), "{drain:?}");
-    assert_eq!(mesh.sites[0].status()["losses"][0]["lines"], mesh.missing());
+    let drain = mesh.run_on_us("drain --timeout 4m");
+    assert!(lossy_text(&drain.stderr).contains("metrics were lost"), "{drain:?}");
+    assert_eq!(mesh.sites[0].status()["losses"][0]["lines"], mesh.missing_count());
     assert!(mesh.sites[0].log().contains("evicted unacknowledged metrics"));
 }
 
 #[test]
 fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.edit_topology("encoding: zstd", "encoding: zstd, hold: off");
-    mesh.send(6000);
-    mesh.settles();
+    mesh.send_to_each_site(6000);
+    mesh.wait_for_all_acks();
 
     mesh.stop_consumers();
-    mesh.send(40);
-    drained(&mesh.sites[0], "eu");
+    mesh.send_to_each_site(40);
+    wait_for_empty_backlog(&mesh.sites[0], "eu");
 
-    let replay = mesh.on_us("spool replay --from 10m");
-    assert!(!replay.status.success() && text(&replay.stderr).contains("covers only part"), "{replay:?}");
-    assert!(text(&mesh.on_us("spool discard --waiting").stdout).contains("done: 40 metrics"));
-    assert!(mesh.on_us("spool verify").status.success());
+    let replay = mesh.run_on_us("spool replay --from 10m");
+    assert!(
+        !replay.status.success() && lossy_text(&replay.stderr).contains("covers only part"),
+        "{replay:?}"
+    );
+    assert!(lossy_text(&mesh.run_on_us("spool discard --waiting").stdout).contains("done: 40 metrics"));
+    assert!(mesh.run_on_us("spool verify").status.success());
 }
 
 #[test]
 fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.stop_consumers();
 
-    let dead_shard = Port::free();
+    let dead_shard = TestPort::reserve();
     let graphite = mesh.graphite.address();
     let ring = format!(
         "{{ ring: ['{graphite}:a', '{}:b'] }}, spool: {{ dir: {} }}",
         dead_shard.address(),
-        mesh.file("c1")
+        mesh.file_path("c1")
     );
     mesh.edit_topology(
         &format!("c1: {{ from: eu, graphite: ['{graphite}']"),
@@ -126,31 +137,33 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
     );
 
     mesh.consumers[0].restart();
-    mesh.send(500);
-    mesh.settles();
+    mesh.send_to_each_site(500);
+    mesh.wait_for_all_acks();
 
     mesh.consumers[0].kill();
-    std::fs::remove_dir_all(mesh.file("c1")).unwrap();
+    std::fs::remove_dir_all(mesh.file_path("c1")).unwrap();
     mesh.consumers[0].restart();
     for site in &mesh.sites {
-        until(LIMIT, "the warning", || has_problem(site, "it was replaced or removed"));
+        poll_until(WAIT_TIMEOUT, "the warning", || {
+            check_problem_reported(site, "it was replaced or removed")
+        });
     }
 }
 
 #[test]
 fn a_cloned_agent_is_reported() {
-    let broker = Broker::shared(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
 
     let clone = NodeFixture::new("us");
-    let host = Scratch::new("clone");
-    let topology = std::fs::read_to_string(mesh.file("topology.yaml")).unwrap();
-    let original_entry = mesh.deployment.node("us").entry(mesh.deployment.scratch(), &[]);
-    let topology = topology.replace(&original_entry, &clone.entry(&host, &[]));
+    let host = ScratchDir::new("clone");
+    let topology = std::fs::read_to_string(mesh.file_path("topology.yaml")).unwrap();
+    let original_entry = mesh.deployment.node("us").topology_entry(mesh.deployment.scratch(), &[]);
+    let topology = topology.replace(&original_entry, &clone.topology_entry(&host, &[]));
     let _clone = clone.start(&host.write("topology.yaml", &topology), &host);
 
-    mesh.under_load("the warning", |mesh| {
-        has_problem(&mesh.consumers[0], "several hosts are running an agent")
+    mesh.wait_under_load("the warning", |mesh| {
+        check_problem_reported(&mesh.consumers[0], "several hosts are running an agent")
     });
     assert_eq!(mesh.consumers[0].status()["duplicate_agents"], json!(["us"]));
 }
@@ -158,32 +171,34 @@ fn a_cloned_agent_is_reported() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
-    let mut broker = Broker::start(Kind::RabbitMq);
-    let mut mesh = AckedMesh::start(&broker, &[ACKS]);
-    let old_binary = programs::released("0e37ac4c");
-    let topology = PathBuf::from(mesh.file("topology.yaml"));
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
+    let old_binary = programs::released_binary("0e37ac4c");
+    let topology = PathBuf::from(mesh.file_path("topology.yaml"));
     mesh.stop_consumers();
     mesh.fill_queue();
 
     for (number, name) in ["us", "asia"].into_iter().enumerate() {
         mesh.sites[number].kill();
-        assert!(command(&["spool", "downgrade", "--dir", &mesh.file(name)]).status.success());
+        assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path(name)]).status.success());
         mesh.sites[number] = mesh.deployment.start_agent_binary(&old_binary, name, &topology);
     }
     for site in &mesh.sites {
-        drained(site, "eu");
+        wait_for_empty_backlog(site, "eu");
     }
-    broker.purge(&mesh.queue);
+    broker.purge_queue(&mesh.queue);
 
     mesh.sites[0].kill();
-    assert_eq!(text(&mesh.on_us("spool export --unacknowledged").stdout).lines().count(), 10_000);
+    assert_eq!(lossy_text(&mesh.run_on_us("spool export --unacknowledged").stdout).lines().count(), 10_000);
     mesh.sites[0] = mesh.deployment.start_agent("us", &topology);
     assert_eq!(mesh.sites[0].link_status("eu")["unacknowledged"]["lines"], 10_000);
-    assert!(mesh.on_us("spool verify").status.success());
+    assert!(mesh.run_on_us("spool verify").status.success());
 
-    assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
-    mesh.consumers =
-        vec![mesh.start_consumer(0, &binary(), &topology), mesh.start_consumer(1, &old_binary, &topology)];
-    mesh.completes();
-    mesh.reports_no_loss();
+    assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")]).status.success());
+    mesh.consumers = vec![
+        mesh.start_consumer(0, &binary_path(), &topology),
+        mesh.start_consumer(1, &old_binary, &topology),
+    ];
+    mesh.wait_for_watermarks();
+    mesh.assert_no_loss_reported();
 }

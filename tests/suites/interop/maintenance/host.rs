@@ -5,24 +5,29 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
-use tests::packetboat::{Packetboat, binary, text};
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::packetboat::{PacketboatProcess, binary_path, lossy_text};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-use super::LIMIT;
+use super::WAIT_TIMEOUT;
 
 /// This path resolves to each node's own `/etc/packetboat`, so that all hosts can have the same topology.
-pub(super) const ETC: &str = "/proc/self/cwd/etc";
+pub(super) const CONFIG_DIR: &str = "/proc/self/cwd/etc";
 /// `rabbitmqctl` prints its arguments, so that the caller can pass them to the test's broker.
-const SHIMS: &str = r#"
+const SHELL_SHIMS: &str = r#"
 sudo() { shift 2; "$@"; }
 packetboat() { "$binary" "$@"; }
 rabbitmqctl() { (IFS=$'\t'; echo "$*"); }
 "#;
 
 /// Runs `script` in `dir`, with `$node` set. Returns its output.
-pub(super) fn shell(dir: &Path, binary: &Path, node: &str, script: &str) -> Result<String, String> {
+pub(super) fn run_shell_script(
+    dir: &Path,
+    binary: &Path,
+    node: &str,
+    script: &str,
+) -> Result<String, String> {
     let replacements = [
         (" -g packetboat", ""),
         (" -g rabbitmq", ""),
@@ -39,12 +44,12 @@ pub(super) fn shell(dir: &Path, binary: &Path, node: &str, script: &str) -> Resu
     }
 
     let mut bash = Command::new("bash");
-    bash.args(["-euc", &format!("{SHIMS}{script}")]).current_dir(dir);
+    bash.args(["-euc", &format!("{SHELL_SHIMS}{script}")]).current_dir(dir);
     bash.env("STATE_DIRECTORY", dir.join("lib").join(node));
     let output = bash.env("node", node).env("binary", binary).output().unwrap();
 
-    let stdout = text(&output.stdout);
-    let stderr = text(&output.stderr);
+    let stdout = lossy_text(&output.stdout);
+    let stderr = lossy_text(&output.stderr);
     if output.status.success() { Ok(stdout) } else { Err(format!("{node}: {script}\n{stdout}{stderr}")) }
 }
 
@@ -52,37 +57,37 @@ pub(super) fn is_consumer(name: &str) -> bool {
     name.starts_with("consumer")
 }
 
-pub(super) struct Host {
-    pub(super) node: Option<Packetboat>,
+pub(super) struct EmulatedHost {
+    pub(super) node: Option<PacketboatProcess>,
     pub(super) name: &'static str,
     pub(super) broker: &'static str,
     /// The next `apt install` installs this binary.
-    pub(super) package: PathBuf,
+    pub(super) package_binary: PathBuf,
     pub(super) has_producers: bool,
-    pub(super) graphite: Port,
-    pub(super) https: Port,
-    http: Port,
+    pub(super) graphite: TestPort,
+    pub(super) https: TestPort,
+    http: TestPort,
     binary: PathBuf,
-    pub(super) scratch: Scratch,
+    pub(super) scratch: ScratchDir,
 }
 
-impl Host {
+impl EmulatedHost {
     pub(super) fn new(name: &'static str, broker: &'static str) -> Self {
-        let scratch = Scratch::new(&format!("maintenance-{name}"));
+        let scratch = ScratchDir::new(&format!("maintenance-{name}"));
         fs::create_dir(scratch.path().join("etc")).unwrap();
 
-        let [graphite, https, http] = std::array::from_fn(|_| Port::free());
+        let [graphite, https, http] = std::array::from_fn(|_| TestPort::reserve());
         let has_producers = !is_consumer(name);
         Self {
             node: None,
             name,
             broker,
-            package: binary(),
+            package_binary: binary_path(),
             has_producers,
             graphite,
             https,
             http,
-            binary: binary(),
+            binary: binary_path(),
             scratch,
         }
     }
@@ -92,9 +97,9 @@ impl Host {
     }
 
     /// Returns the node's entry in the topology.
-    pub(super) fn entry(&self, database: &str) -> String {
+    pub(super) fn topology_entry(&self, database: &str) -> String {
         let Self { name, broker, .. } = self;
-        let login = format!("login: {name}, passcode_file: {ETC}/eu.passcode");
+        let login = format!("login: {name}, passcode_file: {CONFIG_DIR}/eu.passcode");
         let mut listen = vec![format!("http: '{}'", self.http.address())];
         let mut settings = Vec::new();
 
@@ -113,42 +118,42 @@ impl Host {
         format!("  {name}: {{ {}, listen: {{ {} }} }}\n", settings.join(", "), listen.join(", "))
     }
 
-    pub(super) fn shell(&self, script: &str) -> Result<String, String> {
-        shell(self.scratch.path(), &self.binary, self.name, script)
+    pub(super) fn run_script(&self, script: &str) -> Result<String, String> {
+        run_shell_script(self.scratch.path(), &self.binary, self.name, script)
     }
 
     /// Runs a command that fits on one line.
-    pub(super) fn run(&mut self, line: &str) {
+    pub(super) fn run_command(&mut self, line: &str) {
         match line.split(' ').collect::<Vec<_>>()[..] {
-            ["systemctl", "start" | "enable", .., "$unit"] => self.start(),
+            ["systemctl", "start" | "enable", .., "$unit"] => self.start_node(),
             ["systemctl", "stop" | "disable", .., "$unit"] => {
-                assert!(self.node.take().unwrap().terminate(LIMIT).success());
+                assert!(self.node.take().unwrap().terminate(WAIT_TIMEOUT).success());
             }
-            ["systemctl", "reload", "$unit"] => self.reload(),
-            ["apt", "install", ..] => self.binary.clone_from(&self.package),
+            ["systemctl", "reload", "$unit"] => self.reload_node(),
+            ["apt", "install", ..] => self.binary.clone_from(&self.package_binary),
             ["dpkg", "--extract", _, target_dir] => {
-                self.run(&format!(
+                self.run_command(&format!(
                     "mkdir -p {target_dir}/usr/bin; ln -s {} {target_dir}/usr/bin/",
-                    self.package.display()
+                    self.package_binary.display()
                 ));
             }
             ["systemctl" | "apt" | "dpkg", ..] => panic!("the test cannot emulate `{line}`"),
             // The check times out if the broker is slow to respond.
             [.., "check", _, "--node", _] => {
-                until(LIMIT, line, || self.shell(line));
+                poll_until(WAIT_TIMEOUT, line, || self.run_script(line));
             }
             _ => {
-                self.shell(line).unwrap();
+                self.run_script(line).unwrap();
             }
         }
     }
 
-    fn start(&mut self) {
+    fn start_node(&mut self) {
         fs::create_dir_all(self.state_dir()).unwrap();
 
         let dir = self.scratch.path();
         let role = if is_consumer(self.name) { "consumer" } else { "agent" };
-        let mut node = Packetboat::start_binary(
+        let mut node = PacketboatProcess::spawn_binary(
             &self.binary,
             &[role, self.name],
             &dir.join("etc/topology.yaml"),
@@ -158,19 +163,19 @@ impl Host {
         );
 
         if is_consumer(self.name) {
-            node.answers();
+            node.wait_until_healthy();
         } else {
-            node.ready();
+            node.wait_until_ready();
         }
         self.node = Some(node);
     }
 
-    fn reload(&mut self) {
+    fn reload_node(&mut self) {
         let node = self.node.as_mut().unwrap();
-        let reloads = |node: &Packetboat| node.log().matches("topology reloaded").count();
+        let reloads = |node: &PacketboatProcess| node.log().matches("topology reloaded").count();
         let previous_reloads = reloads(node);
 
         node.signal(Signal::HUP);
-        until(LIMIT, "the reload", || when(reloads(node) > previous_reloads, node.log()));
+        poll_until(WAIT_TIMEOUT, "the reload", || ok_if(reloads(node) > previous_reloads, node.log()));
     }
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
-use tests::python::python;
+use tests::python::python_path;
 
-use super::deploy;
+use super::deploy_path;
 
-const KINDS: [&str; 4] = ["bargauge", "stat", "table", "timeseries"];
+const PANEL_TYPES: [&str; 4] = ["bargauge", "stat", "table", "timeseries"];
 /// Every selector in a query must filter by the dashboard variables.
-const CHOSEN: &str = "{job=~\"$job\",instance=~\"$instance\"";
+const REQUIRED_SELECTOR: &str = "{job=~\"$job\",instance=~\"$instance\"";
 
 /// A dashboard.
 pub(crate) struct Dashboard {
@@ -20,47 +20,47 @@ pub(crate) struct Dashboard {
 }
 
 /// A panel that shows data.
-pub(crate) struct Panel<'a> {
+pub(crate) struct DashboardPanel<'a> {
     pub(crate) json: &'a Value,
 }
 
 impl Dashboard {
     /// Reads `deploy/grafana/NAME.json`.
     pub(crate) fn read(name: &str) -> Self {
-        let file = deploy(&format!("grafana/{name}.json"));
+        let file = deploy_path(&format!("grafana/{name}.json"));
         let text = std::fs::read_to_string(&file).unwrap();
         Self { json: serde_json::from_str(&text).unwrap(), file }
     }
 
     /// All panels, including those in collapsed rows.
-    pub(crate) fn panels(&self) -> Vec<Panel<'_>> {
+    pub(crate) fn panels(&self) -> Vec<DashboardPanel<'_>> {
         let top_level = self.json["panels"].as_array().unwrap();
-        let all = top_level.iter().flat_map(|panel| std::iter::once(panel).chain(inside(panel)));
-        all.filter(|panel| panel["type"] != "row").map(|json| Panel { json }).collect()
+        let all = top_level.iter().flat_map(|panel| std::iter::once(panel).chain(row_panels(panel)));
+        all.filter(|panel| panel["type"] != "row").map(|json| DashboardPanel { json }).collect()
     }
 
     /// The query that populates the node drop-down.
-    pub(crate) fn choice_of_nodes(&self) -> &str {
+    pub(crate) fn node_dropdown_query(&self) -> &str {
         let query = self.json["templating"]["list"][2]["query"]["query"].as_str().unwrap();
         query.strip_prefix("query_result").unwrap()
     }
 
     /// The Grafana URL suffix of each panel, as used in alerts.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub(crate) fn panel_urls(&self) -> Vec<String> {
         let uid = self.json["uid"].as_str().unwrap();
         self.panels().iter().map(|panel| format!("/d/{uid}?viewPanel={}", panel.json["id"])).collect()
     }
 }
 
 /// The panels of a row.
-fn inside(row: &Value) -> &[Value] {
+fn row_panels(row: &Value) -> &[Value] {
     match row["panels"].as_array() {
         Some(panels) => panels,
         None => &[],
     }
 }
 
-impl Panel<'_> {
+impl DashboardPanel<'_> {
     /// The queries, which are in the key `expr` for Prometheus and in `target` for Graphite.
     pub(crate) fn queries(&self, key: &str) -> Vec<String> {
         let targets = self.json["targets"].as_array().unwrap();
@@ -70,7 +70,7 @@ impl Panel<'_> {
     fn check(&self) {
         let panel = self.json;
         let has_text = |text: &Value| text.as_str().is_some_and(|text| !text.is_empty());
-        assert!(KINDS.iter().any(|kind| panel["type"] == *kind), "{panel}");
+        assert!(PANEL_TYPES.iter().any(|kind| panel["type"] == *kind), "{panel}");
         assert!(has_text(&panel["title"]) && has_text(&panel["description"]), "{panel}");
         assert!(has_text(&panel["fieldConfig"]["defaults"]["unit"]), "{panel}");
         assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
@@ -81,7 +81,7 @@ impl Panel<'_> {
 fn check_query(query: &str) {
     assert_eq!(
         query.matches('{').count(),
-        query.matches(CHOSEN).count(),
+        query.matches(REQUIRED_SELECTOR).count(),
         "not chosen by job and instance: {query}"
     );
 
@@ -126,7 +126,7 @@ fn the_dashboards_follow_the_rules_of_grafanas_linter() {
 fn grafana_knows_every_key_of_the_dashboards() {
     let files = ["mesh", "node", "graphite"].map(|name| Dashboard::read(name).file);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/grafana/round_trip.py");
-    let output = Command::new(python()).arg(script).args(files).output().unwrap();
+    let output = Command::new(python_path()).arg(script).args(files).output().unwrap();
 
     let unknown = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

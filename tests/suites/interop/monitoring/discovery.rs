@@ -2,26 +2,26 @@
 
 use std::process::Command;
 
-use tests::packetboat::command;
-use tests::ports::Port;
-use tests::process::Process;
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::packetboat::run_packetboat;
+use tests::ports::TestPort;
+use tests::process::ChildProcess;
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
 use super::mesh::MonitoredMesh;
-use super::{LIMIT, deploy};
+use super::{WAIT_TIMEOUT, deploy_path};
 
 #[test]
 fn prometheus_follows_the_list_of_targets() {
     let mut mesh = MonitoredMesh::start();
-    let scratch = Scratch::new("discovery");
-    let port = Port::free();
+    let scratch = ScratchDir::new("discovery");
+    let port = TestPort::reserve();
     mesh.kill_consumer();
 
     let list = scratch.path().join("targets.json");
     let write_list = |extra_args: &[&str]| {
         let [topology, list] = [&mesh.topology, &list].map(|file| file.to_str().unwrap());
-        let output = command(
+        let output = run_packetboat(
             &[&["topology", "targets", "-t", topology, "-o", list, "--on", "localhost"], extra_args].concat(),
         );
         assert!(output.status.success(), "{output:?}");
@@ -31,22 +31,23 @@ fn prometheus_follows_the_list_of_targets() {
     let config = format!(
         "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: [{}]\n\
          scrape_configs: [{{ job_name: packetboat, file_sd_configs: [{{ files: [{}] }}] }}]\n",
-        deploy("prometheus/rules.yaml").display(),
+        deploy_path("prometheus/rules.yaml").display(),
         list.display()
     );
 
-    let mut prometheus = Process::command("prometheus");
+    let mut prometheus = ChildProcess::command("prometheus");
     prometheus.arg("--config.file").arg(scratch.write("prometheus.yaml", &config));
     prometheus.arg("--storage.tsdb.path").arg(scratch.path().join("data"));
     prometheus.arg(format!("--web.listen-address={}", port.address()));
-    let _prometheus = Process::spawn("prometheus", &mut prometheus, &scratch.path().join("prometheus.log"));
+    let _prometheus =
+        ChildProcess::spawn("prometheus", &mut prometheus, &scratch.path().join("prometheus.log"));
 
     let wait_for_result = |query: &str| {
         let mut promtool = Command::new("promtool");
         promtool.args(["query", "instant", &format!("http://{}", port.address()), query]);
-        until(LIMIT, query, || {
+        poll_until(WAIT_TIMEOUT, query, || {
             let response = promtool.output().unwrap();
-            when(String::from_utf8_lossy(&response.stdout).contains("=>"), format!("{response:?}"))
+            ok_if(String::from_utf8_lossy(&response.stdout).contains("=>"), format!("{response:?}"))
         });
     };
 

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use tests::certificates::Authority;
-use tests::clients::load::plaintext;
+use tests::certificates::CertificateAuthority;
+use tests::clients::load::send_plaintext;
 use tests::deployment::{Deployment, graphite_output};
-use tests::faults::proxy::Proxy;
-use tests::packetboat::Packetboat;
-use tests::points::Points;
-use tests::servers::carbon::Carbon;
+use tests::faults::proxy::FaultProxy;
+use tests::packetboat::PacketboatProcess;
+use tests::points::TestPoints;
+use tests::servers::carbon::CarbonCache;
 
 /// The link of `edge` that is down.
 pub(crate) const CUT_LINK: &str = "archive";
@@ -18,21 +18,21 @@ const NODES: [&str; 3] = ["edge", "eu", "graphite"];
 /// Agent `edge` sends to agent `eu`, and has a second link that is down. A consumer drains `eu` into carbon. Fields are
 /// dropped in order.
 pub(crate) struct MonitoredMesh {
-    nodes: [Packetboat; 3],
-    pub(crate) carbon: Carbon,
+    nodes: [PacketboatProcess; 3],
+    pub(crate) carbon: CarbonCache,
     pub(crate) topology: PathBuf,
-    _link: Proxy,
+    _link: FaultProxy,
     deployment: Deployment,
 }
 
 impl MonitoredMesh {
     pub(crate) fn start() -> Self {
         let deployment = Deployment::new("monitoring", &NODES);
-        let carbon = Carbon::start();
-        let link = Proxy::before(carbon.address());
-        link.leave();
+        let carbon = CarbonCache::start();
+        let link = FaultProxy::new(carbon.address());
+        link.go_offline();
 
-        Authority::new(deployment.scratch().path(), "ca").sign("eu", &["IP:127.0.0.1"], 30);
+        CertificateAuthority::new(deployment.scratch().path(), "ca").issue("eu", &["IP:127.0.0.1"], 30);
         let dir = deployment.scratch().path().display();
         let tls = format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key }}");
 
@@ -55,14 +55,14 @@ impl MonitoredMesh {
     }
 
     /// The HTTP addresses of all nodes.
-    pub(crate) fn http(&self) -> [SocketAddr; 3] {
-        NODES.map(|name| self.deployment.node(name).http())
+    pub(crate) fn http_addresses(&self) -> [SocketAddr; 3] {
+        NODES.map(|name| self.deployment.node(name).http_address())
     }
 
     /// Sends some metrics to `edge`.
-    pub(crate) fn send(&self) {
-        let points = Points::new("monitoring", 10, 100);
-        plaintext(self.deployment.node("edge").graphite(), &points, points.all()).unwrap();
+    pub(crate) fn send_metrics(&self) {
+        let points = TestPoints::new("monitoring", 10, 100);
+        send_plaintext(self.deployment.node("edge").graphite_address(), &points, points.all()).unwrap();
     }
 
     /// Kills the consumer `graphite`.
@@ -71,7 +71,7 @@ impl MonitoredMesh {
     }
 
     /// The `/metrics` response of each node.
-    pub(crate) fn pages(&self) -> [String; 3] {
-        self.nodes.each_ref().map(|node| node.get("/metrics").unwrap().1)
+    pub(crate) fn scrape_nodes(&self) -> [String; 3] {
+        self.nodes.each_ref().map(|node| node.http_get("/metrics").unwrap().1)
     }
 }

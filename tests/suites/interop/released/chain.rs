@@ -4,12 +4,12 @@
 //! `edge` forwards to `relay`, and `hub` collects from `relay`. The test counts in the spool of `hub`, because
 //! Graphite gets some lines twice from any sender that is killed or kept waiting.
 
-use tests::deployment::node::drained;
-use tests::faults::proxy::{Direction, Proxy};
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::wait::{until, when};
-use tests::{seeded, short_or_full};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::faults::proxy::{FaultProxy, TrafficDirection};
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::wait::{ok_if, poll_until};
+use tests::{seeded_rng, short_or_full};
 
 use super::mesh::{LIMIT, MixedVersionMesh};
 use super::versions::{Version, at_once};
@@ -22,7 +22,7 @@ const POINTS: usize = 200;
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_chain_that_is_upgraded_in_any_order_delivers_every_metric_once() {
-    let mut random = seeded();
+    let mut random = seeded_rng();
     for versions in beginnings() {
         let names = versions.each_ref().map(|version| &version.name);
         let cases = ORDERS.map(|order| (format!("{names:?} in the order {order:?}"), (order, random.fork())));
@@ -49,11 +49,11 @@ fn beginnings() -> Vec<[Version; 3]> {
 }
 
 struct Chain {
-    agents: [Packetboat; 3],
+    agents: [PacketboatProcess; 3],
     topologies: [String; 3],
     /// The two links, each with the direction of its receipts.
-    links: [(Proxy, Direction); 2],
-    sent: Vec<Points>,
+    links: [(FaultProxy, TrafficDirection); 2],
+    sent: Vec<TestPoints>,
     mesh: MixedVersionMesh,
 }
 
@@ -65,8 +65,9 @@ impl Chain {
             ("relay", &[]),
             ("hub", &["collect: relay"]),
         ]);
-        let stomp = mesh.deployment.node("relay").stomp();
-        let links = [Direction::Down, Direction::Up].map(|receipts| (Proxy::before(stomp), receipts));
+        let stomp = mesh.deployment.node("relay").stomp_address();
+        let links =
+            [TrafficDirection::Down, TrafficDirection::Up].map(|receipts| (FaultProxy::new(stomp), receipts));
         let addresses = [links[0].0.address(), stomp, links[1].0.address()];
         let topologies = addresses.map(|address| topology.replace(&stomp.to_string(), &address.to_string()));
         let [relay, edge, hub] = [1, 0, 2].map(|it| mesh.start(AGENTS[it], &versions[it], &topologies[it]));
@@ -80,18 +81,18 @@ impl Chain {
     /// Sends points, and waits until all are at the hub. Both links are up then.
     fn cross(&mut self) {
         self.send();
-        drained(&self.agents[0], "relay");
-        drained(&self.agents[1], SUBSCRIBERS);
+        wait_for_empty_backlog(&self.agents[0], "relay");
+        wait_for_empty_backlog(&self.agents[1], SUBSCRIBERS);
     }
 
     /// Kills an agent while both links hold back receipts, so that batches are resent. Restarts it as `version`, or
     /// else as the same version.
     fn kill_in_flight(&mut self, agent: usize, version: Option<&Version>) {
         self.cross();
-        self.links.iter().for_each(|(link, receipts)| link.hold_after_bytes(*receipts, 1));
+        self.links.iter().for_each(|(link, receipts)| link.stall_after_bytes(*receipts, 1));
         self.send();
         for (link, _) in &self.links {
-            until(LIMIT, "a receipt on its way", || when(link.is_held(), "none"));
+            poll_until(LIMIT, "a receipt on its way", || ok_if(link.is_stalled(), "none"));
         }
         // These points are only in the spool of `edge`.
         self.send();
@@ -102,7 +103,7 @@ impl Chain {
             }
             None => {
                 self.agents[agent].restart();
-                self.agents[agent].ready();
+                self.agents[agent].wait_until_ready();
             }
         }
         for (link, _) in &self.links {
@@ -131,7 +132,7 @@ impl Chain {
             assert!(!agent.log().contains("corrupt"), "{}", agent.log());
             self.mesh.spool(name, "verify");
         }
-        let audit = command(&["audit", "-t", &self.mesh.dir("relay.yaml")]);
+        let audit = run_packetboat(&["audit", "-t", &self.mesh.dir("relay.yaml")]);
         assert!(audit.status.success(), "{audit:?}");
     }
 }

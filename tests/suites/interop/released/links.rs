@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use tests::certificates::Authority;
-use tests::servers::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
-use tests::wait::{until, when};
+use tests::certificates::CertificateAuthority;
+use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::wait::{ok_if, poll_until};
 
 use super::mesh::{CONSUMER, LIMIT, MixedVersionMesh};
 use super::versions::{Version, each_pair};
@@ -36,10 +36,15 @@ fn an_agent_forwards_to_another_version() {
 #[cfg_attr(without = "released", ignore)]
 fn an_agent_logs_in_at_another_version_with_a_certificate() {
     carries("hub", |mesh| {
-        let authority = Authority::new(mesh.deployment.scratch().path(), "ca");
+        let authority = CertificateAuthority::new(mesh.deployment.scratch().path(), "ca");
         let tls = |name: &str, trust: &str| {
-            let own = authority.sign(name, &[&format!("DNS:{name}.test"), "IP:127.0.0.1"], 2);
-            format!("tls: {{ cert: {:?}, key: {:?}, {trust}: {:?} }}", own.cert, own.key, authority.pem())
+            let own = authority.issue(name, &[&format!("DNS:{name}.test"), "IP:127.0.0.1"], 2);
+            format!(
+                "tls: {{ cert: {:?}, key: {:?}, {trust}: {:?} }}",
+                own.cert,
+                own.key,
+                authority.cert_path()
+            )
         };
         let users = "users: { edge: { certificate: edge.test, send: /queue/graphite, role: node } }";
         let topology = mesh.topology(&[
@@ -72,10 +77,10 @@ fn the_complete_time_is_unknown_behind_a_released_node() {
         [("hub", &today), ("relay", &released), ("edge", &today), ("near", &today)]
             .map(|(name, version)| mesh.start(name, version, &topology));
     mesh.arrive(&[mesh.send("edge", "far", POINTS)]);
-    until(LIMIT, "the times of the new nodes", || {
+    poll_until(LIMIT, "the times of the new nodes", || {
         let times = hub.status()["complete"].clone();
         let known = times.as_array().unwrap().iter().filter(|time| !time["until_ms"].is_null());
-        when(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
+        ok_if(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
     });
 }
 
@@ -88,11 +93,11 @@ fn a_consumer_drains_another_version() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_broker_stands_between_two_versions() {
-    let broker = Broker::shared(Kind::RabbitMq);
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let address = broker.address();
     let brokers = |mesh: &MixedVersionMesh| {
-        let entry = topology_entry("mq", address, &passcode_file(mesh.deployment.scratch()));
-        format!("queue: {}\nbrokers:\n{entry}", fresh_queue("released"))
+        let entry = topology_entry("mq", address, &write_passcode_file(mesh.deployment.scratch()));
+        format!("queue: {}\nbrokers:\n{entry}", unique_queue("released"))
     };
     for encoding in ["plain", "zstd"] {
         let forward = format!("forward: {{ to: mq, encoding: {encoding} }}");
@@ -112,7 +117,8 @@ fn emit_and_status_talk_to_another_version() {
     each_pair(|Version { binary, .. }, agents| {
         let mesh = MixedVersionMesh::new(&["edge"]);
         let edge = mesh.start("edge", agents, &mesh.topology(&[("edge", &[])]));
-        let (stomp, http) = (mesh.deployment.node("edge").stomp(), mesh.deployment.node("edge").http());
+        let (stomp, http) =
+            (mesh.deployment.node("edge").stomp_address(), mesh.deployment.node("edge").http_address());
         for line in [format!("emit load 1 --timeout 2m --to {stomp}"), format!("status --url {http}")] {
             let output = Command::new(binary).args(line.split(' ')).output().unwrap();
             assert!(output.status.success(), "{line}: {output:?}");

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tests::clients::load::plaintext;
+use tests::clients::load::send_plaintext;
 use tests::deployment::{Deployment, TopologyBuilder, forward_to_graphite, graphite_output};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, command};
-use tests::points::Points;
-use tests::wait::{until, when};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::points::TestPoints;
+use tests::wait::{ok_if, poll_until};
 
 use super::versions::Version;
 
@@ -17,13 +17,13 @@ pub(crate) const CONSUMER: &str = "drain";
 
 /// The ports and directories of the nodes, and a Graphite.
 pub(crate) struct MixedVersionMesh {
-    pub(crate) sink: Sink,
+    pub(crate) sink: MockGraphite,
     pub(crate) deployment: Deployment,
 }
 
 impl MixedVersionMesh {
     pub(crate) fn new(names: &[&'static str]) -> Self {
-        Self { sink: Sink::alone(), deployment: Deployment::new("released", names) }
+        Self { sink: MockGraphite::standalone(), deployment: Deployment::new("released", names) }
     }
 
     /// A topology with these agents and their keys.
@@ -55,7 +55,7 @@ impl MixedVersionMesh {
     }
 
     /// Starts a node, and waits until it is ready.
-    pub(crate) fn start(&self, name: &str, version: &Version, topology: &str) -> Packetboat {
+    pub(crate) fn start(&self, name: &str, version: &Version, topology: &str) -> PacketboatProcess {
         let file = self.deployment.scratch().write(&format!("{name}.yaml"), topology);
         if name == CONSUMER {
             self.deployment.start_consumer_binary(&version.binary, name, &file)
@@ -65,9 +65,9 @@ impl MixedVersionMesh {
     }
 
     /// Sends new points to an agent, and waits for their receipt.
-    pub(crate) fn send(&self, name: &str, prefix: &str, count: usize) -> Points {
-        let points = Points::new(prefix, 100, count);
-        plaintext(self.deployment.node(name).graphite(), &points, points.all()).unwrap();
+    pub(crate) fn send(&self, name: &str, prefix: &str, count: usize) -> TestPoints {
+        let points = TestPoints::new(prefix, 100, count);
+        send_plaintext(self.deployment.node(name).graphite_address(), &points, points.all()).unwrap();
         points
     }
 
@@ -77,25 +77,27 @@ impl MixedVersionMesh {
         let arguments: Vec<&str> =
             ["spool"].into_iter().chain(words.split(' ')).chain(["--dir", &dir]).collect();
         // An agent accepts metrics slightly before it accepts commands.
-        let output = until(LIMIT, "an agent that takes commands", || {
-            let output = command(&arguments);
+        let output = poll_until(LIMIT, "an agent that takes commands", || {
+            let output = run_packetboat(&arguments);
             let error = String::from_utf8_lossy(&output.stderr).into_owned();
-            when(!error.contains("is not responding yet"), error).map(|()| output)
+            ok_if(!error.contains("is not responding yet"), error).map(|()| output)
         });
         assert!(output.status.success(), "spool {words} at {name}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Waits until all points are in the Graphite, with their values.
-    pub(crate) fn arrive(&self, sent: &[Points]) {
+    pub(crate) fn arrive(&self, sent: &[TestPoints]) {
         let ledger = self.sink.ledger();
-        let count: usize = sent.iter().map(Points::count).sum();
-        until(LIMIT, "enough points in Graphite", || when(ledger.distinct() >= count, ledger.distinct()));
+        let count: usize = sent.iter().map(TestPoints::count).sum();
+        poll_until(LIMIT, "enough points in Graphite", || {
+            ok_if(ledger.distinct_count() >= count, ledger.distinct_count())
+        });
         for points in sent {
-            until(LIMIT, "no missing or altered point in Graphite", || {
+            poll_until(LIMIT, "no missing or altered point in Graphite", || {
                 let found = ledger.compare(points, points.all());
                 let wrong = found.missing.len() + found.altered.len();
-                when(wrong == 0, wrong)
+                ok_if(wrong == 0, wrong)
             });
         }
     }

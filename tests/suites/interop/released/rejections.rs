@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::process::Command;
 
-use tests::deployment::node::drained;
-use tests::packetboat::binary;
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::packetboat::binary_path;
 
 use super::mesh::MixedVersionMesh;
 use super::versions::{Version, at_once, each_pair};
@@ -12,7 +12,8 @@ use super::versions::{Version, at_once, each_pair};
 /// `edge` logs in at `hub`, and may send metrics whose names begin with `allowed.`.
 fn topology(mesh: &MixedVersionMesh) -> String {
     let passcode = mesh.deployment.scratch().write("passcode", "the passcode\n");
-    let hash = Command::new(binary()).arg("passcode").stdin(File::open(&passcode).unwrap()).output().unwrap();
+    let hash =
+        Command::new(binary_path()).arg("passcode").stdin(File::open(&passcode).unwrap()).output().unwrap();
     let hash = String::from_utf8(hash.stdout).unwrap();
     let rights = "send: /queue/graphite, prefixes: [allowed.], role: node";
     let users = format!("users: {{ edge: {{ passcode_hash: '{}', {rights} }} }}", hash.trim());
@@ -27,7 +28,7 @@ fn keeps_refused(sender: &Version, receiver: &Version, at_the_hub: impl Fn(&str)
     let hub = mesh.start("hub", receiver, &at_the_hub(&topology));
     let edge = mesh.start("edge", sender, &topology);
     let refused = mesh.send("edge", "refused", 1000);
-    drained(&edge, "hub");
+    wait_for_empty_backlog(&edge, "hub");
     let link = edge.link_status("hub");
     assert!(link["aside"]["lines"].as_u64() >= Some(1000), "the sender has deleted refused metrics: {link}");
     mesh.arrive(&[mesh.send("edge", "allowed", 1000)]);

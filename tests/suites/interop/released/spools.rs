@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use serde_json::Value;
-use tests::deployment::node::drained;
-use tests::packetboat::command;
-use tests::ports::Port;
-use tests::wait::{until, when};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::packetboat::run_packetboat;
+use tests::ports::TestPort;
+use tests::wait::{ok_if, poll_until};
 
 use super::mesh::{LIMIT, MixedVersionMesh};
 use super::versions::{Version, at_once, commits, spools};
@@ -26,7 +26,7 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
         assert!(!edge.log().contains("corrupt"), "{}", edge.log());
         // `far` resends its batch, whose sequence number `edge` has already recorded.
         let far = mesh.start("far", &Version::today(), &topology);
-        drained(&far, "edge");
+        wait_for_empty_backlog(&far, "edge");
         assert_eq!(far.link_status("edge")["delivered"]["lines"], LINES);
         remembers(&before, &edge.status());
         let letter = |json: String| serde_json::from_str::<Value>(&json).unwrap();
@@ -42,11 +42,11 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
             prefixes.push("held");
         }
         for (agent, link) in [(&edge, "down"), (&edge, "held"), (&edge, "aside"), (&hub, "graphite")] {
-            drained(agent, link);
+            wait_for_empty_backlog(agent, link);
         }
         arrive_once(&mesh, &prefixes);
         mesh.spool("edge", "verify");
-        let audit = command(&["audit", "-t", &mesh.dir("edge.yaml")]);
+        let audit = run_packetboat(&["audit", "-t", &mesh.dir("edge.yaml")]);
         assert!(audit.status.success(), "{audit:?}");
     });
 }
@@ -69,7 +69,7 @@ fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
         ("e86179f", "{labels_as_written}", false),
         ("4ca7728", "{labels}", false),
     ] {
-        let (mesh, exporter) = (unpack(commit), Port::free());
+        let (mesh, exporter) = (unpack(commit), TestPort::reserve());
         let poll =
             format!("poll: {{ prometheus: '{}', name: '{{host}}.{{metric}}.{labels}' }}", exporter.address());
         let topology = mesh.topology(&[("edge", &[&poll])]);
@@ -110,15 +110,15 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
 
         std::fs::copy(&copy, &file).unwrap();
         let edge = mesh.start("edge", &Version::today(), &topology);
-        until(LIMIT, "a packed backlog", || {
+        poll_until(LIMIT, "a packed backlog", || {
             let bytes = edge.link_status("hub")["backlog"]["bytes"].as_i64();
-            when(
+            ok_if(
                 bytes < edge.status()["spool"]["accepted"]["bytes"].as_i64().map(|all| all / 2),
                 format!("{bytes:?}"),
             )
         });
         let hub = mesh.start("hub", &receiver, hub_topology);
-        drained(&edge, "hub");
+        wait_for_empty_backlog(&edge, "hub");
         assert_eq!(hub.status()["spool"]["accepted"]["lines"], COUNT);
     });
 }
@@ -175,11 +175,11 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 
 fn arrive_once(mesh: &MixedVersionMesh, prefixes: &[&str]) {
     let ledger = mesh.sink.ledger();
-    until(LIMIT, "all metrics in Graphite", || {
-        when(ledger.distinct() == prefixes.len() * LINES, ledger.distinct())
+    poll_until(LIMIT, "all metrics in Graphite", || {
+        ok_if(ledger.distinct_count() == prefixes.len() * LINES, ledger.distinct_count())
     });
     for name in prefixes.iter().flat_map(|prefix| (0..LINES).map(move |number| format!("{prefix}.{number}")))
     {
-        assert_eq!(ledger.times(&name, TIMESTAMP), 1, "{name}");
+        assert_eq!(ledger.arrival_count(&name, TIMESTAMP), 1, "{name}");
     }
 }

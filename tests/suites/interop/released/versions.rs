@@ -14,12 +14,12 @@ pub(crate) struct Version {
 
 impl Version {
     pub(crate) fn today() -> Self {
-        Self { name: "today".to_owned(), binary: packetboat::binary() }
+        Self { name: "today".to_owned(), binary: packetboat::binary_path() }
     }
 
     /// The released versions to test against: the newest three, and in the full form all.
     pub(crate) fn released() -> Vec<Self> {
-        let built = |name: String| Self { binary: programs::released(&name), name };
+        let built = |name: String| Self { binary: programs::released_binary(&name), name };
         let count = short_or_full(3, usize::MAX);
         commits().into_iter().rev().take(count).map(built).collect()
     }

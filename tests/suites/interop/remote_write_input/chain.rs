@@ -4,84 +4,96 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::faults::proxy::Proxy;
-use tests::mocks::mimir::Mimir;
-use tests::packetboat::{self, Packetboat, command};
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::faults::proxy::FaultProxy;
+use tests::mocks::mimir::MockMimir;
+use tests::packetboat::{self, PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::broker::{self, Broker, fresh_queue};
-use tests::servers::remote_write::{Database, Kind};
-use tests::wait::{until, when};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::broker::{self, BrokerServer, unique_queue};
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
+use tests::wait::{ok_if, poll_until};
 use tests::{programs, short_or_full};
 
-use super::message::{Series, body, post, series};
-use super::{LIMIT, entry, query};
+use super::message::{ProtoSeriesV1, encode_request, float_series, post};
+use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
 
 /// The node between the sites and the central database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Middle {
+pub(super) enum MiddleHop {
     Hub,
     /// RabbitMQ and a consumer. The string contains extra keys for the sites' links.
     Broker(&'static str),
 }
 
 /// A hub, and a broker that carries remote write unchanged.
-pub(super) const MIDDLES: [Middle; 2] = [Middle::Hub, Middle::Broker(", encoding: remote_write")];
+pub(super) const MIDDLE_HOPS: [MiddleHop; 2] =
+    [MiddleHop::Hub, MiddleHop::Broker(", encoding: remote_write")];
 
-pub(super) struct Site {
-    pub(super) agent: Packetboat,
-    pub(super) port: Port,
+pub(super) struct RemoteWriteSite {
+    pub(super) agent: PacketboatProcess,
+    pub(super) port: TestPort,
     /// The site's path to the middle node.
-    way: Proxy,
+    proxy: FaultProxy,
     _fixture: NodeFixture,
 }
 
 /// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
-pub(super) struct Chain {
-    pub(super) sites: [Site; 2],
-    pub(super) last: Packetboat,
+pub(super) struct RemoteWriteChain {
+    pub(super) sites: [RemoteWriteSite; 2],
+    pub(super) last_node: PacketboatProcess,
     topology: PathBuf,
     _hub: NodeFixture,
-    _broker: Option<Broker>,
-    scratch: Scratch,
+    _broker: Option<BrokerServer>,
+    scratch: ScratchDir,
 }
 
-impl Chain {
-    pub(super) fn start(middle: Middle, database: &str) -> Self {
-        let binary = packetboat::binary();
-        Self::of_versions([&binary, &binary], middle, database, "")
+impl RemoteWriteChain {
+    pub(super) fn start(middle: MiddleHop, database: &str) -> Self {
+        let binary = packetboat::binary_path();
+        Self::start_with_binaries([&binary, &binary], middle, database, "")
     }
 
     /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
     /// links.
-    pub(super) fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
-        let scratch = Scratch::new("road");
+    pub(super) fn start_with_binaries(
+        binaries: [&Path; 2],
+        middle: MiddleHop,
+        database: &str,
+        keys: &str,
+    ) -> Self {
+        let scratch = ScratchDir::new("road");
         let hub = NodeFixture::new("hub");
-        let sites = ["east", "west"].map(|name| (name, NodeFixture::new(name), Port::free()));
+        let sites = ["east", "west"].map(|name| (name, NodeFixture::new(name), TestPort::reserve()));
         let to = format!("\"prometheus+http://{database}\"");
         let broker = match middle {
-            Middle::Hub => None,
-            Middle::Broker(_) => Some(Broker::shared(broker::Kind::RabbitMq)),
+            MiddleHop::Hub => None,
+            MiddleHop::Broker(_) => Some(BrokerServer::shared(broker::BrokerKind::RabbitMq)),
         };
-        let address = broker.as_ref().map_or(hub.stomp(), |broker| broker.address());
+        let address = broker.as_ref().map_or(hub.stomp_address(), |broker| broker.address());
 
         let (link_keys, middle_entries) = match middle {
-            Middle::Hub => ("", hub.entry(&scratch, &[&format!("forward: {{ name: db, to: {to} }}")])),
-            Middle::Broker(link_keys) => {
-                let entry = broker::topology_entry("hub", address, &broker::passcode_file(&scratch));
-                let consumer =
-                    format!("  db: {{ from: hub, to: {to}, listen: {{ http: \"{}\" }} }}", hub.http());
+            MiddleHop::Hub => {
+                ("", hub.topology_entry(&scratch, &[&format!("forward: {{ name: db, to: {to} }}")]))
+            }
+            MiddleHop::Broker(link_keys) => {
+                let entry = broker::topology_entry("hub", address, &broker::write_passcode_file(&scratch));
+                let consumer = format!(
+                    "  db: {{ from: hub, to: {to}, listen: {{ http: \"{}\" }} }}",
+                    hub.http_address()
+                );
                 (
                     link_keys,
-                    format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", fresh_queue("road")),
+                    format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", unique_queue("road")),
                 )
             }
         };
 
         let forward = format!("forward: {{ to: hub{link_keys}{keys} }}");
-        let entries = sites.iter().map(|(_, fixture, port)| entry(fixture, port, &scratch, &[&forward]));
+        let entries = sites
+            .iter()
+            .map(|(_, fixture, port)| remote_write_agent_entry(fixture, port, &scratch, &[&forward]));
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{middle_entries}",
             entries.collect::<String>()
@@ -94,53 +106,61 @@ impl Chain {
         } else {
             vec!["agent", "hub"]
         };
-        let mut last =
-            Packetboat::start_binary(binaries[1], &arguments, &topology, hub.http(), &scratch, &[]);
-        last.answers();
+        let mut last = PacketboatProcess::spawn_binary(
+            binaries[1],
+            &arguments,
+            &topology,
+            hub.http_address(),
+            &scratch,
+            &[],
+        );
+        last.wait_until_healthy();
 
         let sites = sites.map(|(name, fixture, port)| {
-            let proxy = Proxy::before(address);
+            let proxy = FaultProxy::new(address);
             let site_topology = scratch.write(
                 &format!("{name}.yaml"),
                 &text.replace(&address.to_string(), &proxy.address().to_string()),
             );
-            let mut agent = Packetboat::start_binary(
+            let mut agent = PacketboatProcess::spawn_binary(
                 binaries[0],
                 &["agent", name],
                 &site_topology,
-                fixture.http(),
+                fixture.http_address(),
                 &scratch,
                 &[],
             );
-            agent.ready();
-            Site { agent, port, way: proxy, _fixture: fixture }
+            agent.wait_until_ready();
+            RemoteWriteSite { agent, port, proxy, _fixture: fixture }
         });
 
-        Self { sites, last, topology, _hub: hub, _broker: broker, scratch }
+        Self { sites, last_node: last, topology, _hub: hub, _broker: broker, scratch }
     }
 
-    pub(super) fn write(
+    pub(super) fn write_series(
         &self,
         site: usize,
         headers: &[(&str, &str)],
-        series: impl IntoIterator<Item = Series>,
+        series: impl IntoIterator<Item = ProtoSeriesV1>,
     ) {
-        let response = post(self.sites[site].port.address(), "/api/v1/write", headers, &body(series));
+        let response =
+            post(self.sites[site].port.address(), "/api/v1/write", headers, &encode_request(series));
         assert_eq!(response.status(), 204);
     }
 
-    pub(super) fn command(&self, words: &[&str]) -> (bool, String) {
-        let output =
-            command(&[words, &["--dir", &self.scratch.path().join("hub").display().to_string()]].concat());
+    pub(super) fn run_command(&self, words: &[&str]) -> (bool, String) {
+        let output = run_packetboat(
+            &[words, &["--dir", &self.scratch.path().join("hub").display().to_string()]].concat(),
+        );
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     }
 }
 
-fn central() -> Database {
-    Database::start(Kind::Prometheus3)
+fn start_database() -> DatabaseServer {
+    DatabaseServer::start(DatabaseProduct::Prometheus3)
 }
 
-pub(super) fn count(database: &Database, name: &str) -> usize {
+pub(super) fn count_samples(database: &DatabaseServer, name: &str) -> usize {
     database
         .samples()
         .iter()
@@ -149,30 +169,30 @@ pub(super) fn count(database: &Database, name: &str) -> usize {
         .sum()
 }
 
-pub(super) fn has(database: &Database, name: &str, samples: usize) {
-    until(LIMIT, name, || {
-        let actual = count(database, name);
-        when(actual == samples, actual)
+pub(super) fn wait_for_samples(database: &DatabaseServer, name: &str, samples: usize) {
+    poll_until(WAIT_TIMEOUT, name, || {
+        let actual = count_samples(database, name);
+        ok_if(actual == samples, actual)
     });
 }
 
 /// All floats, native histograms and exemplars.
-fn everything(database: SocketAddr) -> (Vec<Value>, Vec<Value>) {
+fn query_series_and_exemplars(database: SocketAddr) -> (Vec<Value>, Vec<Value>) {
     let request =
         ureq::get(format!("http://{database}/api/v1/query_exemplars")).query("query", "{site!=\"\"}");
     let mut response: Value =
         serde_json::from_str(&request.call().unwrap().body_mut().read_to_string().unwrap()).unwrap();
     let exemplars = serde_json::from_value(response["data"].take()).unwrap();
 
-    let mut series = query(database, "{site!=\"\"}[1h]", now_seconds() * 1000 + 600_000);
+    let mut series = query_database(database, "{site!=\"\"}[1h]", now_seconds() * 1000 + 600_000);
     series.sort_by_key(|series| series["metric"].to_string());
     (series, exemplars)
 }
 
 /// The Prometheus of each site also writes straight into a second database. One writes version 1.0, and one 2.0.
-fn equals_direct_writing(middle: Middle) {
-    let [central, direct] = std::array::from_fn(|_| central());
-    let chain = Chain::start(middle, &central.address().to_string());
+fn assert_matches_direct_write(middle: MiddleHop) {
+    let [central, direct] = std::array::from_fn(|_| start_database());
+    let chain = RemoteWriteChain::start(middle, &central.address().to_string());
 
     let versions = [("east", "prometheus.WriteRequest"), ("west", "io.prometheus.write.v2.Request")];
     let senders = [0, 1].map(|site| {
@@ -184,184 +204,194 @@ fn equals_direct_writing(middle: Middle) {
             )
         };
         let writes = [chain.sites[site].port.address(), direct.address()].map(write).join(", ");
-        Database::start_with(Kind::Prometheus3, &format!("global: {{ external_labels: {{ site: {name} }} }}\nremote_write: [{writes}]"))
+        DatabaseServer::start_with(DatabaseProduct::Prometheus3, &format!("global: {{ external_labels: {{ site: {name} }} }}\nremote_write: [{writes}]"))
     });
 
     // A Prometheus sends only samples from after its start.
     let first_ms = now_seconds() * 1000 + 2000;
     let mut rounds = 0_u32;
-    let mut scrape = |databases: &[&Database]| {
+    let mut scrape = |databases: &[&DatabaseServer]| {
         let time_ms = first_ms + i64::from(rounds) * 1000;
         for sender in &senders {
             let floats = (0..50)
-                .map(|cpu| series("load", &[("cpu", &cpu.to_string())], time_ms, &[f64::from(rounds)]));
-            let request = body(floats.chain([Series::histogram("latency", time_ms, rounds.into())]));
+                .map(|cpu| float_series("load", &[("cpu", &cpu.to_string())], time_ms, &[f64::from(rounds)]));
+            let request =
+                encode_request(floats.chain([ProtoSeriesV1::histogram("latency", time_ms, rounds.into())]));
             assert_eq!(post(sender.address(), "/api/v1/write", &[], &request).status(), 204);
         }
         rounds += 1;
 
         for database in databases {
-            until(LIMIT, "the latest scrape of west", || {
-                let results =
-                    query(database.address(), &format!("load{{site=\"west\"}} == {}", rounds - 1), time_ms);
-                when(results.len() == 50, results.len())
+            poll_until(WAIT_TIMEOUT, "the latest scrape of west", || {
+                let results = query_database(
+                    database.address(),
+                    &format!("load{{site=\"west\"}} == {}", rounds - 1),
+                    time_ms,
+                );
+                ok_if(results.len() == 50, results.len())
             });
         }
     };
 
     for outage in short_or_full(vec![8], vec![8, 120]) {
-        chain.sites[0].way.cut();
+        chain.sites[0].proxy.disconnect();
         for _ in 0..outage {
             scrape(&[&direct, &central]);
         }
         assert!(chain.sites[0].agent.backlog("hub") > 0);
-        chain.sites[0].way.restore();
+        chain.sites[0].proxy.restore();
         for _ in 0..3 {
             scrape(&[&direct, &central]);
         }
     }
 
     // A site drops the exemplar that comes with the first histogram.
-    let expected = until(LIMIT, "every scrape in the second database", || {
-        let (series, exemplars) = everything(direct.address());
+    let expected = poll_until(WAIT_TIMEOUT, "every scrape in the second database", || {
+        let (series, exemplars) = query_series_and_exemplars(direct.address());
         let lengths = |results: &[Value], key: &str| {
             results.iter().filter_map(|result| result[key].as_array()).map(Vec::len).sum::<usize>()
         };
         let counts =
             [lengths(&series, "values"), lengths(&series, "histograms"), lengths(&exemplars, "exemplars")];
-        when(
+        ok_if(
             counts == [100 * rounds, 2 * rounds, 2 * rounds - 2].map(|count| count as usize),
             format!("{counts:?}"),
         )
         .map(|()| (series, exemplars))
     });
 
-    until(LIMIT, "the same answers", || when(everything(central.address()) == expected, chain.last.status()));
-    assert_eq!(chain.last.status()["spool"]["links"][0]["aside"]["lines"], 0);
+    poll_until(WAIT_TIMEOUT, "the same answers", || {
+        ok_if(query_series_and_exemplars(central.address()) == expected, chain.last_node.status())
+    });
+    assert_eq!(chain.last_node.status()["spool"]["links"][0]["aside"]["lines"], 0);
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn an_outage_changes_nothing_through_a_hub() {
-    equals_direct_writing(Middle::Hub);
+    assert_matches_direct_write(MiddleHop::Hub);
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn an_outage_changes_nothing_through_rabbitmq() {
-    equals_direct_writing(Middle::Broker(", encoding: remote_write"));
+    assert_matches_direct_write(MiddleHop::Broker(", encoding: remote_write"));
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() {
-    for middle in [Middle::Hub, Middle::Broker("")] {
-        let mut central = central();
-        let chain = Chain::start(middle, &central.address().to_string());
+    for middle in [MiddleHop::Hub, MiddleHop::Broker("")] {
+        let mut central = start_database();
+        let chain = RemoteWriteChain::start(middle, &central.address().to_string());
         let now_ms = now_seconds() * 1000;
 
         let scrape = |name, time_ms| {
-            (0..100).map(move |number| series(name, &[("n", &number.to_string())], time_ms, &[1.0]))
+            (0..100).map(move |number| float_series(name, &[("n", &number.to_string())], time_ms, &[1.0]))
         };
-        chain.write(1, &[], scrape("west", now_ms));
-        has(&central, "west", 100);
+        chain.write_series(1, &[], scrape("west", now_ms));
+        wait_for_samples(&central, "west", 100);
 
         for minutes in (0..18).rev().map(|tens| 10 * tens) {
-            chain.write(
+            chain.write_series(
                 0,
                 &[],
                 (0..10).rev().flat_map(|offset| scrape("east", now_ms - (minutes + offset) * 60_000)),
             );
         }
-        chain.write(1, &[], scrape("west", now_ms + 1000));
-        has(&central, "west", 200);
+        chain.write_series(1, &[], scrape("west", now_ms + 1000));
+        wait_for_samples(&central, "west", 200);
 
-        let status = until(LIMIT, "every sample in the database or set aside", || {
-            let status = chain.last.status();
+        let status = poll_until(WAIT_TIMEOUT, "every sample in the database or set aside", || {
+            let status = chain.last_node.status();
             let aside = status["spool"]["links"][0]["refused"][0]["lines"].as_u64().unwrap_or(0);
-            when(aside + count(&central, "east") as u64 == 18_000, status.to_string()).map(|()| status)
+            ok_if(aside + count_samples(&central, "east") as u64 == 18_000, status.to_string())
+                .map(|()| status)
         });
-        assert!(count(&central, "east") >= 5000, "the database takes about the last hour");
+        assert!(count_samples(&central, "east") >= 5000, "the database takes about the last hour");
 
         let problems = status["problems"].to_string();
         assert!(
             problems.contains("metrics from east for") && problems.contains("`out_of_order_time_window` of"),
             "{problems}"
         );
-        let (_, outages) = chain.command(&["outages"]);
+        let (_, outages) = chain.run_command(&["outages"]);
         assert!(outages.lines().any(|line| line.contains("east") && line.contains("too_old")), "{outages}");
 
-        if middle == Middle::Hub {
-            until(LIMIT, "only the samples in the database to count as delivered", || {
-                let delivered = chain.last.status()["spool"]["links"][0]["delivered"]["lines"].clone();
-                when(delivered == count(&central, "east") + 200, delivered)
+        if middle == MiddleHop::Hub {
+            poll_until(WAIT_TIMEOUT, "only the samples in the database to count as delivered", || {
+                let delivered = chain.last_node.status()["spool"]["links"][0]["delivered"]["lines"].clone();
+                ok_if(delivered == count_samples(&central, "east") + 200, delivered)
             });
-            let (is_drained, report) = chain.command(&["drain"]);
+            let (is_drained, report) = chain.run_command(&["drain"]);
             assert!(!is_drained && report.contains("keep the host running"), "{report}");
         }
 
         central.reload("storage: { tsdb: { out_of_order_time_window: 5h } }");
-        has(&central, "east", 18_000);
+        wait_for_samples(&central, "east", 18_000);
 
-        let check = ["topology", "check", "--node", if middle == Middle::Hub { "hub" } else { "db" }];
-        let output = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
+        let check = ["topology", "check", "--node", if middle == MiddleHop::Hub { "hub" } else { "db" }];
+        let output = run_packetboat(&[&check[..], &[&chain.topology.display().to_string()]].concat());
         let report = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(report.contains("it can backfill an outage of 5h"), "{report}");
-        assert_eq!(report.contains("`encoding: remote_write`"), middle != Middle::Hub, "{report}");
+        assert_eq!(report.contains("`encoding: remote_write`"), middle != MiddleHop::Hub, "{report}");
     }
 }
 
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn one_sample_beyond_the_window_holds_up_no_other() {
-    let mut central = central();
+    let mut central = start_database();
     central.reload("storage: { tsdb: { out_of_order_time_window: 30m } }");
-    let chain = Chain::start(Middle::Hub, &central.address().to_string());
+    let chain = RemoteWriteChain::start(MiddleHop::Hub, &central.address().to_string());
     let now_ms = now_seconds() * 1000;
 
-    chain.write(0, &[], [series("late", &[], now_ms, &[1.0])]);
-    has(&central, "late", 1);
+    chain.write_series(0, &[], [float_series("late", &[], now_ms, &[1.0])]);
+    wait_for_samples(&central, "late", 1);
 
-    chain.write(
+    chain.write_series(
         0,
         &[],
-        [series("late", &[], now_ms - 35 * 60_000, &[1.0]), series("good", &[], now_ms, &[1.0; 9])],
+        [
+            float_series("late", &[], now_ms - 35 * 60_000, &[1.0]),
+            float_series("good", &[], now_ms, &[1.0; 9]),
+        ],
     );
-    chain.write(1, &[], [series("good", &[("site", "west")], now_ms, &[1.0])]);
-    has(&central, "good", 10);
+    chain.write_series(1, &[], [float_series("good", &[("site", "west")], now_ms, &[1.0])]);
+    wait_for_samples(&central, "good", 10);
 
-    until(LIMIT, "the late sample to be set aside", || {
-        let rejections = chain.last.status()["spool"]["links"][0]["refused"].clone();
-        when(rejections[0]["lines"] == 1 && rejections[0]["first_ms"] == now_ms - 35 * 60_000, rejections)
+    poll_until(WAIT_TIMEOUT, "the late sample to be set aside", || {
+        let rejections = chain.last_node.status()["spool"]["links"][0]["refused"].clone();
+        ok_if(rejections[0]["lines"] == 1 && rejections[0]["first_ms"] == now_ms - 35 * 60_000, rejections)
     });
 }
 
 /// Mimir classifies a request by its first series, and responds to the standby replica with 202.
 #[test]
 fn tenants_and_the_replicas_of_a_pair_stay_apart() {
-    for middle in [Middle::Hub, Middle::Broker("")] {
-        let mimir = Mimir::start(usize::MAX);
-        let proxy = Proxy::before(mimir.address());
-        proxy.cut();
-        let chain = Chain::start(middle, &format!("{}/api/v1/push", proxy.address()));
+    for middle in [MiddleHop::Hub, MiddleHop::Broker("")] {
+        let mimir = MockMimir::start(usize::MAX);
+        let proxy = FaultProxy::new(mimir.address());
+        proxy.disconnect();
+        let chain = RemoteWriteChain::start(middle, &format!("{}/api/v1/push", proxy.address()));
         let now_ms = now_seconds() * 1000;
 
         for second in 0..5 {
             for (tenant, replica) in [("red", "a"), ("red", "b"), ("blue", "a")] {
                 let labels = [("__replica__", replica), ("cluster", "c")];
-                chain.write(
+                chain.write_series(
                     0,
                     &[("X-Scope-OrgID", tenant)],
-                    [series("up", &labels, now_ms + second * 1000, &[1.0])],
+                    [float_series("up", &labels, now_ms + second * 1000, &[1.0])],
                 );
             }
         }
-        drained(&chain.sites[0].agent, "hub");
+        wait_for_empty_backlog(&chain.sites[0].agent, "hub");
 
         proxy.restore();
-        until(LIMIT, "a receipt for each sample", || {
-            let confirmed = chain.last.status()["links"][0]["confirmed_lines"].clone();
-            when(confirmed == 15, confirmed)
+        poll_until(WAIT_TIMEOUT, "a receipt for each sample", || {
+            let confirmed = chain.last_node.status()["links"][0]["confirmed_lines"].clone();
+            ok_if(confirmed == 15, confirmed)
         });
 
         let sample_counts: Vec<_> = mimir
@@ -380,29 +410,37 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
 #[test]
 #[cfg_attr(any(without = "released", without = "testing"), ignore)]
 fn a_node_of_the_last_release_gets_and_gives_every_float() {
-    let old = programs::released("4ca7728");
-    let today = packetboat::binary();
+    let old = programs::released_binary("4ca7728");
+    let today = packetboat::binary_path();
     for (binaries, middle) in [[&*old, &today], [&today, &old]]
         .into_iter()
-        .flat_map(|binaries| [(binaries, Middle::Hub), (binaries, Middle::Broker(""))])
+        .flat_map(|binaries| [(binaries, MiddleHop::Hub), (binaries, MiddleHop::Broker(""))])
     {
-        let central = central();
-        let chain =
-            Chain::of_versions(binaries, middle, &central.address().to_string(), ", fresh_first: false");
+        let central = start_database();
+        let chain = RemoteWriteChain::start_with_binaries(
+            binaries,
+            middle,
+            &central.address().to_string(),
+            ", fresh_first: false",
+        );
 
         let now_ms = now_seconds() * 1000;
         if binaries[0] == today {
-            chain.write(0, &[], [Series::histogram("latency", now_ms, 1)]);
+            chain.write_series(0, &[], [ProtoSeriesV1::histogram("latency", now_ms, 1)]);
         }
-        chain.write(0, &[], [series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])]);
-        has(&central, "a b;name=c d", 3);
+        chain.write_series(
+            0,
+            &[],
+            [float_series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])],
+        );
+        wait_for_samples(&central, "a b;name=c d", 3);
 
         if binaries[0] == today {
-            until(LIMIT, "the status to name the histogram", || {
+            poll_until(WAIT_TIMEOUT, "the status to name the histogram", || {
                 let problems = chain.sites[0].agent.status()["problems"].to_string();
-                when(problems.contains("skipped 1 native histograms"), problems)
+                ok_if(problems.contains("skipped 1 native histograms"), problems)
             });
         }
-        assert_eq!(chain.last.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
+        assert_eq!(chain.last_node.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
     }
 }

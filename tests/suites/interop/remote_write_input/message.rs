@@ -4,37 +4,37 @@ use std::net::SocketAddr;
 
 use prost::Message;
 
-use super::LIMIT;
+use super::WAIT_TIMEOUT;
 
 #[derive(Message)]
-pub(crate) struct Request {
+pub(crate) struct ProtoRequestV1 {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) series: Vec<Series>,
+    pub(crate) series: Vec<ProtoSeriesV1>,
 }
 
 #[derive(Message)]
-pub(crate) struct Series {
+pub(crate) struct ProtoSeriesV1 {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) labels: Vec<Label>,
+    pub(crate) labels: Vec<ProtoLabel>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) samples: Vec<Sample>,
+    pub(crate) samples: Vec<ProtoSample>,
     #[prost(message, repeated, tag = "3")]
-    exemplars: Vec<Exemplar>,
+    exemplars: Vec<ProtoExemplar>,
     #[prost(message, repeated, tag = "4")]
-    pub(crate) histograms: Vec<Histogram>,
+    pub(crate) histograms: Vec<ProtoHistogram>,
 }
 
 #[derive(Message)]
-struct Exemplar {
+struct ProtoExemplar {
     #[prost(message, repeated, tag = "1")]
-    labels: Vec<Label>,
+    labels: Vec<ProtoLabel>,
     #[prost(int64, tag = "3")]
     time_ms: i64,
 }
 
 /// A native histogram whose observations are all in the zero bucket.
 #[derive(Message)]
-pub(crate) struct Histogram {
+pub(crate) struct ProtoHistogram {
     #[prost(uint64, required, tag = "1")]
     pub(crate) count: u64,
     #[prost(uint64, required, tag = "6")]
@@ -43,17 +43,21 @@ pub(crate) struct Histogram {
     pub(crate) time_ms: i64,
 }
 
-impl Series {
+impl ProtoSeriesV1 {
     /// A native histogram with an exemplar.
     pub(crate) fn histogram(name: &str, time_ms: i64, count: u64) -> Self {
-        let labels = vec![Label { name: "trace".to_owned(), value: count.to_string() }];
-        let histograms = vec![Histogram { count, zeros: count, time_ms }];
-        Self { exemplars: vec![Exemplar { labels, time_ms }], histograms, ..series(name, &[], 0, &[]) }
+        let labels = vec![ProtoLabel { name: "trace".to_owned(), value: count.to_string() }];
+        let histograms = vec![ProtoHistogram { count, zeros: count, time_ms }];
+        Self {
+            exemplars: vec![ProtoExemplar { labels, time_ms }],
+            histograms,
+            ..float_series(name, &[], 0, &[])
+        }
     }
 }
 
 #[derive(Message)]
-pub(crate) struct Label {
+pub(crate) struct ProtoLabel {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(string, tag = "2")]
@@ -61,7 +65,7 @@ pub(crate) struct Label {
 }
 
 #[derive(Message)]
-pub(crate) struct Sample {
+pub(crate) struct ProtoSample {
     #[prost(double, required, tag = "1")]
     value: f64,
     #[prost(int64, tag = "2")]
@@ -69,19 +73,19 @@ pub(crate) struct Sample {
 }
 
 #[derive(Message)]
-pub(crate) struct Request2 {
+pub(crate) struct ProtoRequestV2 {
     #[prost(string, repeated, tag = "4")]
     pub(crate) symbols: Vec<String>,
     #[prost(message, repeated, tag = "5")]
-    pub(crate) series: Vec<Series2>,
+    pub(crate) series: Vec<ProtoSeriesV2>,
 }
 
 #[derive(Message)]
-pub(crate) struct Series2 {
+pub(crate) struct ProtoSeriesV2 {
     #[prost(uint32, repeated, tag = "1")]
     pub(crate) labels: Vec<u32>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) samples: Vec<Sample>,
+    pub(crate) samples: Vec<ProtoSample>,
     #[prost(bytes, repeated, tag = "3")]
     pub(crate) histograms: Vec<Vec<u8>>,
     #[prost(bytes, repeated, tag = "4")]
@@ -89,26 +93,32 @@ pub(crate) struct Series2 {
 }
 
 /// A series with one sample per millisecond.
-pub(crate) fn series(name: &str, labels: &[(&str, &str)], first_ms: i64, values: &[f64]) -> Series {
-    let label = |(name, value): &(&str, &str)| Label { name: (*name).to_owned(), value: (*value).to_owned() };
-    Series {
+pub(crate) fn float_series(
+    name: &str,
+    labels: &[(&str, &str)],
+    first_ms: i64,
+    values: &[f64],
+) -> ProtoSeriesV1 {
+    let label =
+        |(name, value): &(&str, &str)| ProtoLabel { name: (*name).to_owned(), value: (*value).to_owned() };
+    ProtoSeriesV1 {
         labels: [("__name__", name)].iter().chain(labels).map(label).collect(),
-        samples: (first_ms..).zip(values).map(|(time_ms, &value)| Sample { value, time_ms }).collect(),
-        ..Series::default()
+        samples: (first_ms..).zip(values).map(|(time_ms, &value)| ProtoSample { value, time_ms }).collect(),
+        ..ProtoSeriesV1::default()
     }
 }
 
-pub(crate) fn snappy(message: &impl Message) -> Vec<u8> {
+pub(crate) fn encode_snappy(message: &impl Message) -> Vec<u8> {
     snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).unwrap()
 }
 
-pub(crate) fn body(series: impl IntoIterator<Item = Series>) -> Vec<u8> {
-    snappy(&Request { series: series.into_iter().collect() })
+pub(crate) fn encode_request(series: impl IntoIterator<Item = ProtoSeriesV1>) -> Vec<u8> {
+    encode_snappy(&ProtoRequestV1 { series: series.into_iter().collect() })
 }
 
-pub(crate) struct Answer(pub(crate) ureq::http::Response<String>);
+pub(crate) struct RemoteWriteReply(pub(crate) ureq::http::Response<String>);
 
-impl Answer {
+impl RemoteWriteReply {
     pub(crate) fn status(&self) -> u16 {
         self.0.status().as_u16()
     }
@@ -118,18 +128,18 @@ impl Answer {
     }
 
     /// The numbers of samples, histograms and exemplars that the agent reports as written.
-    pub(crate) fn written(&self) -> [&str; 3] {
+    pub(crate) fn written_counts(&self) -> [&str; 3] {
         ["Samples", "Histograms", "Exemplars"]
             .map(|kind| self.header(&format!("X-Prometheus-Remote-Write-{kind}-Written")))
     }
 }
 
-pub(crate) fn post(to: SocketAddr, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+pub(crate) fn post(to: SocketAddr, path: &str, headers: &[(&str, &str)], body: &[u8]) -> RemoteWriteReply {
     let mut request = ureq::post(format!("http://{to}{path}"));
     for &(name, value) in headers {
         request = request.header(name, value);
     }
 
-    let request = request.config().http_status_as_error(false).timeout_global(Some(LIMIT)).build();
-    Answer(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
+    let request = request.config().http_status_as_error(false).timeout_global(Some(WAIT_TIMEOUT)).build();
+    RemoteWriteReply(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
 }

@@ -8,33 +8,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tests::deployment::node::NodeFixture;
-use tests::faults::proxy::Proxy;
+use tests::faults::proxy::FaultProxy;
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::prometheus::Version;
-use tests::servers::remote_write::{Database, Kind, Sender, samples};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::prometheus::PrometheusVersion;
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, RemoteWriteSender, parse_samples};
 use tests::short_or_full;
-use tests::wait::{until, when};
+use tests::wait::{ok_if, poll_until};
 
-use super::{LIMIT, entry, query};
+use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
 
 /// Each scrape lacks a quarter of these series. Each then gets a stale marker.
-const FLAPPING: usize = 40;
+const FLAPPING_SERIES: usize = 40;
 
-fn series() -> usize {
+fn series_count() -> usize {
     short_or_full(100, 1000)
 }
 
 /// A scrape target. Its thread runs until the test exits.
-struct Exporter {
-    port: Port,
+struct FlappingExporter {
+    port: TestPort,
     scrapes: Arc<AtomicUsize>,
 }
 
-impl Exporter {
+impl FlappingExporter {
     fn start() -> Self {
-        let port = Port::free();
+        let port = TestPort::reserve();
         let scrapes = Arc::<AtomicUsize>::default();
         let listener = port.listen();
         let counter = Arc::clone(&scrapes);
@@ -43,7 +43,7 @@ impl Exporter {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-                let page = page(counter.fetch_add(1, Ordering::Relaxed));
+                let page = render_metrics(counter.fetch_add(1, Ordering::Relaxed));
                 let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
                 drop(write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{page}", page.len()));
             }
@@ -56,27 +56,27 @@ impl Exporter {
     }
 }
 
-fn page(scrape: usize) -> String {
+fn render_metrics(scrape: usize) -> String {
     let mut page = "# HELP steady Always there.\n# TYPE steady gauge\n".to_owned();
-    for number in FLAPPING..series() {
+    for number in FLAPPING_SERIES..series_count() {
         let labels = format!(r#"name="disk {number}",path="~/größe;a=\"b\" 5%""#);
         writeln!(page, "steady{{{labels}}} {}.25", scrape * 1000 + number).unwrap();
     }
-    for number in (0..FLAPPING).filter(|number| !(scrape + number).is_multiple_of(4)) {
+    for number in (0..FLAPPING_SERIES).filter(|number| !(scrape + number).is_multiple_of(4)) {
         writeln!(page, "flapping{{number=\"{number}\"}} {scrape}").unwrap();
     }
     page
 }
 
 /// A sender, and a Prometheus that has its samples without any agent in between.
-struct Site {
+struct ScrapedSite {
     job: String,
-    exporter: Exporter,
+    exporter: FlappingExporter,
     original: SocketAddr,
-    _sender: Sender,
+    _sender: RemoteWriteSender,
 }
 
-impl Site {
+impl ScrapedSite {
     /// This site's samples up to `until_ms`, keyed by series labels.
     fn samples(
         &self,
@@ -84,9 +84,9 @@ impl Site {
         metric: &str,
         until_ms: i64,
     ) -> BTreeMap<String, BTreeMap<i64, f64>> {
-        let results = query(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
+        let results = query_database(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
         let mut results: BTreeMap<_, _> =
-            results.iter().map(|series| (labels(series), samples(&series["values"]))).collect();
+            results.iter().map(|series| (format_labels(series), parse_samples(&series["values"]))).collect();
 
         // VictoriaMetrics shows stale markers as NaN here.
         for samples in results.values_mut() {
@@ -96,27 +96,30 @@ impl Site {
     }
 
     /// The times of the scrapes so far.
-    fn times(&self) -> Vec<i64> {
+    fn scrape_times(&self) -> Vec<i64> {
         let up = self.samples(self.original, "up", now_seconds() * 1000);
         up.into_values().flat_map(BTreeMap::into_keys).collect()
     }
 
     /// The flapping series that are not stale at a time.
-    fn present(&self, database: SocketAddr, time_ms: i64) -> BTreeSet<String> {
-        query(database, &format!("flapping{{job=\"{}\"}}", self.job), time_ms).iter().map(labels).collect()
+    fn query_live_series(&self, database: SocketAddr, time_ms: i64) -> BTreeSet<String> {
+        query_database(database, &format!("flapping{{job=\"{}\"}}", self.job), time_ms)
+            .iter()
+            .map(format_labels)
+            .collect()
     }
 
     /// Waits until `database` returns the same results as the original for the scrapes at `times`. Returns the numbers
     /// of samples and stale markers.
-    fn compare(&self, database: &Database, times: &[i64]) -> (usize, usize) {
+    fn wait_for_same_samples(&self, database: &DatabaseServer, times: &[i64]) -> (usize, usize) {
         let last_ms = *times.last().unwrap();
         let what = format!("{} in {}", self.job, database.kind());
         // VictoriaMetrics keeps about 12 digits.
-        let is_exact = matches!(database.kind(), Kind::Prometheus | Kind::Prometheus3);
+        let is_exact = matches!(database.kind(), DatabaseProduct::Prometheus | DatabaseProduct::Prometheus3);
         let max_error = if is_exact { 0.0 } else { 1e-11 };
 
         let expected = self.samples(self.original, "", last_ms);
-        until(LIMIT, &format!("the samples of {what}"), || {
+        poll_until(WAIT_TIMEOUT, &format!("the samples of {what}"), || {
             let actual = self.samples(database.address(), "", last_ms);
             let differs = |(labels, samples): &(&String, &BTreeMap<i64, f64>)| {
                 let is_near = |(a, b): (&f64, &f64)| (a - b).abs() <= a.abs() * max_error;
@@ -126,7 +129,7 @@ impl Site {
             };
             let mismatch =
                 expected.iter().find(differs).map(|(labels, samples)| (labels, samples, actual.get(labels)));
-            when(
+            ok_if(
                 mismatch.is_none() && actual.len() == expected.len(),
                 format!("{} series, {mismatch:?}", actual.len()),
             )
@@ -135,10 +138,10 @@ impl Site {
         let mut before = BTreeSet::new();
         let mut markers = 0;
         for time_ms in times {
-            let present = self.present(self.original, time_ms + 1);
-            until(LIMIT, &format!("the stale markers of {what}"), || {
-                let actual = self.present(database.address(), time_ms + 1);
-                when(actual == present, format!("{} series in place of {}", actual.len(), present.len()))
+            let present = self.query_live_series(self.original, time_ms + 1);
+            poll_until(WAIT_TIMEOUT, &format!("the stale markers of {what}"), || {
+                let actual = self.query_live_series(database.address(), time_ms + 1);
+                ok_if(actual == present, format!("{} series in place of {}", actual.len(), present.len()))
             });
             markers += before.difference(&present).count();
             before = present;
@@ -148,18 +151,18 @@ impl Site {
     }
 }
 
-fn labels(series: &serde_json::Value) -> String {
+fn format_labels(series: &serde_json::Value) -> String {
     format!("{:?}", series["metric"].as_object().unwrap().iter().collect::<BTreeMap<_, _>>())
 }
 
 /// Waits until each site has completed `more` additional scrapes.
-fn scrape(sites: &[Site], more: usize) {
+fn wait_for_scrapes(sites: &[ScrapedSite], more: usize) {
     let before: Vec<usize> = sites.iter().map(|site| site.exporter.scrapes()).collect();
     for done in 1..=more {
-        until(LIMIT, "a scrape of each sender", || {
+        poll_until(WAIT_TIMEOUT, "a scrape of each sender", || {
             let late =
                 sites.iter().zip(&before).find(|(site, before)| site.exporter.scrapes() < *before + done);
-            when(late.is_none(), format!("{:?}", late.map(|(site, _)| &site.job)))
+            ok_if(late.is_none(), format!("{:?}", late.map(|(site, _)| &site.job)))
         });
     }
 }
@@ -170,74 +173,82 @@ fn scrape(sites: &[Site], more: usize) {
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let (interval_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
-    let scratch = Scratch::new("remote-write-in");
-    let port = Port::free();
+    let scratch = ScratchDir::new("remote-write-in");
+    let port = TestPort::reserve();
     let edge = NodeFixture::new("edge");
     let hub = NodeFixture::new("hub");
-    let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
+    let databases: Vec<DatabaseServer> =
+        DatabaseProduct::all().into_iter().map(DatabaseServer::start).collect();
 
-    let link = |database: &Database| {
+    let link = |database: &DatabaseServer| {
         format!("{{ name: {}, to: \"prometheus+http://{}\" }}", database.kind(), database.address())
     };
     let links = format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "));
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n{}{}",
-        entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
-        hub.entry(&scratch, &[&links])
+        remote_write_agent_entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
+        hub.topology_entry(&scratch, &[&links])
     );
 
     // The edge reaches the hub through the proxy.
-    let proxy = Proxy::before(hub.stomp());
-    let edge_text = text.replace(&hub.stomp().to_string(), &proxy.address().to_string());
+    let proxy = FaultProxy::new(hub.stomp_address());
+    let edge_text = text.replace(&hub.stomp_address().to_string(), &proxy.address().to_string());
     let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
     let mut edge = edge.start(&scratch.write("edge.yaml", &edge_text), &scratch);
 
-    let reference = Database::start(Kind::Prometheus);
+    let reference = DatabaseServer::start(DatabaseProduct::Prometheus);
     let mut sites = Vec::new();
-    for version in Version::all() {
+    for version in PrometheusVersion::all() {
         let job = format!("prometheus-{version:?}");
-        let exporter = Exporter::start();
-        let sender =
-            Sender::prometheus(version, (&job, exporter.port.address(), interval_seconds), port.address());
-        sites.push(Site { job, exporter, original: sender.address(), _sender: sender });
+        let exporter = FlappingExporter::start();
+        let sender = RemoteWriteSender::start_prometheus(
+            version,
+            (&job, exporter.port.address(), interval_seconds),
+            port.address(),
+        );
+        sites.push(ScrapedSite { job, exporter, original: sender.address(), _sender: sender });
 
         let job = format!("vmagent-{version:?}");
-        let exporter = Exporter::start();
+        let exporter = FlappingExporter::start();
         let to = [port.address(), reference.address()];
-        let sender = Sender::vmagent(version, (&job, exporter.port.address(), interval_seconds), &to);
-        sites.push(Site { job, exporter, original: reference.address(), _sender: sender });
+        let sender = RemoteWriteSender::start_vmagent_scraper(
+            version,
+            (&job, exporter.port.address(), interval_seconds),
+            &to,
+        );
+        sites.push(ScrapedSite { job, exporter, original: reference.address(), _sender: sender });
     }
 
-    scrape(&sites, 2);
-    proxy.cut();
-    scrape(&sites, scrapes_in_cut);
+    wait_for_scrapes(&sites, 2);
+    proxy.disconnect();
+    wait_for_scrapes(&sites, scrapes_in_cut);
     assert!(edge.backlog("hub") > 0, "the samples wait at the edge");
 
     // The senders try again until the agent is back.
-    assert!(edge.terminate(LIMIT).success());
+    assert!(edge.terminate(WAIT_TIMEOUT).success());
     proxy.restore();
     edge.restart();
-    scrape(&sites, 2);
+    wait_for_scrapes(&sites, 2);
 
     let mut all_times = Vec::new();
     for site in &sites {
         // The last scrape may still be on its way into the original.
         let scrapes = site.exporter.scrapes();
-        let times = until(LIMIT, "the scrapes in the original", || {
-            let times = site.times();
-            when(times.len() > scrapes, times.len()).map(|()| times[..scrapes].to_vec())
+        let times = poll_until(WAIT_TIMEOUT, "the scrapes in the original", || {
+            let times = site.scrape_times();
+            ok_if(times.len() > scrapes, times.len()).map(|()| times[..scrapes].to_vec())
         });
         all_times.push(times);
     }
 
     for (site, times) in sites.iter().zip(all_times) {
         for database in &databases {
-            let (samples, markers) = site.compare(database, &times);
+            let (samples, markers) = site.wait_for_same_samples(database, &times);
             println!("{} into {}: {samples} samples, {markers} stale markers", site.job, database.kind());
             // On a busy machine, a scrape may fail.
-            assert!(samples >= times.len() * series() / 2);
+            assert!(samples >= times.len() * series_count() / 2);
             // vmagent 1.79 emits only about half of the markers, even to the original.
-            assert!(markers >= (times.len() - 1) * FLAPPING / 16);
+            assert!(markers >= (times.len() - 1) * FLAPPING_SERIES / 16);
         }
     }
     assert_eq!(edge.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));

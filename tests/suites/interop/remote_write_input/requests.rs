@@ -5,40 +5,43 @@ use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
 use prost::Message as _;
-use tests::certificates::Authority;
-use tests::deployment::node::{NodeFixture, drained};
-use tests::mocks::graphite::Sink;
-use tests::packetboat::{Packetboat, binary, command};
+use tests::certificates::CertificateAuthority;
+use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::mocks::graphite::MockGraphite;
+use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::Port;
-use tests::scratch::Scratch;
-use tests::servers::remote_write::{Database, Kind};
-use tests::wait::{until, when};
+use tests::ports::TestPort;
+use tests::scratch::ScratchDir;
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
+use tests::wait::{ok_if, poll_until};
 
-use super::message::{Answer, Histogram, Request2, Series, Series2, body, post, series, snappy};
-use super::{LIMIT, entry, query};
+use super::message::{
+    ProtoHistogram, ProtoRequestV2, ProtoSeriesV1, ProtoSeriesV2, RemoteWriteReply, encode_request,
+    encode_snappy, float_series, post,
+};
+use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
 
-const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
-const PATH: &str = "/api/v1/write";
-const VERSION_2: (&str, &str) =
+const STALE_MARKER: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
+const WRITE_PATH: &str = "/api/v1/write";
+const V2_CONTENT_TYPE: (&str, &str) =
     ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
 
 /// An agent with a listener for remote write. Fields are dropped in order.
-struct Fixture {
-    edge: Packetboat,
-    port: Port,
+struct RemoteWriteFixture {
+    edge: PacketboatProcess,
+    port: TestPort,
     _agent: NodeFixture,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
-impl Fixture {
+impl RemoteWriteFixture {
     /// `extra_keys` contains extra topology keys for the agent.
     fn start(extra_keys: &[&str]) -> Self {
-        let scratch = Scratch::new("remote-write-in");
-        let port = Port::free();
+        let scratch = ScratchDir::new("remote-write-in");
+        let port = TestPort::reserve();
         let agent = NodeFixture::new("edge");
 
-        let entry = entry(&agent, &port, &scratch, extra_keys);
+        let entry = remote_write_agent_entry(&agent, &port, &scratch, extra_keys);
         let queues = "queues: { /queue/small: { max_size: 16MiB } }";
         let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
         Self {
@@ -49,12 +52,12 @@ impl Fixture {
         }
     }
 
-    fn write(&self, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    fn write(&self, path: &str, headers: &[(&str, &str)], body: &[u8]) -> RemoteWriteReply {
         post(self.port.address(), path, headers, body)
     }
 
     /// The reasons for the client problems in the status.
-    fn trouble(&self) -> String {
+    fn client_errors(&self) -> String {
         let status = self.edge.status();
         let Some(clients) = status["troubled_clients"].as_array() else {
             return String::new();
@@ -62,9 +65,9 @@ impl Fixture {
         clients.iter().filter_map(|client| client["reason"].as_str()).collect()
     }
 
-    fn command(&self, words: &[&str]) -> Output {
+    fn run_command(&self, words: &[&str]) -> Output {
         let dir = self.scratch.path().join("edge").display().to_string();
-        command(&[words, &["--dir", &dir]].concat())
+        run_packetboat(&[words, &["--dir", &dir]].concat())
     }
 }
 
@@ -72,26 +75,31 @@ impl Fixture {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn names_values_and_times_arrive_as_they_were_sent() {
-    let kind = Kind::Prometheus3;
-    let mut database = Database::start(kind);
+    let kind = DatabaseProduct::Prometheus3;
+    let mut database = DatabaseServer::start(kind);
     database.stop();
     let link =
         format!("name: db, to: \"prometheus+http://{}\", labels: ['{{app}}.{{name}}']", database.address());
-    let mut fixture = Fixture::start(&[&format!("forward: {{ {link} }}")]);
+    let mut fixture = RemoteWriteFixture::start(&[&format!("forward: {{ {link} }}")]);
 
-    let values = [-0.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 0.1 + 0.2, f64::MAX, 5e-324, STALE];
+    let values =
+        [-0.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 0.1 + 0.2, f64::MAX, 5e-324, STALE_MARKER];
     let labels = [("k8s.pod name", "a;b\n\u{200b}c"), ("name", "~")];
     let first_ms = now_seconds() * 1000 - 5003;
-    let response = fixture.write(PATH, &[], &body([series("http.größe 1", &labels, first_ms, &values)]));
-    assert_eq!((response.status(), response.written()), (204, ["8", "0", "0"]));
+    let response = fixture.write(
+        WRITE_PATH,
+        &[],
+        &encode_request([float_series("http.größe 1", &labels, first_ms, &values)]),
+    );
+    assert_eq!((response.status(), response.written_counts()), (204, ["8", "0", "0"]));
 
     fixture.edge.kill();
     database.start_again();
     fixture.edge.restart();
-    fixture.edge.ready();
-    drained(&fixture.edge, "db");
+    fixture.edge.wait_until_ready();
+    wait_for_empty_backlog(&fixture.edge, "db");
 
-    let query_at = |ms| query(database.address(), r#"{name="~"}"#, first_ms + ms);
+    let query_at = |ms| query_database(database.address(), r#"{name="~"}"#, first_ms + ms);
     let expected = serde_json::json!({ "__name__": "http.größe 1", labels[0].0: labels[0].1, "name": "~" });
     for (ms, value) in (0..).zip(&values[..7]) {
         let results = query_at(ms);
@@ -109,8 +117,8 @@ fn names_values_and_times_arrive_as_they_were_sent() {
 
 #[test]
 fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once() {
-    let database = Database::start(Kind::Prometheus);
-    let fixture = Fixture::start(&[&format!(
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus);
+    let fixture = RemoteWriteFixture::start(&[&format!(
         "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
         database.address()
     )]);
@@ -118,22 +126,22 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
     let now_ms = now_seconds() * 1000;
     let long = "x y".repeat(2000);
     let all_series = [
-        series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
-        Series::histogram("h", now_ms, 1),
+        float_series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
+        ProtoSeriesV1::histogram("h", now_ms, 1),
     ];
-    let message = snap::raw::Decoder::new().decompress_vec(&body(all_series)).unwrap();
+    let message = snap::raw::Decoder::new().decompress_vec(&encode_request(all_series)).unwrap();
 
     for _ in 0..2 {
         let body = zstd::encode_all(&message[..], 1).unwrap();
         let response =
             fixture.write("/api/v1/write?extra_label=site%3Deast", &[("Content-Encoding", "zstd")], &body);
-        assert_eq!((response.status(), response.written()), (204, ["2", "1", "1"]));
+        assert_eq!((response.status(), response.written_counts()), (204, ["2", "1", "1"]));
     }
 
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(3.0));
-    until(LIMIT, "the status to name the setting for histograms", || {
+    poll_until(WAIT_TIMEOUT, "the status to name the setting for histograms", || {
         let problems = fixture.edge.status()["problems"].to_string();
-        when(
+        ok_if(
             problems.contains("rejected 1 metric from edge") && problems.contains("native-histograms"),
             problems,
         )
@@ -144,9 +152,9 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
 /// Prometheus stores the valid samples of a partially rejected request, and would reject them on a retry.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
-fn over_version_2_only_the_refused_samples_are_set_aside() {
-    let database = Database::start(Kind::Prometheus3);
-    let fixture = Fixture::start(&[&format!(
+fn over_version_2_only_the_rejected_samples_are_set_aside() {
+    let database = DatabaseServer::start(DatabaseProduct::Prometheus3);
+    let fixture = RemoteWriteFixture::start(&[&format!(
         "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
         database.address()
     )]);
@@ -155,16 +163,19 @@ fn over_version_2_only_the_refused_samples_are_set_aside() {
     let now_ms = now_seconds() * 1000;
     // Each of `runs` is the symbol of a name, and the age of its three samples.
     let write = |runs: &[(u32, i64)], expected: [u64; 2]| {
-        let run = |&(name, age_ms): &(u32, i64)| Series2 {
+        let run = |&(name, age_ms): &(u32, i64)| ProtoSeriesV2 {
             labels: vec![1, name],
-            samples: series("", &[], now_ms - age_ms, &[1.0; 3]).samples,
-            ..Series2::default()
+            samples: float_series("", &[], now_ms - age_ms, &[1.0; 3]).samples,
+            ..ProtoSeriesV2::default()
         };
-        let body = snappy(&Request2 { symbols: symbols.to_vec(), series: runs.iter().map(run).collect() });
-        assert_eq!(fixture.write(PATH, &[VERSION_2], &body).status(), 204);
-        until(LIMIT, "so many samples to be delivered and set aside", || {
+        let body = encode_snappy(&ProtoRequestV2 {
+            symbols: symbols.to_vec(),
+            series: runs.iter().map(run).collect(),
+        });
+        assert_eq!(fixture.write(WRITE_PATH, &[V2_CONTENT_TYPE], &body).status(), 204);
+        poll_until(WAIT_TIMEOUT, "so many samples to be delivered and set aside", || {
             let link = fixture.edge.status()["spool"]["links"][0].clone();
-            when(link["delivered"]["lines"] == expected[0] && link["aside"]["lines"] == expected[1], link)
+            ok_if(link["delivered"]["lines"] == expected[0] && link["aside"]["lines"] == expected[1], link)
         });
     };
 
@@ -176,18 +187,19 @@ fn over_version_2_only_the_refused_samples_are_set_aside() {
 
 #[test]
 fn rules_and_routes_see_the_series_of_a_request() {
-    let databases = [(); 2].map(|()| Database::start(Kind::Prometheus));
+    let databases = [(); 2].map(|()| DatabaseServer::start(DatabaseProduct::Prometheus));
     let link = |name: &str, index: usize| {
         format!("name: {name}, to: \"prometheus+http://{}\"", databases[index].address())
     };
     let links = format!("forward: [{{ {} }}, {{ {}, match: [web_*] }}]", link("rest", 0), link("web", 1));
-    let fixture = Fixture::start(&[&links, "rules: [{ drop: secret }, { rename: old, to: web_new }]"]);
+    let fixture =
+        RemoteWriteFixture::start(&[&links, "rules: [{ drop: secret }, { rename: old, to: web_new }]"]);
 
-    let all_series =
-        ["secret", "old", "other"].map(|name| series(name, &[("a", "b c")], now_seconds() * 1000, &[1.0]));
-    assert_eq!(fixture.write(PATH, &[], &body(all_series)).status(), 204);
+    let all_series = ["secret", "old", "other"]
+        .map(|name| float_series(name, &[("a", "b c")], now_seconds() * 1000, &[1.0]));
+    assert_eq!(fixture.write(WRITE_PATH, &[], &encode_request(all_series)).status(), 204);
     for link in ["rest", "web"] {
-        drained(&fixture.edge, link);
+        wait_for_empty_backlog(&fixture.edge, link);
     }
 
     assert_eq!(
@@ -198,119 +210,130 @@ fn rules_and_routes_see_the_series_of_a_request() {
 
 #[test]
 fn graphite_gets_only_the_numbers() {
-    let sink = Sink::alone();
-    let fixture =
-        Fixture::start(&[&format!("forward: {{ name: g, to: \"graphite://{}\" }}", sink.address())]);
+    let sink = MockGraphite::standalone();
+    let fixture = RemoteWriteFixture::start(&[&format!(
+        "forward: {{ name: g, to: \"graphite://{}\" }}",
+        sink.address()
+    )]);
 
     // The first batch has no line for Graphite at all.
-    for values in [&[STALE][..], &[f64::NAN, 7.0, f64::INFINITY]] {
-        let body = body([series("a.b", &[("c", "d e")], 1_700_000_000_000, values)]);
-        assert_eq!(fixture.write(PATH, &[], &body).status(), 204);
-        until(LIMIT, "a receipt of Graphite", || {
+    for values in [&[STALE_MARKER][..], &[f64::NAN, 7.0, f64::INFINITY]] {
+        let body = encode_request([float_series("a.b", &[("c", "d e")], 1_700_000_000_000, values)]);
+        assert_eq!(fixture.write(WRITE_PATH, &[], &body).status(), 204);
+        poll_until(WAIT_TIMEOUT, "a receipt of Graphite", || {
             let sent = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
-            when(sent >= Some(values.len() as f64), format!("{sent:?}"))
+            ok_if(sent >= Some(values.len() as f64), format!("{sent:?}"))
         });
     }
 
-    drained(&fixture.edge, "g");
+    wait_for_empty_backlog(&fixture.edge, "g");
     // The ledger parses only whole-second timestamps.
-    assert_eq!(sink.ledger().lines(), 1);
-    assert_eq!(sink.ledger().bad(), ["a.b;c=d_e 7 1700000000.001"]);
+    assert_eq!(sink.ledger().line_count(), 1);
+    assert_eq!(sink.ledger().malformed_lines(), ["a.b;c=d_e 7 1700000000.001"]);
 }
 
 #[test]
-fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
-    let fixture = Fixture::start(&[]);
+fn data_that_can_never_be_accepted_get_4xx_and_are_counted() {
+    let fixture = RemoteWriteFixture::start(&[]);
     let now_ms = now_seconds() * 1000;
     let long = "x".repeat(20_000);
-    let good = || series("good", &[], now_ms, &[1.0]);
+    let good = || float_series("good", &[], now_ms, &[1.0]);
 
-    let response = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
-    assert_eq!((response.status(), response.written()), (400, ["1", "0", "0"]));
+    let response = fixture.write(
+        WRITE_PATH,
+        &[],
+        &encode_request([float_series("long", &[("a", &long)], now_ms, &[1.0]), good()]),
+    );
+    assert_eq!((response.status(), response.written_counts()), (400, ["1", "0", "0"]));
     assert!(
         response.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
         "{}",
         response.0.body()
     );
 
-    let dead_letters = fixture.command(&["spool", "dead-letters"]);
+    let dead_letters = fixture.run_command(&["spool", "dead-letters"]);
     assert!(String::from_utf8_lossy(&dead_letters.stdout).contains("long;a=xxx"), "{dead_letters:?}");
 
     let version_2 = |histograms, exemplars| {
-        let histogram = Histogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
+        let histogram = ProtoHistogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
         let histograms = vec![histogram; histograms];
         let exemplars = vec![Vec::new(); exemplars];
-        let series = vec![Series2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
-        snappy(&Request2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
+        let series =
+            vec![ProtoSeriesV2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
+        encode_snappy(&ProtoRequestV2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
     };
-    let response = fixture.write(PATH, &[VERSION_2], &version_2(2, 3));
-    assert_eq!((response.status(), response.written()), (204, ["1", "2", "3"]));
+    let response = fixture.write(WRITE_PATH, &[V2_CONTENT_TYPE], &version_2(2, 3));
+    assert_eq!((response.status(), response.written_counts()), (204, ["1", "2", "3"]));
 
     let status = |path, headers: &[_], body: &[u8]| fixture.write(path, headers, body).status();
-    assert_eq!(status(PATH, &[], &version_2(0, 0)), 400);
-    assert_eq!(status(PATH, &[], b"good 1 1700000000\n"), 400);
-    assert_eq!(status(PATH, &[], &[0xff, 0xff, 0xff, 0xff, 0x07]), 413, "it says to hold 2 GiB");
-    assert_eq!(status(PATH, &[], &vec![0; 17 << 20]), 413);
-    assert_eq!(status(PATH, &[("Content-Encoding", "zstd")], &body([good()])), 400);
-    assert_eq!(status("/api/v1/write?extra_label=a", &[], &body([good()])), 400);
-    assert_eq!(status(PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &body([good()])), 415);
-    assert_eq!(status("/api/v1/write/queue/none", &[], &body([good()])), 404);
+    assert_eq!(status(WRITE_PATH, &[], &version_2(0, 0)), 400);
+    assert_eq!(status(WRITE_PATH, &[], b"good 1 1700000000\n"), 400);
+    assert_eq!(status(WRITE_PATH, &[], &[0xff, 0xff, 0xff, 0xff, 0x07]), 413, "it says to hold 2 GiB");
+    assert_eq!(status(WRITE_PATH, &[], &vec![0; 17 << 20]), 413);
+    assert_eq!(status(WRITE_PATH, &[("Content-Encoding", "zstd")], &encode_request([good()])), 400);
+    assert_eq!(status("/api/v1/write?extra_label=a", &[], &encode_request([good()])), 400);
+    assert_eq!(
+        status(WRITE_PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &encode_request([good()])),
+        415
+    );
+    assert_eq!(status("/api/v1/write/queue/none", &[], &encode_request([good()])), 404);
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(4.0));
 }
 
 #[test]
 fn the_status_names_a_sender_that_drops_its_samples() {
-    let fixture = Fixture::start(&[]);
+    let fixture = RemoteWriteFixture::start(&[]);
     let error_for = |path, headers: &[_]| {
-        fixture.write(path, headers, &body([series("a", &[], 1_700_000_000_000, &[1.0])]));
-        fixture.trouble()
+        fixture.write(path, headers, &encode_request([float_series("a", &[], 1_700_000_000_000, &[1.0])]));
+        fixture.client_errors()
     };
 
     assert!(error_for("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
-    assert!(error_for(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
-    assert!(error_for(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
+    assert!(error_for(WRITE_PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
+    assert!(error_for(WRITE_PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
 }
 
 #[test]
 fn a_full_queue_and_a_drain_get_503() {
-    let fixture = Fixture::start(&[]);
-    let mut random = tests::seeded();
+    let fixture = RemoteWriteFixture::start(&[]);
+    let mut random = tests::seeded_rng();
     let mut write = |path| {
         // Such labels fill a spool quickly, because they hardly compress.
         let bulky = |_| {
             let label: String = (0..120).map(|_| format!("{:032x}", random.u128(..))).collect();
-            series("a", &[("b", &label)], 1_700_000_000_000, &[1.0])
+            float_series("a", &[("b", &label)], 1_700_000_000_000, &[1.0])
         };
-        let response = fixture.write(path, &[], &body((0..200).map(bulky)));
+        let response = fixture.write(path, &[], &encode_request((0..200).map(bulky)));
         (response.status(), response.header("Retry-After").to_owned())
     };
 
     let retry_later = (503, "10".to_owned());
     let rejection = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
     assert_eq!(rejection.as_ref(), Some(&retry_later));
-    assert_eq!(write(PATH).0, 204, "the other queue has room");
+    assert_eq!(write(WRITE_PATH).0, 204, "the other queue has room");
 
     // The agent has no link, so the drain never finishes.
-    let drain = fixture.command(&["drain", "--timeout", "1ms"]);
-    until(LIMIT, "a refusal", || when(write(PATH) == retry_later, format!("{drain:?}")));
+    let drain = fixture.run_command(&["drain", "--timeout", "1ms"]);
+    poll_until(WAIT_TIMEOUT, "a refusal", || ok_if(write(WRITE_PATH) == retry_later, format!("{drain:?}")));
 }
 
 #[test]
-fn a_sender_beyond_its_rate_gets_whole_requests_taken_or_refused() {
-    let fixture = Fixture::start(&["limits: { lines_per_second: 1 }"]);
-    let request = body([series("a", &[], 1_700_000_000_000, &[1.0; 5000])]);
-    assert_eq!([(); 2].map(|()| fixture.write(PATH, &[], &request).status()), [204, 503]);
+fn a_sender_beyond_its_rate_gets_whole_requests_accepted_or_rejected() {
+    let fixture = RemoteWriteFixture::start(&["limits: { lines_per_second: 1 }"]);
+    let request = encode_request([float_series("a", &[], 1_700_000_000_000, &[1.0; 5000])]);
+    assert_eq!([(); 2].map(|()| fixture.write(WRITE_PATH, &[], &request).status()), [204, 503]);
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(5000.0));
-    assert!(fixture.trouble().contains("lines_per_second"));
+    assert!(fixture.client_errors().contains("lines_per_second"));
 }
 
 #[test]
-fn a_sender_at_its_limit_of_series_learns_which_samples_are_refused() {
-    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+fn a_sender_at_its_series_limit_learns_which_samples_are_rejected() {
+    let fixture = RemoteWriteFixture::start(&["limits: { series_per_client: 2 }"]);
     let write = |users: &[&str], time_ms| {
-        let request = body(users.iter().map(|user| series("hits", &[("user", user)], time_ms, &[1.0])));
-        let response = fixture.write(PATH, &[], &request);
-        (response.status(), response.written()[0].to_owned())
+        let request =
+            encode_request(users.iter().map(|user| float_series("hits", &[("user", user)], time_ms, &[1.0])));
+        let response = fixture.write(WRITE_PATH, &[], &request);
+        (response.status(), response.written_counts()[0].to_owned())
     };
 
     assert_eq!(write(&["a", "b"], 1_700_000_000_000), (204, "2".to_owned()));
@@ -320,40 +343,48 @@ fn a_sender_at_its_limit_of_series_learns_which_samples_are_refused() {
 
 #[test]
 fn users_and_their_prefixes_guard_the_listener() {
-    let mut hash = Command::new(binary());
+    let mut hash = Command::new(binary_path());
     let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
     let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
 
     let web = format!("passcode_hash: \"{}\", send: /queue/graphite, prefixes: web_", hash.trim());
-    let fixture = Fixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
+    let fixture = RemoteWriteFixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
     let status = |name, headers: &[_]| {
-        fixture.write(PATH, headers, &body([series(name, &[], 1_700_000_000_000, &[1.0])])).status()
+        fixture
+            .write(WRITE_PATH, headers, &encode_request([float_series(name, &[], 1_700_000_000_000, &[1.0])]))
+            .status()
     };
 
     // `web:correct horse`
     let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
     assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
-    assert!(fixture.trouble().contains("configure `basic_auth` on the sender"), "{}", fixture.trouble());
+    assert!(
+        fixture.client_errors().contains("configure `basic_auth` on the sender"),
+        "{}",
+        fixture.client_errors()
+    );
 }
 
 #[test]
 fn the_listener_over_tls_asks_for_a_client_certificate() {
-    let scratch = Scratch::new("remote-write-in");
-    let port = Port::free();
+    let scratch = ScratchDir::new("remote-write-in");
+    let port = TestPort::reserve();
     let agent = NodeFixture::new("edge");
 
-    let authority = Authority::new(scratch.path(), "ca");
-    let server = authority.sign("edge", &["DNS:localhost"], 1);
-    let client = authority.sign("client", &["DNS:client"], 1);
-    let [cert, key, ca] = [server.cert, server.key, authority.pem()].map(|path| path.display().to_string());
+    let authority = CertificateAuthority::new(scratch.path(), "ca");
+    let server = authority.issue("edge", &["DNS:localhost"], 1);
+    let client = authority.issue("client", &["DNS:client"], 1);
+    let [cert, key, ca] =
+        [server.cert, server.key, authority.cert_path()].map(|path| path.display().to_string());
     let tls = format!("tls: {{ cert: {cert}, key: {key}, client_ca: {ca} }}");
-    let entry = entry(&agent, &port, &scratch, &[&tls]).replace("remote_write:", "remote_write+tls:");
+    let entry = remote_write_agent_entry(&agent, &port, &scratch, &[&tls])
+        .replace("remote_write:", "remote_write+tls:");
     let _edge =
         agent.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
 
     let file = scratch.path().join("body");
-    std::fs::write(&file, body([series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
+    std::fs::write(&file, encode_request([float_series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
 
     let status = |extra_args: &[&OsStr]| {
         let mut curl = Command::new("curl");
@@ -364,7 +395,8 @@ fn the_listener_over_tls_asks_for_a_client_certificate() {
             "--data-binary",
             &format!("@{}", file.display()),
         ]);
-        let output = curl.args(extra_args).arg(format!("https://localhost:{}{PATH}", port.number())).output();
+        let output =
+            curl.args(extra_args).arg(format!("https://localhost:{}{WRITE_PATH}", port.number())).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
 

@@ -6,17 +6,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use tests::deployment::running_agent::{Edge, Tls};
+use tests::deployment::running_agent::{ClientTlsPaths, RunningAgent};
 use tests::node_js;
-use tests::packetboat::helper;
-use tests::process::Process;
-use tests::python::python;
-use tests::scratch::Scratch;
+use tests::packetboat::helper_path;
+use tests::process::ChildProcess;
+use tests::python::python_path;
+use tests::scratch::ScratchDir;
 use tests::servers::broker::{LOGIN, PASSCODE};
 
 /// A STOMP client, named after its programming language.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Client {
+pub(crate) enum ThirdPartyClient {
     /// ruby-stomp, the classic one: STOMP 1.0.
     Ruby,
     /// stomp.py: STOMP 1.1 with heartbeats.
@@ -31,20 +31,20 @@ pub(crate) enum Client {
     Node,
 }
 
-/// How the client of [`Client::subscribe`] treats messages.
+/// How the client of [`ThirdPartyClient::subscribe`] treats messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AckMode {
+pub(crate) enum SubscriberBehaviour {
     /// Acknowledges each message.
-    Take,
+    Acknowledge,
     /// Disconnects without acknowledging.
-    Leave,
+    Disconnect,
     /// Rejects each new message, and acknowledges each redelivered one.
-    Refuse,
+    RejectOnce,
     /// Exchanges only heartbeats for this many seconds, then sends lines and acknowledges them.
-    Beats(u32),
+    Heartbeats(u32),
 }
 
-impl Client {
+impl ThirdPartyClient {
     /// The name of the client in queues and metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -58,17 +58,22 @@ impl Client {
     }
 
     /// Sends `lines` to `edge`, one message per line, and checks that the client succeeds.
-    pub(crate) fn produce(self, edge: &Edge, lines: &str) {
+    pub(crate) fn produce(self, edge: &RunningAgent, lines: &str) {
         let output = self.try_to_produce(edge, edge.tls(), lines);
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Like [`Client::produce`], with other TLS files and without a check of the result.
-    pub(crate) fn try_to_produce(self, edge: &Edge, tls: Option<&Tls>, lines: &str) -> Output {
+    /// Like [`ThirdPartyClient::produce`], with other TLS files and without a check of the result.
+    pub(crate) fn try_to_produce(
+        self,
+        edge: &RunningAgent,
+        tls: Option<&ClientTlsPaths>,
+        lines: &str,
+    ) -> Output {
         let lines = File::open(edge.scratch().write("lines", lines)).unwrap();
         let mut producer = self.command("producer");
-        goes_by(&mut producer, tls);
-        producer.args(place(edge.stomp())).stdin(lines);
+        set_tls_env(&mut producer, tls);
+        producer.args(host_port_args(edge.stomp_address())).stdin(lines);
         producer.output().unwrap()
     }
 
@@ -80,34 +85,36 @@ impl Client {
         upstream: SocketAddr,
         queue: &str,
         graphite: SocketAddr,
-        scratch: &Scratch,
-    ) -> Process {
+        scratch: &ScratchDir,
+    ) -> ChildProcess {
         let mut consumer = self.command("consumer");
-        consumer.args(place(upstream)).args([queue, LOGIN, PASSCODE]).args(place(graphite));
+        consumer.args(host_port_args(upstream)).args([queue, LOGIN, PASSCODE]).args(host_port_args(graphite));
         let log = scratch.path().join(format!("consumer-{name}.log"));
-        Process::spawn(&format!("{} consumer on {name}", self.name()), &mut consumer, &log)
+        ChildProcess::spawn(&format!("{} consumer on {name}", self.name()), &mut consumer, &log)
     }
 
     /// Subscribes to the queue of `edge` with this STOMP version and `ack` mode, until `count` lines have arrived.
     /// Returns the lines in order, each with its message's redelivered flag. The client sends `input` only in
-    /// [`AckMode::Beats`].
+    /// [`SubscriberBehaviour::Heartbeats`].
     pub(crate) fn subscribe(
         self,
-        edge: &Edge,
+        edge: &RunningAgent,
         [version, ack]: [&str; 2],
-        mode: AckMode,
+        mode: SubscriberBehaviour,
         count: usize,
         input: &str,
     ) -> Vec<(bool, String)> {
         let input = File::open(edge.scratch().write("input", input)).unwrap();
         let mut subscriber = self.command("subscriber");
-        goes_by(&mut subscriber, edge.tls());
-        subscriber.args(place(edge.stomp())).args([version, ack]);
+        set_tls_env(&mut subscriber, edge.tls());
+        subscriber.args(host_port_args(edge.stomp_address())).args([version, ack]);
         match mode {
-            AckMode::Take => subscriber.args(["take", &count.to_string()]),
-            AckMode::Leave => subscriber.args(["leave", &count.to_string()]),
-            AckMode::Refuse => subscriber.args(["refuse", &count.to_string()]),
-            AckMode::Beats(seconds) => subscriber.args(["beats", &count.to_string(), &seconds.to_string()]),
+            SubscriberBehaviour::Acknowledge => subscriber.args(["take", &count.to_string()]),
+            SubscriberBehaviour::Disconnect => subscriber.args(["leave", &count.to_string()]),
+            SubscriberBehaviour::RejectOnce => subscriber.args(["refuse", &count.to_string()]),
+            SubscriberBehaviour::Heartbeats(seconds) => {
+                subscriber.args(["beats", &count.to_string(), &seconds.to_string()])
+            }
         };
 
         let output = subscriber.stdin(input).output().unwrap();
@@ -127,29 +134,29 @@ impl Client {
     fn command(self, role: &str) -> Command {
         let (interpreter, script) = match self {
             Self::Ruby => ("/usr/bin/ruby".into(), format!("{role}.rb")),
-            Self::Python => (python(), format!("{role}.py")),
+            Self::Python => (python_path(), format!("{role}.py")),
             Self::Perl => ("/usr/bin/perl".into(), format!("{role}.pl")),
             Self::Php => ("/usr/bin/php".into(), format!("{role}.php")),
             Self::Node => ("/usr/bin/node".into(), format!("{role}.js")),
             Self::Rust => {
-                let mut command = Process::command(helper("tokio_stomp"));
+                let mut command = ChildProcess::command(helper_path("tokio_stomp"));
                 command.arg(role);
                 return command;
             }
         };
 
-        let mut command = Process::command(interpreter);
-        command.arg(self::script(&script));
+        let mut command = ChildProcess::command(interpreter);
+        command.arg(self::script_path(&script));
         if self == Self::Node {
-            command.env("NODE_PATH", node_js::modules());
+            command.env("NODE_PATH", node_js::modules_dir());
         }
         command
     }
 }
 
 /// Sets the environment of a client over TLS. `tests/fixtures/clients/stomp/place.rb` explains the variables.
-fn goes_by(client: &mut Command, tls: Option<&Tls>) {
-    let Some(Tls { ca, own: identity }) = tls else { return };
+fn set_tls_env(client: &mut Command, tls: Option<&ClientTlsPaths>) {
+    let Some(ClientTlsPaths { ca, client_certificate: identity }) = tls else { return };
     client.env("STOMP_CA", ca);
     if let Some(identity) = identity {
         client.env("STOMP_CERT", &identity.cert).env("STOMP_KEY", &identity.key);
@@ -157,11 +164,11 @@ fn goes_by(client: &mut Command, tls: Option<&Tls>) {
 }
 
 /// A file in `tests/fixtures/clients/stomp`.
-pub(crate) fn script(name: &str) -> PathBuf {
+pub(crate) fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients/stomp").join(name)
 }
 
 /// Host and port as two arguments.
-pub(crate) fn place(address: SocketAddr) -> [String; 2] {
+pub(crate) fn host_port_args(address: SocketAddr) -> [String; 2] {
     [address.ip().to_string(), address.port().to_string()]
 }

@@ -2,68 +2,71 @@
 //!
 //! PECL stomp is missing, because Debian builds it without TLS: `php -i` says "SSL Support => disabled".
 
-use tests::certificates::Authority;
-use tests::deployment::running_agent::{Edge, Tls};
-use tests::points::Points;
-use tests::wait::{until, when};
+use tests::certificates::CertificateAuthority;
+use tests::deployment::running_agent::{ClientTlsPaths, RunningAgent};
+use tests::points::TestPoints;
+use tests::wait::{ok_if, poll_until};
 
-use super::LIMIT;
-use super::client::Client;
-use super::subscriber::{acknowledges, lives_by_its_heart_beats, refuses};
+use super::WAIT_TIMEOUT;
+use super::client::ThirdPartyClient;
+use super::subscriber::{check_ack_modes, check_heartbeats, check_nack_redelivery};
 
 /// ruby-stomp presents no client certificate. It reads only RSA keys, using a method that newer Ruby versions lack.
 #[test]
 fn ruby_stomp_works_over_tls() {
-    works(Client::Ruby, false);
-    lives_by_its_heart_beats(&Edge::keeping_over_tls(false), Client::Ruby, &["1.2"]);
+    check_client_over_tls(ThirdPartyClient::Ruby, false);
+    check_heartbeats(&RunningAgent::for_tls_subscribers(false), ThirdPartyClient::Ruby, &["1.2"]);
 }
 
 #[test]
 fn pythons_client_works_over_tls() {
-    works(Client::Python, true);
-    lives_by_its_heart_beats(&Edge::keeping_over_tls(true), Client::Python, &["1.2"]);
+    check_client_over_tls(ThirdPartyClient::Python, true);
+    check_heartbeats(&RunningAgent::for_tls_subscribers(true), ThirdPartyClient::Python, &["1.2"]);
 }
 
 #[test]
 fn perls_client_works_over_tls() {
-    works(Client::Perl, true);
+    check_client_over_tls(ThirdPartyClient::Perl, true);
 }
 
 #[test]
 fn nodes_client_works_over_tls() {
-    works(Client::Node, true);
-    lives_by_its_heart_beats(&Edge::keeping_over_tls(true), Client::Node, &["1.2"]);
+    check_client_over_tls(ThirdPartyClient::Node, true);
+    check_heartbeats(&RunningAgent::for_tls_subscribers(true), ThirdPartyClient::Node, &["1.2"]);
 }
 
 /// The crate's `connect` supports only plain TCP, so the client uses its codec over a TLS stream.
 #[test]
 fn the_tokio_stomp_client_works_over_tls() {
-    works(Client::Rust, true);
+    check_client_over_tls(ThirdPartyClient::Rust, true);
 }
 
 /// Checks that the client can send and acknowledge, that unacknowledged and rejected messages are redelivered, and that
 /// it trusts no other CA.
-fn works(client: Client, mutual: bool) {
-    acknowledges(&Edge::keeping_over_tls(mutual), client, &["1.2"]);
-    refuses(&Edge::keeping_over_tls(mutual), client, &["1.2"]);
-    believes_no_other(client, mutual);
+fn check_client_over_tls(client: ThirdPartyClient, mutual: bool) {
+    check_ack_modes(&RunningAgent::for_tls_subscribers(mutual), client, &["1.2"]);
+    check_nack_redelivery(&RunningAgent::for_tls_subscribers(mutual), client, &["1.2"]);
+    assert_rejects_unknown_ca(client, mutual);
 }
 
-fn believes_no_other(client: Client, mutual: bool) {
-    let edge = Edge::keeping_over_tls(mutual);
-    let own = edge.tls().and_then(|tls| tls.own.clone());
-    let other = Tls { ca: Authority::new(edge.scratch().path(), "other").pem(), own };
+fn assert_rejects_unknown_ca(client: ThirdPartyClient, mutual: bool) {
+    let edge = RunningAgent::for_tls_subscribers(mutual);
+    let own = edge.tls().and_then(|tls| tls.client_certificate.clone());
+    let other = ClientTlsPaths {
+        ca: CertificateAuthority::new(edge.scratch().path(), "other").cert_path(),
+        client_certificate: own,
+    };
 
-    let points = Points::new(&format!("other.{}", client.name()), 2, 4);
+    let points = TestPoints::new(&format!("other.{}", client.name()), 2, 4);
     let output = client.try_to_produce(&edge, Some(&other), &points.lines(points.all()));
     assert!(!output.status.success(), "{client:?}: {output:?}");
 
-    until(LIMIT, "the agent to say why", || {
+    poll_until(WAIT_TIMEOUT, "the agent to say why", || {
         let log = edge.agent.log();
-        when(
+        ok_if(
             log.contains("does not trust the CA") || log.contains("disconnected during the TLS handshake"),
             log,
         )
     });
-    edge.subscribers_had(0, 0);
+    edge.wait_for_subscriber_counts(0, 0);
 }

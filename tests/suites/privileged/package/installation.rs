@@ -11,10 +11,10 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
-use tests::ports::Port;
+use tests::ports::TestPort;
 
 /// Packages the binary that was built with this test. Rebuilding would replace it while other tests are running it.
-pub(crate) fn build(output_dir: &Path) -> Result<PathBuf> {
+pub(crate) fn build_package(output_dir: &Path) -> Result<PathBuf> {
     let executable = std::env::current_exe()?;
     let profile = executable.ancestors().nth(2).context("the test is not in target/PROFILE/deps")?;
     ensure!(profile.join("packetboat").exists(), "no binary in {}: cargo build", profile.display());
@@ -28,31 +28,32 @@ pub(crate) fn build(output_dir: &Path) -> Result<PathBuf> {
     deb.args(["deb", "--package", "packetboat", "--no-build", "--fast", "--compress-system"]);
     deb.args(["--profile", profile, "--output"]);
     deb.arg(&package).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    output(&mut deb).context("cargo-deb is needed: cargo install cargo-deb --locked")?;
+    run_command(&mut deb).context("cargo-deb is needed: cargo install cargo-deb --locked")?;
     Ok(package)
 }
 
 /// The location of the package's files.
-pub(crate) enum Place {
+pub(crate) enum PackageInstallation {
     /// Installed into this system by dpkg.
-    Installed(Installed),
+    Installed(InstalledPackage),
     /// Unpacked into a directory by dpkg-deb.
-    Unpacked { dir: TempDir, _ports: [Port; 3] },
+    Unpacked { dir: TempDir, _ports: [TestPort; 3] },
 }
 
-impl Place {
+impl PackageInstallation {
     /// Installs the package if that is allowed. Otherwise unpacks it.
     pub(crate) fn new(package: &Path) -> Result<Self> {
         let is_enabled = |name| std::env::var(name).is_ok_and(|value| value == "1" || value == "true");
-        let may_install = is_enabled("PACKETBOAT_INSTALL") || (is_enabled("CI") && traces().is_empty());
-        if may_install && output(Command::new("id").arg("-u"))? == "0" {
-            return Installed::new(package).map(Self::Installed);
+        let may_install =
+            is_enabled("PACKETBOAT_INSTALL") || (is_enabled("CI") && find_installation_traces().is_empty());
+        if may_install && run_command(Command::new("id").arg("-u"))? == "0" {
+            return InstalledPackage::new(package).map(Self::Installed);
         }
 
         let dir = tempfile::tempdir()?;
-        output(Command::new("dpkg-deb").arg("-x").arg(package).arg(dir.path()))?;
-        let ports = [Port::free(), Port::free(), Port::free()];
-        relocate(dir.path(), &ports)?;
+        run_command(Command::new("dpkg-deb").arg("-x").arg(package).arg(dir.path()))?;
+        let ports = [TestPort::reserve(), TestPort::reserve(), TestPort::reserve()];
+        relocate_unpacked_files(dir.path(), &ports)?;
         Ok(Self::Unpacked { dir, _ports: ports })
     }
 
@@ -65,18 +66,18 @@ impl Place {
     }
 
     /// The text of a packaged file.
-    pub(crate) fn text(&self, path: &str) -> Result<String> {
+    pub(crate) fn read_file(&self, path: &str) -> Result<String> {
         fs::read_to_string(self.path(path)).with_context(|| path.to_owned())
     }
 
     /// Whether the package's scripts have started the agent.
-    pub(crate) fn started_by_systemd(&self) -> bool {
+    pub(crate) fn is_started_by_systemd(&self) -> bool {
         matches!(self, Self::Installed(_)) && Path::new("/run/systemd/system").exists()
     }
 }
 
 /// Changes the unpacked units and topology, so that they use this directory and these ports.
-fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
+fn relocate_unpacked_files(root: &Path, ports: &[TestPort; 3]) -> Result<()> {
     let mut files: Vec<PathBuf> = fs::read_dir(root.join("usr/lib/systemd/system"))?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
@@ -91,7 +92,7 @@ fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
     }
 
     let mut text = fs::read_to_string(&topology)?;
-    for (port, free_port) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(Port::number)) {
+    for (port, free_port) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(TestPort::number)) {
         ensure!(
             text.contains(&format!(": 127.0.0.1:{port}")),
             "the shipped topology does not listen on {port}"
@@ -102,18 +103,18 @@ fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
 }
 
 /// The installed package. It is purged on drop, so that a failed test leaves nothing behind.
-pub(crate) struct Installed(());
+pub(crate) struct InstalledPackage(());
 
-impl Installed {
+impl InstalledPackage {
     fn new(package: &Path) -> Result<Self> {
-        let existing_traces = traces();
+        let existing_traces = find_installation_traces();
         ensure!(
             existing_traces.is_empty(),
             "packetboat is in this system, and this test would purge it: {existing_traces:?}"
         );
 
         let installed = Self(());
-        output(Command::new("dpkg").arg("-i").arg(package))?;
+        run_command(Command::new("dpkg").arg("-i").arg(package))?;
         let enabled = Path::new("/etc/systemd/system/multi-user.target.wants/packetboat@edge.service");
         ensure!(enabled.is_symlink(), "packetboat@edge is not enabled");
         Ok(installed)
@@ -121,23 +122,23 @@ impl Installed {
 
     /// Purges the package, and checks that nothing is left.
     pub(crate) fn purge(self) -> Result<()> {
-        output(Command::new("dpkg").args(["--purge", "packetboat"]))?;
-        let leftovers = traces();
+        run_command(Command::new("dpkg").args(["--purge", "packetboat"]))?;
+        let leftovers = find_installation_traces();
         ensure!(leftovers.is_empty(), "left behind: {leftovers:?}");
         Ok(())
     }
 }
 
-impl Drop for Installed {
+impl Drop for InstalledPackage {
     fn drop(&mut self) {
-        if !traces().is_empty() {
+        if !find_installation_traces().is_empty() {
             drop(Command::new("dpkg").args(["--purge", "packetboat"]).output());
         }
     }
 }
 
 /// Lists the files, accounts and dpkg entries of a current or previous installation.
-fn traces() -> Vec<String> {
+fn find_installation_traces() -> Vec<String> {
     let paths = [
         "/usr/bin/packetboat",
         "/etc/packetboat",
@@ -152,7 +153,7 @@ fn traces() -> Vec<String> {
     let mut traces: Vec<String> = paths.into_iter().filter(exists).map(str::to_owned).collect();
 
     for query in ["getent passwd packetboat", "getent group packetboat", "dpkg-query -W packetboat"] {
-        if let Ok(entry) = output(Command::new("sh").args(["-c", query])) {
+        if let Ok(entry) = run_command(Command::new("sh").args(["-c", query])) {
             traces.push(entry);
         }
     }
@@ -160,7 +161,7 @@ fn traces() -> Vec<String> {
 }
 
 /// Runs the command and returns what it prints. If it fails, the error contains all its output.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn run_command(command: &mut Command) -> Result<String> {
     let result = command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).output();
     let Output { status, stdout, stderr } = result.with_context(|| format!("cannot run {command:?}"))?;
     let stdout = String::from_utf8_lossy(&stdout);

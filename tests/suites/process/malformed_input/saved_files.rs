@@ -6,19 +6,19 @@ use std::net::{Shutdown, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
-use tests::clients::stomp::Stomp;
-use tests::deployment::all_inputs::OpenAgent;
-use tests::packetboat::binary;
-use tests::packetboat::{piped, text};
-use tests::scratch::Scratch;
-use tests::wait::{until, when};
+use tests::clients::stomp::StompConnection;
+use tests::deployment::all_inputs::AllInputsAgent;
+use tests::packetboat::binary_path;
+use tests::packetboat::{lossy_text, run_with_stdin};
+use tests::scratch::ScratchDir;
+use tests::wait::{ok_if, poll_until};
 
-use super::{LIMIT, exchange, post};
+use super::{TEST_TIMEOUT, send_and_read_response, send_post};
 
 /// A file format, and the cause that the error must mention if the metrics are rejected.
-type Form = (&'static str, fn(&str) -> Vec<u8>, Option<&'static str>);
+type FileFormatCase = (&'static str, fn(&str) -> Vec<u8>, Option<&'static str>);
 
-const FORMS: [Form; 13] = [
+const FILE_FORMATS: [FileFormatCase; 13] = [
     ("plain", |file| file.into(), None),
     ("notepad", |file| format!("\u{feff}{}", file.replace('\n', "\r\n").trim_end()).into(), None),
     ("concatenated", |file| file.replace('\n', "\n\u{feff}").into(), None),
@@ -47,15 +47,15 @@ const FORMS: [Form; 13] = [
 ];
 
 /// Sends each format to one input. `send` returns the response that the sender sees, if any.
-fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
-    for (format_name, save, cause) in FORMS {
-        let agent = OpenAgent::start(Scratch::new("saved"), &[]);
+fn check_all_file_formats(send: impl Fn(&AllInputsAgent, &[u8]) -> Option<String>) {
+    for (format_name, save, cause) in FILE_FORMATS {
+        let agent = AllInputsAgent::start(ScratchDir::new("saved"), &[]);
         let file: String = (0..20).map(|number| format!("größe.m{number} {number}.5 1700000000\n")).collect();
 
         let response = send(&agent, &save(&file));
         let Some(cause) = cause else {
-            until(LIMIT, format_name, || {
-                when(agent.stored() == file, agent.stored() + &agent.dead_letters())
+            poll_until(TEST_TIMEOUT, format_name, || {
+                ok_if(agent.stored_lines() == file, agent.stored_lines() + &agent.dead_letters())
             });
             assert_eq!(agent.dead_letters(), "", "{format_name}");
             continue;
@@ -65,36 +65,36 @@ fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
             Some(response) => {
                 assert!(response.contains(cause) && !response.contains('\0'), "{format_name}: {response}")
             }
-            None => until(LIMIT, format_name, || {
+            None => poll_until(TEST_TIMEOUT, format_name, || {
                 let dead_letters = agent.dead_letters();
                 let problems = agent.problems();
-                when(dead_letters.contains(cause) && problems.contains(cause), dead_letters + &problems)
+                ok_if(dead_letters.contains(cause) && problems.contains(cause), dead_letters + &problems)
             }),
         }
-        assert_eq!(agent.stored(), "", "{format_name}");
+        assert_eq!(agent.stored_lines(), "", "{format_name}");
     }
 }
 
 #[test]
 fn over_tcp() {
-    check(|agent, file| {
-        exchange(agent.ports().graphite(), file, true);
+    check_all_file_formats(|agent, file| {
+        send_and_read_response(agent.ports().graphite_address(), file, true);
         None
     });
 }
 
 #[test]
 fn over_udp() {
-    check(|agent, file| {
-        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports().graphite()).unwrap();
+    check_all_file_formats(|agent, file| {
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports().graphite_address()).unwrap();
         None
     });
 }
 
 #[test]
 fn over_a_unix_socket() {
-    check(|agent, file| {
-        let mut client = UnixStream::connect(agent.unix()).unwrap();
+    check_all_file_formats(|agent, file| {
+        let mut client = UnixStream::connect(agent.unix_socket_path()).unwrap();
         client.write_all(file).unwrap();
         client.shutdown(Shutdown::Write).unwrap();
         io::read_to_string(client).unwrap();
@@ -104,49 +104,58 @@ fn over_a_unix_socket() {
 
 #[test]
 fn over_stomp() {
-    check(|agent, file| {
-        Stomp::connect(agent.ports().stomp(), &[]).unwrap().send("/queue/graphite", file).unwrap();
+    check_all_file_formats(|agent, file| {
+        StompConnection::connect(agent.ports().stomp_address(), &[])
+            .unwrap()
+            .send("/queue/graphite", file)
+            .unwrap();
         None
     });
 }
 
 #[test]
 fn by_post() {
-    check(|agent, file| Some(post(agent.post(), "/", "", file)));
+    check_all_file_formats(|agent, file| Some(send_post(agent.post_address(), "/", "", file)));
 }
 
 #[test]
 fn by_emit_from_a_pipe() {
-    check(|agent, file| {
-        Some(text(&piped(&["emit", "--to", &agent.ports().stomp().to_string(), "-"], file).stderr))
+    check_all_file_formats(|agent, file| {
+        Some(lossy_text(
+            &run_with_stdin(&["emit", "--to", &agent.ports().stomp_address().to_string(), "-"], file).stderr,
+        ))
     });
 }
 
 /// The end of a regular file does not mean that its writer died mid-line.
 #[test]
 fn the_last_line_of_a_file_needs_no_line_end() {
-    let agent = OpenAgent::start(Scratch::new("last-line"), &[]);
+    let agent = AllInputsAgent::start(ScratchDir::new("last-line"), &[]);
     let path = agent.scratch().path().join("metrics.txt");
     fs::write(&path, "a 1 1700000000\nb 2").unwrap();
 
-    let mut emit = Command::new(binary());
-    emit.args(["emit", "--to", &agent.ports().stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
-    assert_eq!(text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
+    let mut emit = Command::new(binary_path());
+    emit.args(["emit", "--to", &agent.ports().stomp_address().to_string(), "-"])
+        .stdin(File::open(path).unwrap());
+    assert_eq!(lossy_text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
 }
 
 /// `nc` and bash split long input into blocks, as `dd` does here.
 #[test]
 fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
-    let agent = OpenAgent::start(Scratch::new("bash"), &[]);
+    let agent = AllInputsAgent::start(ScratchDir::new("bash"), &[]);
     let lines: Vec<String> =
         (0..400).map(|number| format!("web.requests.m{number} 12345 1700000000")).collect();
     let file = agent.scratch().write("metrics.txt", &(lines.join("\n") + "\n"));
 
-    let script = format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports().graphite());
+    let script =
+        format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports().graphite_address());
     assert!(Command::new("bash").args(["-c", &script.replace(':', "/")]).status().unwrap().success());
-    until(LIMIT, "the last line", || when(agent.stored().contains("m399 "), agent.stored()));
+    poll_until(TEST_TIMEOUT, "the last line", || {
+        ok_if(agent.stored_lines().contains("m399 "), agent.stored_lines())
+    });
 
-    let stored = agent.stored();
+    let stored = agent.stored_lines();
     assert!(stored.lines().all(|line| lines.iter().any(|sent| sent == line)), "{stored}");
     assert_eq!(
         2 * (lines.len() - stored.lines().count()),
@@ -156,25 +165,31 @@ fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
 
 #[test]
 fn each_queue_has_a_path() {
-    let agent = OpenAgent::start(Scratch::new("paths"), &[]);
+    let agent = AllInputsAgent::start(ScratchDir::new("paths"), &[]);
     for path in ["/billing", "/queue/gr%C3%B6%C3%9Fe"] {
-        assert!(post(agent.post(), path, "", b"a 1").ends_with("1 metrics accepted\n"), "{path}");
+        assert!(
+            send_post(agent.post_address(), path, "", b"a 1").ends_with("1 metrics accepted\n"),
+            "{path}"
+        );
     }
 
-    assert!(post(agent.post(), "/x", "", b"a 1").ends_with("/queue/graphite, /billing, /queue/größe\n"));
-    assert!(post(agent.post(), "/", "", b"\x1b[2Ja 1").ends_with("name: \\u{1b}[2Ja 1\n"));
+    assert!(
+        send_post(agent.post_address(), "/x", "", b"a 1")
+            .ends_with("/queue/graphite, /billing, /queue/größe\n")
+    );
+    assert!(send_post(agent.post_address(), "/", "", b"\x1b[2Ja 1").ends_with("name: \\u{1b}[2Ja 1\n"));
 }
 
 #[test]
 fn many_zstd_bodies_at_once_wait_a_moment() {
-    let agent = OpenAgent::start(Scratch::new("zstd"), &[]);
-    let address = agent.post();
+    let agent = AllInputsAgent::start(ScratchDir::new("zstd"), &[]);
+    let address = agent.post_address();
     let body = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
 
     std::thread::scope(|scope| {
         for _ in 0..200 {
             scope.spawn(|| {
-                let response = post(address, "/", "Content-Encoding: zstd\r\n", &body);
+                let response = send_post(address, "/", "Content-Encoding: zstd\r\n", &body);
                 assert!(response.starts_with("HTTP/1.1 200"), "{response}");
             });
         }
@@ -183,10 +198,11 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
 
 /// An older agent, which treats this agent as a broker, has already acknowledged the malformed line.
 #[test]
-fn the_slip_of_an_undeclared_node_goes_on() {
-    let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);
-    let mut node = Stomp::connect(agent.ports().stomp(), &[("packetboat-node", "old")]).unwrap();
+fn a_malformed_line_from_an_undeclared_node_is_accepted() {
+    let agent = AllInputsAgent::start(ScratchDir::new("undeclared"), &[]);
+    let mut node =
+        StompConnection::connect(agent.ports().stomp_address(), &[("packetboat-node", "old")]).unwrap();
 
     node.send("/queue/graphite", b"history 3 900000000").unwrap();
-    assert_eq!(agent.stored(), "history 3 900000000\n");
+    assert_eq!(agent.stored_lines(), "history 3 900000000\n");
 }

@@ -4,25 +4,25 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use tests::deployment::running_agent::Edge;
-use tests::wait::{until, when};
+use tests::deployment::running_agent::RunningAgent;
+use tests::wait::{ok_if, poll_until};
 
-use super::{TestClient, VERSIONS, append, line, send};
+use super::{ConformanceClient, STOMP_VERSIONS, format_send_frame, metric_line, publish_metric};
 
-const BEATS: usize = 4;
+const EXPECTED_HEARTBEATS: usize = 4;
 /// Long enough for a busy machine, but too short if the agent used its own heartbeat interval instead of the client's.
-const BEATS_LIMIT: Duration = Duration::from_secs(15);
+const HEARTBEATS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// STOMP 1.2, "Value Encoding": "C style string literal escapes are used to encode any CR, LF or colon"; a
 /// MESSAGE names the subscription by the `id` of its SUBSCRIBE.
 #[test]
 fn header_escapes_come_back_as_escapes() {
-    let edge = Edge::keeping();
+    let edge = RunningAgent::for_subscribers();
     for (version, id) in [("1.2", r"a\cb\\c\r\n"), ("1.1", r"a\cb\\c\n"), ("1.0", r"a\cb")] {
-        let mut client = TestClient::new(&edge, version);
-        client.asks(&format!("SUBSCRIBE\nid:{id}\ndestination:/queue/graphite\n"));
-        append(&edge, "a");
-        assert_eq!(client.hears("MESSAGE").header("subscription"), Some(id), "{version}");
+        let mut client = ConformanceClient::new(&edge, version);
+        client.send_with_receipt(&format!("SUBSCRIBE\nid:{id}\ndestination:/queue/graphite\n"));
+        publish_metric(&edge, "a");
+        assert_eq!(client.expect_frame("MESSAGE").header("subscription"), Some(id), "{version}");
     }
 }
 
@@ -30,11 +30,11 @@ fn header_escapes_come_back_as_escapes() {
 /// error."
 #[test]
 fn undefined_escapes_are_fatal() {
-    let edge = Edge::keeping();
+    let edge = RunningAgent::for_subscribers();
     for (version, escape) in [("1.2", r"\t"), ("1.1", r"\r")] {
-        let mut client = TestClient::new(&edge, version);
-        client.say(send("a", &format!("receipt:asked\nx:{escape}\n")));
-        let error = client.ends_with_error(escape);
+        let mut client = ConformanceClient::new(&edge, version);
+        client.send_raw(format_send_frame("a", &format!("receipt:asked\nx:{escape}\n")));
+        let error = client.expect_error_and_close(escape);
         assert_eq!(error.header("receipt-id"), Some("asked"));
     }
 }
@@ -42,40 +42,46 @@ fn undefined_escapes_are_fatal() {
 /// STOMP 1.2, "Repeated Header Entries": "only the first header entry SHOULD be used as the value".
 #[test]
 fn the_first_of_repeated_headers_counts() {
-    let edge = Edge::keeping();
-    let mut client = TestClient::new(&edge, "1.2");
+    let edge = RunningAgent::for_subscribers();
+    let mut client = ConformanceClient::new(&edge, "1.2");
 
-    client.say(send("a", "destination:/queue/other\nreceipt:first\nreceipt:second\n"));
-    client.is_told("first");
+    client.send_raw(format_send_frame("a", "destination:/queue/other\nreceipt:first\nreceipt:second\n"));
+    client.expect_receipt("first");
 }
 
 /// STOMP 1.2, "Header content-length": "If a content-length header is included, this number of octets MUST be
 /// read, regardless of whether or not there are NULL octets in the body."
 #[test]
 fn a_body_with_its_length_may_hold_nul() {
-    let edge = Edge::keeping();
-    let mut client = TestClient::new(&edge, "1.2");
-    let body = format!("{}\nb\0ad 1 1700000000\n", line("good"));
+    let edge = RunningAgent::for_subscribers();
+    let mut client = ConformanceClient::new(&edge, "1.2");
+    let body = format!("{}\nb\0ad 1 1700000000\n", metric_line("good"));
     let length = body.len();
 
-    client.say(format!("SEND\ndestination:/queue/graphite\ncontent-length:{length}\nreceipt:1\n\n{body}\0"));
-    client.say(send("next", "receipt:2\n"));
+    client.send_raw(format!(
+        "SEND\ndestination:/queue/graphite\ncontent-length:{length}\nreceipt:1\n\n{body}\0"
+    ));
+    client.send_raw(format_send_frame("next", "receipt:2\n"));
 
-    client.is_told("1");
-    client.is_told("2");
+    client.expect_receipt("1");
+    client.expect_receipt("2");
     // The line with the NUL is invalid; the other two are accepted.
-    edge.subscribers_had(0, 2);
+    edge.wait_for_subscriber_counts(0, 2);
 }
 
 /// STOMP 1.2, "STOMP Frames": "The NULL octet can be optionally followed by multiple EOLs."
 #[test]
 fn eols_may_follow_a_frame() {
-    let edge = Edge::keeping();
-    let mut client = TestClient::new(&edge, "1.2");
+    let edge = RunningAgent::for_subscribers();
+    let mut client = ConformanceClient::new(&edge, "1.2");
 
-    client.say(format!("\n\r\n{}\n\r\n\n\n{}\r\n", send("a", "receipt:1\n"), send("b", "receipt:2\n")));
-    client.is_told("1");
-    client.is_told("2");
+    client.send_raw(format!(
+        "\n\r\n{}\n\r\n\n\n{}\r\n",
+        format_send_frame("a", "receipt:1\n"),
+        format_send_frame("b", "receipt:2\n")
+    ));
+    client.expect_receipt("1");
+    client.expect_receipt("2");
 }
 
 /// STOMP 1.2, "Size Limits": "servers MAY place maximum limits on: the number of frame headers [...], the
@@ -83,28 +89,28 @@ fn eols_may_follow_a_frame() {
 /// SHOULD send the client an ERROR frame and then close the connection."
 #[test]
 fn frames_over_the_size_limits_are_errors() {
-    let edge = Edge::keeping();
+    let edge = RunningAgent::for_subscribers();
     let check = |frame: &str, expected| {
-        let mut client = TestClient::new(&edge, "1.2");
-        client.say(frame);
-        client.ends_with_error(expected);
+        let mut client = ConformanceClient::new(&edge, "1.2");
+        client.send_raw(frame);
+        client.expect_error_and_close(expected);
     };
 
     let many_headers: String = (0..200).map(|number| format!("x-{number}:1\n")).collect();
-    check(&send("a", &many_headers), "headers");
+    check(&format_send_frame("a", &many_headers), "headers");
     check(&format!("SEND\nx:{}", "y".repeat(20_000)), "headers");
     check("SEND\ndestination:/queue/graphite\ncontent-length:100000000\n\n", "body");
 
-    append(&edge, "others.do.not.notice");
+    publish_metric(&edge, "others.do.not.notice");
 }
 
 /// STOMP 1.2, "Heart-beating": "the server MUST [...] send [...] every MAX(sx,cy) milliseconds". A heart-beat
 /// is an EOL if there is nothing else to send. 0 means that the client wants none.
 #[test]
 fn heart_beats_come_as_often_as_agreed() {
-    let edge = Edge::keeping();
+    let edge = RunningAgent::for_subscribers();
     let open = |heart_beat| {
-        let mut stream = TcpStream::connect(edge.stomp()).unwrap();
+        let mut stream = TcpStream::connect(edge.stomp_address()).unwrap();
         let connect = format!("CONNECT\naccept-version:1.2\nhost:h\nheart-beat:{heart_beat}\n\n\0");
         stream.write_all(connect.as_bytes()).unwrap();
 
@@ -121,13 +127,13 @@ fn heart_beats_come_as_often_as_agreed() {
 
     heartbeat_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
     let mut heartbeats = 0;
-    until(BEATS_LIMIT, "beats", || {
+    poll_until(HEARTBEATS_TIMEOUT, "beats", || {
         let mut octets = [0; 16];
         if let Ok(length) = heartbeat_client.read(&mut octets) {
             assert!(octets[..length].iter().all(|octet| *octet == b'\n') && length > 0, "{octets:?}");
             heartbeats += length;
         }
-        when(heartbeats >= BEATS, heartbeats)
+        ok_if(heartbeats >= EXPECTED_HEARTBEATS, heartbeats)
     });
 
     silent_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
@@ -138,38 +144,38 @@ fn heart_beats_come_as_often_as_agreed() {
 /// STOMP 1.2, "SEND": "If the server cannot successfully process the SEND frame for any reason, the server
 /// MUST send the client an ERROR frame and then close the connection."
 #[test]
-fn a_refused_send_gets_an_error_and_ends_the_connection() {
-    let edge = Edge::keeping();
-    for version in VERSIONS {
-        let mut client = TestClient::new(&edge, version);
-        client.say(send("a", "receipt:before\n"));
-        client.say("SEND\ndestination:/queue/other\nreceipt:bad\n\na 1 2\0");
+fn a_rejected_send_gets_an_error_and_ends_the_connection() {
+    let edge = RunningAgent::for_subscribers();
+    for version in STOMP_VERSIONS {
+        let mut client = ConformanceClient::new(&edge, version);
+        client.send_raw(format_send_frame("a", "receipt:before\n"));
+        client.send_raw("SEND\ndestination:/queue/other\nreceipt:bad\n\na 1 2\0");
 
-        client.is_told("before");
-        assert_eq!(client.ends_with_error("unknown destination").header("receipt-id"), Some("bad"));
+        client.expect_receipt("before");
+        assert_eq!(client.expect_error_and_close("unknown destination").header("receipt-id"), Some("bad"));
     }
 }
 
 /// STOMP 1.2, "Header receipt": "Any client frame other than CONNECT MAY specify a receipt header".
 #[test]
 fn every_frame_has_its_receipt() {
-    let edge = Edge::keeping();
-    append(&edge, "a");
-    let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\n");
-    let id = client.gets("a");
+    let edge = RunningAgent::for_subscribers();
+    publish_metric(&edge, "a");
+    let mut client = ConformanceClient::with_subscription(&edge, "1.2", "ack:client-individual\n");
+    let id = client.expect_metric("a");
 
-    client.asks("BEGIN\ntransaction:t\n");
-    client.say(send("b", "transaction:t\nreceipt:send\n"));
-    client.is_told("send");
-    client.asks(&format!("ACK\nid:{id}\ntransaction:t\n"));
-    client.asks("ABORT\ntransaction:t\n");
+    client.send_with_receipt("BEGIN\ntransaction:t\n");
+    client.send_raw(format_send_frame("b", "transaction:t\nreceipt:send\n"));
+    client.expect_receipt("send");
+    client.send_with_receipt(&format!("ACK\nid:{id}\ntransaction:t\n"));
+    client.send_with_receipt("ABORT\ntransaction:t\n");
 
-    client.asks(&format!("NACK\nid:{id}\n"));
-    client.asks("UNSUBSCRIBE\nid:s\n");
+    client.send_with_receipt(&format!("NACK\nid:{id}\n"));
+    client.send_with_receipt("UNSUBSCRIBE\nid:s\n");
 
-    client.asks("BEGIN\ntransaction:t\n");
-    client.asks("COMMIT\ntransaction:t\n");
+    client.send_with_receipt("BEGIN\ntransaction:t\n");
+    client.send_with_receipt("COMMIT\ntransaction:t\n");
 
-    client.asks("DISCONNECT\n");
-    client.ends();
+    client.send_with_receipt("DISCONNECT\n");
+    client.expect_close();
 }

@@ -3,112 +3,115 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use tests::deployment::running_agent::Edge;
+use tests::deployment::running_agent::RunningAgent;
 
-use super::{TestClient, VERSIONS, append, send};
+use super::{ConformanceClient, STOMP_VERSIONS, format_send_frame, publish_metric};
 
 /// STOMP 1.2, "BEGIN": "messages sent or acknowledged during a transaction will be processed atomically based
 /// on the transaction": at COMMIT all of it happens, and at ABORT nothing.
 #[test]
 fn sends_and_acks_of_a_transaction_take_effect_together() {
-    let edge = Edge::keeping();
-    append(&edge, "a");
-    let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\nprefetch-count:1\n");
-    let id = client.gets("a");
+    let edge = RunningAgent::for_subscribers();
+    publish_metric(&edge, "a");
+    let mut client =
+        ConformanceClient::with_subscription(&edge, "1.2", "ack:client-individual\nprefetch-count:1\n");
+    let id = client.expect_metric("a");
 
     for end in ["ABORT", "COMMIT"] {
-        edge.subscribers_had(0, 1);
-        client.asks("BEGIN\ntransaction:t\n");
-        client.say(send("b", "transaction:t\n"));
-        client.asks(&format!("ACK\nid:{id}\ntransaction:t\n"));
-        client.is_quiet();
-        edge.subscribers_had(0, 1);
-        client.asks(&format!("{end}\ntransaction:t\n"));
+        edge.wait_for_subscriber_counts(0, 1);
+        client.send_with_receipt("BEGIN\ntransaction:t\n");
+        client.send_raw(format_send_frame("b", "transaction:t\n"));
+        client.send_with_receipt(&format!("ACK\nid:{id}\ntransaction:t\n"));
+        client.assert_no_pending_frames();
+        edge.wait_for_subscriber_counts(0, 1);
+        client.send_with_receipt(&format!("{end}\ntransaction:t\n"));
     }
 
-    edge.subscribers_had(1, 1);
-    client.gets("b");
+    edge.wait_for_subscriber_counts(1, 1);
+    client.expect_metric("b");
 }
 
 /// STOMP 1.2, "NACK": "transaction: optional". Like an ACK, a NACK in a transaction waits for the COMMIT.
 #[test]
 fn a_nack_in_a_transaction_waits_for_its_commit() {
-    let edge = Edge::keeping();
-    append(&edge, "a");
-    let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\n");
-    let id = client.gets("a");
+    let edge = RunningAgent::for_subscribers();
+    publish_metric(&edge, "a");
+    let mut client = ConformanceClient::with_subscription(&edge, "1.2", "ack:client-individual\n");
+    let id = client.expect_metric("a");
 
-    client.asks("BEGIN\ntransaction:t\n");
-    client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
-    client.asks("ABORT\ntransaction:t\n");
+    client.send_with_receipt("BEGIN\ntransaction:t\n");
+    client.send_with_receipt(&format!("NACK\nid:{id}\ntransaction:t\n"));
+    client.send_with_receipt("ABORT\ntransaction:t\n");
 
     // The aborted NACK had no effect, so the client can still reject the message and acknowledge its redelivery.
-    client.asks("BEGIN\ntransaction:t\n");
-    client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
-    client.asks("COMMIT\ntransaction:t\n");
+    client.send_with_receipt("BEGIN\ntransaction:t\n");
+    client.send_with_receipt(&format!("NACK\nid:{id}\ntransaction:t\n"));
+    client.send_with_receipt("COMMIT\ntransaction:t\n");
 
-    let message = client.hears("MESSAGE");
+    let message = client.expect_frame("MESSAGE");
     assert_eq!(message.header("redelivered"), Some("true"));
-    client.asks(&format!("ACK\nid:{}\n", message.header("ack").unwrap()));
-    edge.subscribers_had(1, 0);
+    client.send_with_receipt(&format!("ACK\nid:{}\n", message.header("ack").unwrap()));
+    edge.wait_for_subscriber_counts(1, 0);
 }
 
 /// STOMP 1.2, "BEGIN": "Any started transactions which have not been committed will be implicitly aborted if
 /// the client sends a DISCONNECT frame or if the TCP connection fails for any reason."
 #[test]
 fn an_open_transaction_ends_with_its_session() {
-    let edge = Edge::keeping();
-    append(&edge, "a");
+    let edge = RunningAgent::for_subscribers();
+    publish_metric(&edge, "a");
 
     for disconnects in [true, false] {
-        let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
-        let id = client.gets("a");
-        client.asks("BEGIN\ntransaction:t\n");
-        client.say(send("b", "transaction:t\n"));
-        client.asks(&format!("ACK\nid:{id}\ntransaction:t\n"));
+        let mut client = ConformanceClient::with_subscription(&edge, "1.2", "ack:client\n");
+        let id = client.expect_metric("a");
+        client.send_with_receipt("BEGIN\ntransaction:t\n");
+        client.send_raw(format_send_frame("b", "transaction:t\n"));
+        client.send_with_receipt(&format!("ACK\nid:{id}\ntransaction:t\n"));
 
         if disconnects {
-            client.asks("DISCONNECT\n");
-            client.ends();
+            client.send_with_receipt("DISCONNECT\n");
+            client.expect_close();
         }
-        edge.subscribers_had(0, 1);
+        edge.wait_for_subscriber_counts(0, 1);
     }
 
-    TestClient::subscribed(&edge, "1.2", "").gets("a");
-    edge.subscribers_had(1, 0);
+    ConformanceClient::with_subscription(&edge, "1.2", "").expect_metric("a");
+    edge.wait_for_subscriber_counts(1, 0);
 }
 
 /// STOMP 1.2, "DISCONNECT": "the client [...] is assured that all previous frames have been received by the
 /// server"; "Clients MUST NOT send any more frames after the DISCONNECT frame is sent."
 #[test]
 fn the_receipt_of_disconnect_is_the_last_frame() {
-    let edge = Edge::keeping();
-    for (round, version) in VERSIONS.into_iter().enumerate() {
-        let mut client = TestClient::new(&edge, version);
-        let sends: String = (0..100).map(|number| send("a", &format!("receipt:{number}\n"))).collect();
-        client.say(sends + "DISCONNECT\nreceipt:bye\n\n\0" + &send("late", "receipt:late\n"));
+    let edge = RunningAgent::for_subscribers();
+    for (round, version) in STOMP_VERSIONS.into_iter().enumerate() {
+        let mut client = ConformanceClient::new(&edge, version);
+        let sends: String =
+            (0..100).map(|number| format_send_frame("a", &format!("receipt:{number}\n"))).collect();
+        client
+            .send_raw(sends + "DISCONNECT\nreceipt:bye\n\n\0" + &format_send_frame("late", "receipt:late\n"));
 
         for number in 0..100 {
-            client.is_told(&number.to_string());
+            client.expect_receipt(&number.to_string());
         }
-        client.is_told("bye");
-        client.ends();
-        edge.subscribers_had(0, (round as i64 + 1) * 100);
+        client.expect_receipt("bye");
+        client.expect_close();
+        edge.wait_for_subscriber_counts(0, (round as i64 + 1) * 100);
     }
 }
 
 /// STOMP 1.2, "DISCONNECT": when its receipt comes, the agent has processed all ACKs before it.
 #[test]
 fn the_receipt_of_disconnect_comes_after_earlier_acks_are_processed() {
-    let edge = Edge::keeping();
-    append(&edge, "a");
-    let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
-    let id = client.gets("a");
+    let edge = RunningAgent::for_subscribers();
+    publish_metric(&edge, "a");
+    let mut client = ConformanceClient::with_subscription(&edge, "1.2", "ack:client\n");
+    let id = client.expect_metric("a");
 
-    client.say(format!("ACK\nid:{id}\n\n\0"));
-    client.asks("DISCONNECT\n");
+    client.send_raw(format!("ACK\nid:{id}\n\n\0"));
+    client.send_with_receipt("DISCONNECT\n");
 
-    let counters = edge.agent.link_status(tests::deployment::running_agent::SUBSCRIBERS);
+    let counters = edge.agent.link_status(tests::deployment::running_agent::SUBSCRIBER_LINK);
     assert_eq!(
         (&counters["delivered"]["lines"], &counters["backlog"]["lines"]),
         (&1.into(), &0.into()),
@@ -121,12 +124,12 @@ fn the_receipt_of_disconnect_comes_after_earlier_acks_are_processed() {
 /// to acknowledge. "SHOULD include a content-length header and a content-type header if a body is present".
 #[test]
 fn a_message_has_the_required_headers() {
-    let edge = Edge::keeping();
+    let edge = RunningAgent::for_subscribers();
     for (version, has_ack) in [("1.0", false), ("1.1", false), ("1.2", true)] {
-        let mut client = TestClient::subscribed(&edge, version, "ack:client\n");
+        let mut client = ConformanceClient::with_subscription(&edge, version, "ack:client\n");
         let messages = ["a", "b"].map(|name| {
-            append(&edge, name);
-            client.hears("MESSAGE")
+            publish_metric(&edge, name);
+            client.expect_frame("MESSAGE")
         });
 
         for message in &messages {
@@ -140,16 +143,16 @@ fn a_message_has_the_required_headers() {
         let [first, second] = messages.each_ref().map(|message| message.header("message-id").unwrap());
         assert_ne!(first, second);
         let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
-        client.asks(&format!("ACK\n{id}:{second}\n"));
+        client.send_with_receipt(&format!("ACK\n{id}:{second}\n"));
     }
 }
 
 /// STOMP 1.2, "Connecting": the stream opens with CONNECT, or STOMP.
 #[test]
-fn connect_and_stomp_are_both_answered() {
-    let edge = Edge::keeping();
+fn connect_and_stomp_both_get_a_response() {
+    let edge = RunningAgent::for_subscribers();
     for command in ["CONNECT", "STOMP"] {
-        let mut stream = TcpStream::connect(edge.stomp()).unwrap();
+        let mut stream = TcpStream::connect(edge.stomp_address()).unwrap();
         write!(stream, "{command}\r\naccept-version:1.2\r\nhost:h\r\n\r\n\0").unwrap();
 
         let mut response = [0; 10];

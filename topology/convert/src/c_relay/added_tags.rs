@@ -3,11 +3,11 @@
 
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
-use crate::expression::Dialect;
-use crate::{Draft, Place};
+use crate::expression::RegexDialect;
+use crate::{ConfigLocation, ConversionDraft};
 
 /// Whether a route with this expression may select other names once they have an added tag.
-pub(super) fn affect_match(source: &str) -> bool {
+pub(super) fn tag_may_affect_match(source: &str) -> bool {
     // A trailing wildcard does not change which names match, unless its dot is escaped.
     let source = match source.strip_suffix(".*$").or(source.strip_suffix(".*")) {
         Some(prefix) if !prefix.ends_with('\\') => prefix,
@@ -15,20 +15,22 @@ pub(super) fn affect_match(source: &str) -> bool {
     };
 
     let matches_all = matches!(source, "*" | "");
-    !matches_all && affect_rewrite(source)
+    !matches_all && tag_may_affect_rewrite(source)
 }
 
 /// Whether an added tag may change the text that this expression matches.
-pub(super) fn affect_rewrite(source: &str) -> bool {
-    let Some(expression) = Draft::default().expression(&Place::default(), source, Dialect::Posix) else {
+pub(super) fn tag_may_affect_rewrite(source: &str) -> bool {
+    let Some(expression) =
+        ConversionDraft::default().translate_regex(&ConfigLocation::default(), source, RegexDialect::Posix)
+    else {
         return false;
     };
 
     let is_start_anchored = expression.tree.properties().look_set_prefix().contains(Look::Start);
-    !is_start_anchored || reaches_tags(&expression.tree)
+    !is_start_anchored || can_reach_tags(&expression.tree)
 }
 
-fn reaches_tags(tree: &Hir) -> bool {
+fn can_reach_tags(tree: &Hir) -> bool {
     match tree.kind() {
         HirKind::Look(look) => *look != Look::Start,
         HirKind::Literal(literal) => literal.0.contains(&b';'),
@@ -36,13 +38,17 @@ fn reaches_tags(tree: &Hir) -> bool {
             class.iter().any(|range| (range.start()..=range.end()).contains(&';'))
         }
         HirKind::Class(Class::Bytes(_)) => true,
-        kind => kind.subs().iter().any(reaches_tags),
+        kind => kind.subs().iter().any(can_reach_tags),
     }
 }
 
 /// Reports that the statement at `location` hashes a tag from the statement at `tag_source`.
-pub(super) fn note_hash(draft: &mut Draft, location: &Place, tag_source: &Place) {
-    draft.misrouted(
+pub(super) fn note_hashed_tag(
+    draft: &mut ConversionDraft,
+    location: &ConfigLocation,
+    tag_source: &ConfigLocation,
+) {
+    draft.note_routing_difference(
         location,
         format!(
             "the relay hashes the tag added at {tag_source}, but Packetboat hashes the name without tags, \
@@ -53,8 +59,12 @@ pub(super) fn note_hash(draft: &mut Draft, location: &Place, tag_source: &Place)
 }
 
 /// Reports that the statement at `location` may match a tag from the statement at `tag_source`.
-pub(super) fn note_match(draft: &mut Draft, location: &Place, tag_source: &Place) {
-    draft.misrouted(
+pub(super) fn note_matched_tag(
+    draft: &mut ConversionDraft,
+    location: &ConfigLocation,
+    tag_source: &ConfigLocation,
+) {
+    draft.note_routing_difference(
         location,
         format!(
             "the relay also matches this expression against the tag added at {tag_source}, but the \

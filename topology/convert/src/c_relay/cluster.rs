@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use super::statements::bare;
-use crate::target::{Target, split_destination};
-use crate::{Draft, Host, Place};
+use super::statements::unquote;
+use crate::target::{RelayTarget, split_destination};
+use crate::{ConfigLocation, ConversionDraft, RelayHost};
 
 /// The keywords that select a protocol or transport other than plaintext over TCP.
 const UNSUPPORTED_TRANSPORTS: [&str; 9] =
@@ -15,20 +15,20 @@ const UNSUPPORTED_TRANSPORTS: [&str; 9] =
 
 /// An unparsed cluster. It is parsed only if a route sends metrics to it.
 #[derive(Clone, Copy)]
-pub(super) struct Cluster<'s> {
-    pub(super) at: &'s Place,
+pub(super) struct CRelayCluster<'s> {
+    pub(super) location: &'s ConfigLocation,
     pub(super) name: &'s str,
     pub(super) kind: &'s str,
     pub(super) words: &'s [&'s str],
 }
 
-impl<'s> Cluster<'s> {
+impl<'s> CRelayCluster<'s> {
     pub(super) fn is_ring(&self) -> bool {
         ["carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"].contains(&self.kind)
     }
 
     /// Returns the keyword, if any, that selects an output other than plaintext over TCP.
-    pub(super) fn foreign_word(&self) -> Option<&'s str> {
+    pub(super) fn unsupported_output(&self) -> Option<&'s str> {
         if self.kind == "file" {
             return Some(self.kind);
         }
@@ -36,23 +36,23 @@ impl<'s> Cluster<'s> {
     }
 
     /// Returns the cluster's targets. A ring hashes the name produced by the `hash_as` rule.
-    pub(super) fn targets(
+    pub(super) fn build_targets(
         &self,
-        draft: &mut Draft,
-        host: &dyn Host,
+        draft: &mut ConversionDraft,
+        host: &dyn RelayHost,
         hash_as: Option<&str>,
-    ) -> Vec<Rc<Target>> {
-        let Self { at: location, name, kind, words } = *self;
-        match self.foreign_word() {
+    ) -> Vec<Rc<RelayTarget>> {
+        let Self { location, name, kind, words } = *self;
+        match self.unsupported_output() {
             Some("file") if words.iter().all(|word| ["ip", "/dev/null"].contains(word)) => return Vec::new(),
             Some("file") => {
-                draft.missing(
+                draft.note_untranslated(
                     location,
                     "Packetboat has no file output; use `packetboat tap` to watch metrics",
                 );
                 return Vec::new();
             }
-            Some(word) => draft.missing(
+            Some(word) => draft.note_untranslated(
                 location,
                 format!(
                     "the link sends plaintext over TCP, without `{word}`; use a plaintext port, or run an \
@@ -62,31 +62,31 @@ impl<'s> Cluster<'s> {
             None => {}
         }
 
-        let (mut shards, replicas) = self.members(draft, host);
+        let (mut shards, replicas) = self.parse_members(draft, host);
         let target = match kind {
             _ if self.is_ring() => {
-                self.remove_hidden(draft, &mut shards);
+                self.remove_shadowed_shards(draft, &mut shards);
                 let mut keys = format!("hash: {kind}, replicas: {replicas}, relay: carbon-c-relay");
                 if let Some(rule) = hash_as {
                     keys += &format!(", hash_as: [{{ {rule} }}]");
                 }
-                draft.ring(location, name, &shards, &keys)
+                draft.add_ring_target(location, name, &shards, &keys)
             }
-            "any_of" if shards.len() > 1 => draft.spread(location, name, &shards, "by_name"),
-            "failover" if shards.len() > 1 => draft.spread(location, name, &shards, "failover"),
+            "any_of" if shards.len() > 1 => draft.add_pool_target(location, name, &shards, "by_name"),
+            "failover" if shards.len() > 1 => draft.add_pool_target(location, name, &shards, "failover"),
             "forward" | "any_of" | "failover" if !shards.is_empty() => {
                 let mut targets = Vec::new();
                 for shard in &shards {
-                    targets.extend(draft.graphite(location, name, shard, shards.len()));
+                    targets.extend(draft.add_graphite_target(location, name, shard, shards.len()));
                 }
                 return targets;
             }
             _ => {
-                draft.missing(
+                draft.note_untranslated(
                     location,
                     format!(
                         "cluster type `{}` is unknown or the cluster has no members; add its link manually",
-                        plain(kind)
+                        escape_for_message(kind)
                     ),
                 );
                 None
@@ -96,7 +96,7 @@ impl<'s> Cluster<'s> {
     }
 
     /// Returns each member as `HOST:PORT[:INSTANCE]`, and the number of replicas.
-    fn members(&self, draft: &mut Draft, host: &dyn Host) -> (Vec<String>, usize) {
+    fn parse_members(&self, draft: &mut ConversionDraft, host: &dyn RelayHost) -> (Vec<String>, usize) {
         let mut shards: Vec<String> = Vec::new();
         let mut replicas = 1;
 
@@ -112,7 +112,7 @@ impl<'s> Cluster<'s> {
                     #[expect(clippy::cast_possible_truncation, reason = "`atoi` does the same")]
                     match instance.parse::<u64>() {
                         Ok(number) => *shard += &format!(":{}", number as i32),
-                        Err(_) => *shard += &format!(":{}", bare(instance)),
+                        Err(_) => *shard += &format!(":{}", unquote(instance)),
                     }
                 }
                 // Skip the argument.
@@ -124,12 +124,12 @@ impl<'s> Cluster<'s> {
                     words.nth(1);
                 }
                 "useall" | "ssl" => {}
-                "dynamic" => draft.check(
-                    self.at,
+                "dynamic" => draft.note_for_review(
+                    self.location,
                     "metrics for an unreachable shard are queued, not rerouted; size the spool accordingly",
                 ),
-                _ if split_destination(word).1.is_empty() => shards.push(format!("{}:2003", bare(word))),
-                _ => shards.push(bare(word).to_owned()),
+                _ if split_destination(word).1.is_empty() => shards.push(format!("{}:2003", unquote(word))),
+                _ => shards.push(unquote(word).to_owned()),
             }
         }
 
@@ -139,13 +139,18 @@ impl<'s> Cluster<'s> {
 
         let mut addresses = Vec::new();
         for shard in shards {
-            addresses.extend(self.all_addresses(draft, host, shard));
+            addresses.extend(self.resolve_member(draft, host, shard));
         }
         (addresses, replicas)
     }
 
     /// Expands a member for `useall`. The relay resolves names once, at startup. An unresolvable name stays one member.
-    fn all_addresses(&self, draft: &mut Draft, host: &dyn Host, shard: String) -> Vec<String> {
+    fn resolve_member(
+        &self,
+        draft: &mut ConversionDraft,
+        host: &dyn RelayHost,
+        shard: String,
+    ) -> Vec<String> {
         let (name, port, _) = split_destination(&shard);
         let is_ip_address = format!("{name}:{port}").parse::<SocketAddr>().is_ok();
         if is_ip_address {
@@ -153,30 +158,30 @@ impl<'s> Cluster<'s> {
         }
         let Ok(port) = port.parse() else { return vec![shard] };
 
-        let addresses = host.addresses(name);
+        let addresses = host.resolve_host(name);
         if addresses.is_empty() {
-            draft.check(
-                self.at,
+            draft.note_for_review(
+                self.location,
                 format!(
                     "cannot resolve {}, so `useall` yields one member; run this on the relay's host",
-                    plain(name)
+                    escape_for_message(name)
                 ),
             );
             return vec![shard];
         }
 
-        draft.check(
-            self.at,
+        draft.note_for_review(
+            self.location,
             format!(
                 "the topology contains the current addresses of {}; convert again when they change",
-                plain(name)
+                escape_for_message(name)
             ),
         );
         addresses.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
     }
 
     /// Removes shadowed shards. If shards have the same ring positions, the lowest address receives all their metrics.
-    fn remove_hidden(&self, draft: &mut Draft, shards: &mut Vec<String>) {
+    fn remove_shadowed_shards(&self, draft: &mut ConversionDraft, shards: &mut Vec<String>) {
         let members = std::mem::take(shards);
         let claims: Vec<_> =
             members.iter().enumerate().map(|(index, shard)| self.ring_claim(index, shard)).collect();
@@ -189,12 +194,12 @@ impl<'s> Cluster<'s> {
                 continue;
             }
 
-            draft.check(
-                self.at,
+            draft.note_for_review(
+                self.location,
                 format!(
                     "{} is omitted: another member has the same ring position, so the relay sends it \
                      nothing",
-                    plain(shard)
+                    escape_for_message(shard)
                 ),
             );
         }

@@ -5,31 +5,31 @@ use std::path::{Path, PathBuf};
 use std::str::Chars;
 
 use regex_automata::meta::Regex;
-use topology::names::plain;
+use topology::names::escape_for_message;
 
-use crate::{Draft, Host, Place};
+use crate::{ConfigLocation, ConversionDraft, RelayHost};
 
-const FILES_MAX: usize = 10_000;
-const DEPTH_MAX: usize = 16;
+const MAX_INCLUDED_FILES: usize = 10_000;
+const MAX_INCLUDE_DEPTH: usize = 16;
 
 /// A statement's location and words. A quoted word keeps its opening quote, so that it never equals a keyword.
-pub(super) type Statement = (Place, Vec<String>);
+pub(super) type CRelayStatement = (ConfigLocation, Vec<String>);
 
 /// Strips the opening quote from a word.
-pub(super) fn bare(word: &str) -> &str {
+pub(super) fn unquote(word: &str) -> &str {
     word.strip_prefix('"').unwrap_or(word)
 }
 
 /// Returns the statements of `file` and its includes. The relay resolves includes against its working directory, which
 /// is unknown here, so this tries the current directory and then the directory of `file`.
-pub(super) fn read(
-    draft: &mut Draft,
+pub(super) fn read_with_includes(
+    draft: &mut ConversionDraft,
     file: &Path,
     text: &str,
-    host: &dyn Host,
-) -> Result<Vec<Statement>, String> {
+    host: &dyn RelayHost,
+) -> Result<Vec<CRelayStatement>, String> {
     let mut statements = Vec::new();
-    let mut include_stack = vec![split(file, text)?.into_iter()];
+    let mut include_stack = vec![split_statements(file, text)?.into_iter()];
     let mut file_count = 0;
 
     while let Some(innermost) = include_stack.last_mut() {
@@ -38,32 +38,35 @@ pub(super) fn read(
             continue;
         };
         let path = match &words[..] {
-            [keyword, path] if keyword == "include" => bare(path),
+            [keyword, path] if keyword == "include" => unquote(path),
             _ => {
                 statements.push((location, words));
                 continue;
             }
         };
 
-        let mut included_files = expand(Path::new(path), host);
-        if !included_files.iter().any(|candidate| host.read(candidate).is_ok()) {
-            included_files = expand(&file.with_file_name(path), host);
+        let mut included_files = expand_glob(Path::new(path), host);
+        if !included_files.iter().any(|candidate| host.read_file(candidate).is_ok()) {
+            included_files = expand_glob(&file.with_file_name(path), host);
         }
 
         file_count += included_files.len();
-        if include_stack.len() > DEPTH_MAX || file_count > FILES_MAX {
+        if include_stack.len() > MAX_INCLUDE_DEPTH || file_count > MAX_INCLUDED_FILES {
             return Err(format!("{location}: includes are circular, or too deep or numerous"));
         }
         if included_files.is_empty() {
-            draft.check(&location, format!("no file matches {}; run this on the relay's host", plain(path)));
+            draft.note_for_review(
+                &location,
+                format!("no file matches {}; run this on the relay's host", escape_for_message(path)),
+            );
         }
 
         let mut included_statements = Vec::new();
         for file in included_files {
             let text = host
-                .read(&file)
-                .map_err(|cause| format!("{location}: cannot read {}: {cause}", plain(path)))?;
-            included_statements.extend(split(&file, &text)?);
+                .read_file(&file)
+                .map_err(|cause| format!("{location}: cannot read {}: {cause}", escape_for_message(path)))?;
+            included_statements.extend(split_statements(&file, &text)?);
         }
         include_stack.push(included_statements.into_iter());
     }
@@ -71,7 +74,7 @@ pub(super) fn read(
 }
 
 /// Expands a glob with `*`, `?` and `[…]` into sorted paths.
-fn expand(path: &Path, host: &dyn Host) -> Vec<PathBuf> {
+fn expand_glob(path: &Path, host: &dyn RelayHost) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::new()];
     let mut has_wildcard = false;
 
@@ -80,7 +83,7 @@ fn expand(path: &Path, host: &dyn Host) -> Vec<PathBuf> {
         has_wildcard |= component.contains(['*', '?', '[']);
         if has_wildcard && let Some(regex) = compile_file_glob(&component) {
             for directory in std::mem::take(&mut paths) {
-                for name in host.list(&directory) {
+                for name in host.list_directory(&directory) {
                     // A wildcard does not match the leading dot of a hidden file.
                     if regex.is_match(&name) && name.starts_with('.') == component.starts_with('.') {
                         paths.push(directory.join(name));
@@ -111,7 +114,7 @@ fn compile_file_glob(glob: &str) -> Option<Regex> {
     Regex::new(&format!("^{expression}$")).ok()
 }
 
-fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
+fn split_statements(file: &Path, text: &str) -> Result<Vec<CRelayStatement>, String> {
     let mut statements = Vec::new();
     let mut words: Vec<String> = Vec::new();
     let mut start_line = 0;
@@ -126,10 +129,13 @@ fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
             let in_cluster = words.first().is_some_and(|keyword| keyword == "cluster");
             match char {
                 '#' => break,
-                ';' => statements.push((Place::new(file, start_line), std::mem::take(&mut words))),
+                ';' => statements.push((ConfigLocation::new(file, start_line), std::mem::take(&mut words))),
                 '"' => {
                     let Some(word) = read_quoted_word(&mut chars) else {
-                        return Err(format!("{}: missing closing quote", Place::new(file, line_number)));
+                        return Err(format!(
+                            "{}: missing closing quote",
+                            ConfigLocation::new(file, line_number)
+                        ));
                     };
                     words.push(word);
                 }
@@ -141,7 +147,10 @@ fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
     }
 
     if !words.is_empty() {
-        return Err(format!("{}: missing `;` at the end of the statement", Place::new(file, start_line)));
+        return Err(format!(
+            "{}: missing `;` at the end of the statement",
+            ConfigLocation::new(file, start_line)
+        ));
     }
     Ok(statements)
 }

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use crate::Place;
+use crate::ConfigLocation;
 
 #[derive(Debug, Clone)]
-pub(super) struct Section {
+pub(super) struct IniSection {
     pub(super) name: String,
-    pub(super) at: Place,
+    pub(super) location: ConfigLocation,
     /// In file order, after the inherited settings. The last setting for a key wins.
-    pub(super) keys: Vec<IniSetting>,
+    pub(super) settings: Vec<IniSetting>,
 }
 
 #[derive(Debug, Clone)]
@@ -17,55 +17,55 @@ pub(super) struct IniSetting {
     /// The key in upper case.
     pub(super) key: String,
     value: String,
-    location: Place,
+    location: ConfigLocation,
 }
 
-impl Section {
-    pub(super) fn get(&self, key: &str) -> Option<(&str, &Place)> {
-        let setting = self.keys.iter().rfind(|setting| setting.key == key)?;
+impl IniSection {
+    pub(super) fn get(&self, key: &str) -> Option<(&str, &ConfigLocation)> {
+        let setting = self.settings.iter().rfind(|setting| setting.key == key)?;
         Some((&setting.value, &setting.location))
     }
 
     /// Returns the value and location of `key`, or else `default` and the location of the section.
-    pub(super) fn or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s Place) {
-        self.get(key).unwrap_or((default, &self.at))
+    pub(super) fn get_or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s ConfigLocation) {
+        self.get(key).unwrap_or((default, &self.location))
     }
 
     pub(super) fn value_or<'s>(&'s self, key: &str, default: &'s str) -> &'s str {
         self.get(key).map_or(default, |(value, _)| value)
     }
 
-    pub(super) fn flag(&self, key: &str) -> Option<bool> {
+    pub(super) fn get_bool(&self, key: &str) -> Option<bool> {
         let (value, _) = self.get(key)?;
         Some(matches!(value.to_lowercase().as_str(), "true" | "yes" | "on" | "1"))
     }
 
     /// Whether a flag that is off by default is on.
     pub(super) fn is_enabled(&self, key: &str) -> bool {
-        self.flag(key) == Some(true)
+        self.get_bool(key) == Some(true)
     }
 
     /// Returns the port of the receiver of this `kind`, such as `LINE`. Port 0 disables the receiver.
-    pub(super) fn port(&self, kind: &str) -> (&str, &Place) {
+    pub(super) fn receiver_port(&self, kind: &str) -> (&str, &ConfigLocation) {
         let default_port = if kind == "PICKLE" { "2004" } else { "2003" };
-        self.or(&format!("{kind}_RECEIVER_PORT"), default_port)
+        self.get_or(&format!("{kind}_RECEIVER_PORT"), default_port)
     }
 
-    pub(super) fn destinations(&self) -> (Vec<&str>, &Place) {
-        let (text, location) = self.or("DESTINATIONS", "");
+    pub(super) fn destinations(&self) -> (Vec<&str>, &ConfigLocation) {
+        let (text, location) = self.get_or("DESTINATIONS", "");
         let destinations = text.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
         (destinations, location)
     }
 
     /// Adds `defaults`, which the section's own settings override.
     fn inherit(&mut self, defaults: &[IniSetting]) {
-        self.keys = [defaults, &self.keys].concat();
+        self.settings = [defaults, &self.settings].concat();
     }
 }
 
 /// Reads a file as Python's `configparser` does.
-pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> {
-    let mut sections: Vec<Section> = Vec::new();
+pub(super) fn parse_ini_sections(file: &Path, text: &str) -> Result<Vec<IniSection>, String> {
+    let mut sections: Vec<IniSection> = Vec::new();
     let mut key_indent = usize::MAX;
 
     for (raw_line, number) in text.lines().zip(1..) {
@@ -78,21 +78,21 @@ pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> 
         let indent = raw_line.len() - raw_line.trim_start().len();
         if indent > key_indent
             && let Some(section) = sections.last_mut()
-            && let Some(setting) = section.keys.last_mut()
+            && let Some(setting) = section.settings.last_mut()
         {
             setting.value += &format!("\n{line}");
             continue;
         }
 
-        let location = Place::new(file, number);
+        let location = ConfigLocation::new(file, number);
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
-            sections.push(Section { name: name.to_owned(), at: location, keys: Vec::new() });
+            sections.push(IniSection { name: name.to_owned(), location, settings: Vec::new() });
         } else if let Some((key, value)) = line.split_once(['=', ':'])
             && let Some(section) = sections.last_mut()
         {
             // Python 2 allows inline comments after a value.
             let value = value.split(" ;").next().unwrap_or_default().trim().replace("%%", "%");
-            section.keys.push(IniSetting { key: key.trim().to_uppercase(), value, location });
+            section.settings.push(IniSetting { key: key.trim().to_uppercase(), value, location });
             key_indent = indent;
         } else {
             return Err(format!("{location}: expected a [section] header, or KEY = VALUE inside a section"));
@@ -101,7 +101,7 @@ pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> 
 
     let defaults: Vec<_> = sections
         .extract_if(.., |section| section.name == "DEFAULT")
-        .flat_map(|section| section.keys)
+        .flat_map(|section| section.settings)
         .collect();
     for section in &mut sections {
         section.inherit(&defaults);
@@ -111,7 +111,7 @@ pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> 
 
 /// Returns the settings of each instance of `program`, such as `relay`. `[relay:b]` overrides `[relay]`. The default
 /// instance `a` comes first. If it has no section, it uses `[relay]`, unless another instance uses one of those ports.
-pub(super) fn instances(settings: &[Section], program: &str) -> Vec<Section> {
+pub(super) fn daemon_instances(settings: &[IniSection], program: &str) -> Vec<IniSection> {
     let name_prefix = format!("{program}:");
     let default_name = format!("{program}:a");
     let mut instances: Vec<_> =
@@ -120,7 +120,7 @@ pub(super) fn instances(settings: &[Section], program: &str) -> Vec<Section> {
 
     let Some(base) = settings.iter().find(|section| section.name == program) else { return instances };
     for instance in &mut instances {
-        instance.inherit(&base.keys);
+        instance.inherit(&base.settings);
     }
 
     let is_base_replaced =
@@ -132,10 +132,10 @@ pub(super) fn instances(settings: &[Section], program: &str) -> Vec<Section> {
 }
 
 /// Whether `base` does not run as a daemon itself, because `instance` uses its port or adds an essential setting.
-fn is_only_template(base: &Section, instance: &Section) -> bool {
+fn is_only_template(base: &IniSection, instance: &IniSection) -> bool {
     let shares_port = ["LINE", "PICKLE"].iter().any(|kind| {
-        let (base_port, _) = base.port(kind);
-        let (instance_port, _) = instance.port(kind);
+        let (base_port, _) = base.receiver_port(kind);
+        let (instance_port, _) = instance.receiver_port(kind);
         instance_port == base_port && base_port != "0"
     });
     let is_base_incomplete = ["DESTINATIONS", "LINE_RECEIVER_PORT"]

@@ -3,14 +3,15 @@
 
 use std::collections::HashSet;
 
-use topology::names::plain;
+use topology::names::escape_for_message;
 use topology::text::BYTE_ORDER_MARK;
 
-const FORMATS: &str = "provide one name, metric line or .wsp path per line, or a JSON array of names";
-const EXTENSIONS: [&str; 2] = [".wsp", ".wsp.gz"];
+const SUPPORTED_FORMATS_HINT: &str =
+    "provide one name, metric line or .wsp path per line, or a JSON array of names";
+const WHISPER_EXTENSIONS: [&str; 2] = [".wsp", ".wsp.gz"];
 
 /// Returns the names in `text`, in order. The result is never empty.
-pub(super) fn read(text: &str) -> Result<Vec<String>, String> {
+pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
     // Concatenated files have a byte-order mark each.
     let text = text.replace(BYTE_ORDER_MARK, "");
     if text.contains(|char: char| char.is_control() && !char.is_whitespace()) {
@@ -21,9 +22,9 @@ pub(super) fn read(text: &str) -> Result<Vec<String>, String> {
     }
 
     let is_json = text.trim_start().starts_with(['[', '{']);
-    let entries = if is_json { json(&text)? } else { lines(&text)? };
-    let files: Vec<_> = entries.iter().filter_map(|entry| without_extension(entry)).collect();
-    let root = shared_root(&files);
+    let entries = if is_json { parse_json_entries(&text)? } else { parse_line_entries(&text)? };
+    let files: Vec<_> = entries.iter().filter_map(|entry| strip_whisper_extension(entry)).collect();
+    let root = shared_whisper_root(&files);
 
     // Without `-name`, `find` also lists the directories.
     let directories: HashSet<&str> =
@@ -31,36 +32,40 @@ pub(super) fn read(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for entry in &entries {
         if !directories.contains(entry.trim_end_matches('/')) {
-            names.push(name(entry, root)?);
+            names.push(entry_to_metric_name(entry, root)?);
         }
     }
     if names.is_empty() {
-        return Err(format!("no metric names to verify; {FORMATS}"));
+        return Err(format!("no metric names to verify; {SUPPORTED_FORMATS_HINT}"));
     }
 
     // A real database has a few odd names, but a list in another format consists of them.
-    let odd_names: Vec<_> = names.iter().filter(|name| is_odd(name)).collect();
+    let odd_names: Vec<_> = names.iter().filter(|name| is_implausible_name(name)).collect();
     let count = odd_names.len();
     let total = names.len();
     if count * 2 >= total {
-        let example = plain(odd_names[0]);
+        let example = escape_for_message(odd_names[0]);
         return Err(format!(
-            "{count} of {total} entries do not look like metric names, such as `{example}`; {FORMATS}"
+            "{count} of {total} entries do not look like metric names, such as `{example}`; {SUPPORTED_FORMATS_HINT}"
         ));
     }
     Ok(names)
 }
 
 /// Reads one or more arrays of strings, such as the `/metrics/index.json` of each Graphite server.
-fn json(text: &str) -> Result<Vec<String>, String> {
+fn parse_json_entries(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for array in serde_json::Deserializer::from_str(text).into_iter::<Vec<String>>() {
-        names.extend(array.map_err(|cause| format!("cannot read the names as JSON: {cause}; {FORMATS}"))?);
+        names.extend(
+            array.map_err(|cause| {
+                format!("cannot read the names as JSON: {cause}; {SUPPORTED_FORMATS_HINT}")
+            })?,
+        );
     }
     Ok(names)
 }
 
-fn lines(text: &str) -> Result<Vec<String>, String> {
+fn parse_line_entries(text: &str) -> Result<Vec<String>, String> {
     let lines = text.lines().flat_map(|line| line.split('\r')).map(str::trim);
 
     let mut entries = Vec::new();
@@ -70,10 +75,10 @@ fn lines(text: &str) -> Result<Vec<String>, String> {
             continue;
         }
 
-        let Some(entry) = entry(line) else {
+        let Some(entry) = parse_line_entry(line) else {
             return Err(format!(
-                "line {number} of the names is not understood: `{}`; {FORMATS}",
-                plain(line)
+                "line {number} of the names is not understood: `{}`; {SUPPORTED_FORMATS_HINT}",
+                escape_for_message(line)
             ));
         };
         entries.push(entry);
@@ -82,7 +87,7 @@ fn lines(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Reads a JSON string, a single word, or the name in a metric line.
-fn entry(line: &str) -> Option<String> {
+fn parse_line_entry(line: &str) -> Option<String> {
     if line.starts_with('"') {
         return serde_json::from_str(line.trim_end_matches(',')).ok();
     }
@@ -102,30 +107,30 @@ fn entry(line: &str) -> Option<String> {
     Some(name.to_owned())
 }
 
-fn without_extension(entry: &str) -> Option<&str> {
-    EXTENSIONS.iter().find_map(|extension| entry.strip_suffix(extension))
+fn strip_whisper_extension(entry: &str) -> Option<&str> {
+    WHISPER_EXTENSIONS.iter().find_map(|extension| entry.strip_suffix(extension))
 }
 
 /// Returns the start of `path` up to and including its first `whisper/` directory.
-fn root_of(path: &str) -> Option<&str> {
+fn whisper_root(path: &str) -> Option<&str> {
     let (start, directory) =
         path.match_indices("whisper/").find(|(start, _)| *start == 0 || path[..*start].ends_with('/'))?;
     Some(&path[..start + directory.len()])
 }
 
 /// Returns the `whisper/` directory that contains all `files`. Otherwise `whisper` in a relative path is a name segment.
-fn shared_root<'f>(files: &[&'f str]) -> Option<&'f str> {
-    root_of(files.first()?).filter(|root| files.iter().all(|file| file.starts_with(root)))
+fn shared_whisper_root<'f>(files: &[&'f str]) -> Option<&'f str> {
+    whisper_root(files.first()?).filter(|root| files.iter().all(|file| file.starts_with(root)))
 }
 
-fn name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
-    let error = |problem: &str| format!("`{}` {problem}", plain(entry));
+fn entry_to_metric_name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
+    let error = |problem: &str| format!("`{}` {problem}", escape_for_message(entry));
 
     let mut name = entry.to_owned();
-    if let Some(path) = without_extension(entry) {
+    if let Some(path) = strip_whisper_extension(entry) {
         let is_outside = path.starts_with(['/', '~']) || path.starts_with("../") || path.contains(":/");
         let root = if is_outside {
-            root_of(path).ok_or_else(|| {
+            whisper_root(path).ok_or_else(|| {
                 error(
                     "does not show where the metric name starts; run `find . -name '*.wsp'` in Graphite's \
                      data directory",
@@ -160,7 +165,7 @@ fn name(entry: &str, shared_root: Option<&str>) -> Result<String, String> {
 }
 
 /// Whether `name` looks like markup, CSV, StatsD, a query, a file path, a number or a JSON `null`.
-fn is_odd(name: &str) -> bool {
+fn is_implausible_name(name: &str) -> bool {
     let path = name.split(';').next().unwrap_or_default();
     let has_foreign_syntax = path.contains(['"', '\'', '`', '<', '{', '[', '*', ',', '|', '\\']);
     let is_file_path =
@@ -188,14 +193,14 @@ mod tests {
             "storage/whisper/web/a.wsp\ndb.b;dc=e.u",
             r#"["web/a.wsp", "db.b;dc=e.u"]"#,
         ] {
-            assert_eq!(read(text).unwrap(), ["web.a", "db.b;dc=e.u"], "{text}");
+            assert_eq!(parse_name_list(text).unwrap(), ["web.a", "db.b;dc=e.u"], "{text}");
         }
     }
 
     #[test]
     fn unusual_names_are_kept() {
-        assert_eq!(read("./app/whisper/a.wsp\n./b.wsp").unwrap(), ["app.whisper.a", "b"]);
-        assert_eq!(read("df./var\na[0]\n.b..c").unwrap(), ["df./var", "a[0]", ".b..c"]);
+        assert_eq!(parse_name_list("./app/whisper/a.wsp\n./b.wsp").unwrap(), ["app.whisper.a", "b"]);
+        assert_eq!(parse_name_list("df./var\na[0]\n.b..c").unwrap(), ["df./var", "a[0]", ".b..c"]);
     }
 
     #[test]
@@ -214,7 +219,7 @@ mod tests {
             (&["\"a b\""], "whitespace"),
         ] {
             for text in texts {
-                assert!(read(text).unwrap_err().contains(error), "{text}");
+                assert!(parse_name_list(text).unwrap_err().contains(error), "{text}");
             }
         }
     }

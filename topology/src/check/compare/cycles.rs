@@ -5,27 +5,27 @@ use std::collections::{HashMap, HashSet};
 
 use crate::check::read::agents::AgentDraft;
 use crate::check::read::consumers::ConsumerDraft;
-use crate::check::read::drafts::Drafts;
+use crate::check::read::drafts::MeshDraft;
 use crate::check::read::links::LinkDraft;
-use crate::check::read::listeners::Listener;
+use crate::check::read::listeners::ListenerDraft;
 use crate::check::read::nodes::NodeDraft;
-use crate::check::read::section::Section;
-use crate::check::read::value::Value;
-use crate::model::{Database, Endpoint, ListenerIndex, Protocol};
-use crate::names::plain;
+use crate::check::read::section::ConfigSection;
+use crate::check::read::value::ConfigValue;
+use crate::model::{Database, Endpoint, ListenProtocol, ListenerIndex};
+use crate::names::escape_for_message;
 
 /// Maximum number of nodes to list when reporting a cycle.
-const SHOWN_MAX: usize = 20;
+const MAX_LISTED_NODES: usize = 20;
 
 /// An agent (no queue), or one queue of a broker. A broker's queues are separate vertices, because messages never move
 /// between them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Vertex<'d> {
+struct RoutingVertex<'d> {
     node: &'d str,
     queue: Option<&'d str>,
 }
 
-impl<'d> Vertex<'d> {
+impl<'d> RoutingVertex<'d> {
     fn for_agent(name: &'d str) -> Self {
         Self { node: name, queue: None }
     }
@@ -36,23 +36,23 @@ impl<'d> Vertex<'d> {
 }
 
 /// A hop that metrics can take, and the YAML value that configures it.
-struct Edge<'d> {
-    from: Vertex<'d>,
-    to: Vertex<'d>,
-    at: &'d Value<'d>,
-    cause: Cause<'d>,
+struct RoutingEdge<'d> {
+    from: RoutingVertex<'d>,
+    to: RoutingVertex<'d>,
+    value: &'d ConfigValue<'d>,
+    kind: RoutingEdgeKind<'d>,
 }
 
-enum Cause<'d> {
+enum RoutingEdgeKind<'d> {
     Link,
     Collect,
     /// A Graphite or broker address actually points to this agent listener.
-    Listener(&'d Listener<'d>),
+    Listener(&'d ListenerDraft<'d>),
 }
 
 /// The state of a vertex that the search has reached.
 #[derive(PartialEq)]
-enum Mark {
+enum VisitState {
     /// It is on the path from the start of the search.
     OnPath,
     Done,
@@ -60,14 +60,14 @@ enum Mark {
 
 /// A vertex on the current path of the depth-first search.
 struct SearchFrame<'e, 'd> {
-    vertex: Vertex<'d>,
+    vertex: RoutingVertex<'d>,
     /// The edges that are not fully explored yet. The path continues along the first one.
-    remaining_edges: &'e [Edge<'d>],
+    remaining_edges: &'e [RoutingEdge<'d>],
 }
 
 /// Reports each cycle once. The depth-first search is iterative, so that a long chain of agents cannot overflow the
 /// stack.
-pub(super) fn check(drafts: &Drafts<'_>) {
+pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>) {
     let edges = outgoing_edges(drafts);
     let new_frame = |vertex| {
         let remaining_edges = edges.get(&vertex).map(Vec::as_slice).unwrap_or_default();
@@ -76,12 +76,12 @@ pub(super) fn check(drafts: &Drafts<'_>) {
 
     let mut states = HashMap::new();
     for agent in &drafts.agents.all {
-        let mut path = vec![new_frame(Vertex::for_agent(agent.node.name))];
+        let mut path = vec![new_frame(RoutingVertex::for_agent(agent.node.name))];
 
         while let Some((frame, ancestors)) = path.split_last_mut() {
-            let state = states.entry(frame.vertex).or_insert(Mark::OnPath);
-            if *state == Mark::Done || frame.remaining_edges.is_empty() {
-                *state = Mark::Done;
+            let state = states.entry(frame.vertex).or_insert(VisitState::OnPath);
+            if *state == VisitState::Done || frame.remaining_edges.is_empty() {
+                *state = VisitState::Done;
                 path.pop();
                 continue;
             }
@@ -92,14 +92,14 @@ pub(super) fn check(drafts: &Drafts<'_>) {
                 continue;
             };
 
-            if *target_state == Mark::OnPath {
+            if *target_state == VisitState::OnPath {
                 let mut cycle: Vec<_> = ancestors
                     .iter()
                     .skip_while(|ancestor| ancestor.vertex != edge.to)
                     .map(|ancestor| &ancestor.remaining_edges[0])
                     .collect();
                 cycle.push(edge);
-                report(&cycle);
+                report_routing_loop(&cycle);
             }
             frame.remaining_edges = &frame.remaining_edges[1..];
         }
@@ -107,13 +107,13 @@ pub(super) fn check(drafts: &Drafts<'_>) {
 }
 
 /// The edges that leave each vertex, in file order. Keeps only the first edge from one vertex to another.
-fn outgoing_edges<'d>(drafts: &'d Drafts<'d>) -> HashMap<Vertex<'d>, Vec<Edge<'d>>> {
+fn outgoing_edges<'d>(drafts: &'d MeshDraft<'d>) -> HashMap<RoutingVertex<'d>, Vec<RoutingEdge<'d>>> {
     let mut edges: HashMap<_, Vec<_>> = HashMap::new();
     let mut connected_pairs = HashSet::new();
 
-    for edge in Graph::edges(drafts) {
+    for edge in RoutingGraphBuilder::build_edges(drafts) {
         // An agent that refers to itself by name is reported separately.
-        if edge.from == edge.to && !matches!(edge.cause, Cause::Listener(_)) {
+        if edge.from == edge.to && !matches!(edge.kind, RoutingEdgeKind::Listener(_)) {
             continue;
         }
 
@@ -127,51 +127,52 @@ fn outgoing_edges<'d>(drafts: &'d Drafts<'d>) -> HashMap<Vertex<'d>, Vec<Edge<'d
 }
 
 /// Finds the edges of a mesh.
-struct Graph<'d> {
-    drafts: &'d Drafts<'d>,
+struct RoutingGraphBuilder<'d> {
+    drafts: &'d MeshDraft<'d>,
     /// The listeners of all agents.
-    listeners: ListenerIndex<'d, &'d Listener<'d>>,
+    listeners: ListenerIndex<'d, &'d ListenerDraft<'d>>,
     /// For each broker, the queues whose metrics continue to an agent. Other queues cannot be part of a cycle, and a
     /// large mesh has many of them.
-    onward: HashMap<&'d str, HashSet<&'d str>>,
+    onward_queues: HashMap<&'d str, HashSet<&'d str>>,
 }
 
-impl<'d> Graph<'d> {
-    fn new(drafts: &'d Drafts<'d>) -> Self {
+impl<'d> RoutingGraphBuilder<'d> {
+    fn new(drafts: &'d MeshDraft<'d>) -> Self {
         let mut all_listeners = Vec::new();
         for agent in &drafts.agents.all {
             let Ok(listeners) = &agent.node.listeners else { continue };
             let Ok(host) = &agent.node.host else { continue };
-            for listener in listeners.all() {
+            for listener in listeners.iter_valid() {
                 all_listeners.push((listener, listener.addr, host.as_deref()));
             }
         }
 
-        Self { drafts, listeners: ListenerIndex::of(all_listeners), onward: HashMap::new() }
+        Self { drafts, listeners: ListenerIndex::new(all_listeners), onward_queues: HashMap::new() }
     }
 
     /// All edges that could be part of a cycle, in file order.
-    fn edges(drafts: &'d Drafts<'d>) -> Vec<Edge<'d>> {
+    fn build_edges(drafts: &'d MeshDraft<'d>) -> Vec<RoutingEdge<'d>> {
         let agents = &drafts.agents.all;
         let mut builder = Self::new(drafts);
 
         // Find the readers first, because they decide which broker queues need edges from links.
         let mut consumer_edges = Vec::new();
         for consumer in &drafts.consumers.all {
-            consumer_edges.extend(builder.of_consumer(consumer).unwrap_or_default());
+            consumer_edges.extend(builder.consumer_edges(consumer).unwrap_or_default());
         }
-        let collect_edges_per_agent: Vec<_> = agents.iter().map(|agent| builder.of_collects(agent)).collect();
+        let collect_edges_per_agent: Vec<_> =
+            agents.iter().map(|agent| builder.collect_entry_edges(agent)).collect();
 
         for edge in collect_edges_per_agent.iter().flatten().chain(&consumer_edges) {
             if let Some(queue) = edge.from.queue {
-                builder.onward.entry(edge.from.node).or_default().insert(queue);
+                builder.onward_queues.entry(edge.from.node).or_default().insert(queue);
             }
         }
 
         let mut edges = Vec::new();
         for (agent, collect_edges) in agents.iter().zip(collect_edges_per_agent) {
             for link in &agent.links {
-                edges.extend(builder.of_link(&agent.node, link));
+                edges.extend(builder.link_edges(&agent.node, link));
             }
             edges.extend(collect_edges);
         }
@@ -179,88 +180,102 @@ impl<'d> Graph<'d> {
         edges
     }
 
-    fn of_link(&self, node: &NodeDraft<'d>, link: &'d LinkDraft<'d>) -> Vec<Edge<'d>> {
-        let from = Vertex::for_agent(node.name);
-        let value = target(&link.dial.section);
+    fn link_edges(&self, node: &NodeDraft<'d>, link: &'d LinkDraft<'d>) -> Vec<RoutingEdge<'d>> {
+        let from = RoutingVertex::for_agent(node.name);
+        let value = target_value(&link.connection.section);
         let mut edges = Vec::new();
 
-        for next_hop in link.nodes() {
+        for next_hop in link.next_hops() {
             let mut queues = link.destinations(self.drafts.queues);
             if self.drafts.agents.get(next_hop.name).is_some() {
                 // An agent is one vertex for all queues.
                 if let Some(queue) = queues.next()
-                    && let Some(to) = self.vertex(next_hop.name, queue)
+                    && let Some(to) = self.find_vertex(next_hop.name, queue)
                 {
-                    edges.push(Edge { from, to, at: value, cause: Cause::Link });
+                    edges.push(RoutingEdge { from, to, value, kind: RoutingEdgeKind::Link });
                 }
-            } else if let Some(onward_queues) = self.onward.get(next_hop.name) {
+            } else if let Some(onward_queues) = self.onward_queues.get(next_hop.name) {
                 for queue in queues.filter(|queue| onward_queues.contains(queue)) {
-                    let to = Vertex::for_broker_queue(next_hop.name, queue);
-                    edges.push(Edge { from, to, at: value, cause: Cause::Link });
+                    let to = RoutingVertex::for_broker_queue(next_hop.name, queue);
+                    edges.push(RoutingEdge { from, to, value, kind: RoutingEdgeKind::Link });
                 }
             }
         }
 
         // A Graphite or broker address may actually point to an agent.
         if let Some(Database::Graphite(graphite)) = link.model.upstream.database() {
-            edges.extend(self.mistaken(from, node, &graphite.endpoints, Protocol::Graphite, value));
+            edges.extend(self.listener_edges(
+                from,
+                node,
+                &graphite.endpoints,
+                ListenProtocol::Graphite,
+                value,
+            ));
         }
-        for next_hop in link.nodes() {
+        for next_hop in link.next_hops() {
             if let Some(Ok(broker)) = self.drafts.brokers.get(next_hop.name) {
-                edges.extend(self.mistaken(from, node, &broker.stomp.endpoints, Protocol::Stomp, value));
+                edges.extend(self.listener_edges(
+                    from,
+                    node,
+                    &broker.stomp.endpoints,
+                    ListenProtocol::Stomp,
+                    value,
+                ));
             }
         }
 
         edges
     }
 
-    fn of_collects(&self, agent: &'d AgentDraft<'d>) -> Vec<Edge<'d>> {
-        let to = Vertex::for_agent(agent.node.name);
+    fn collect_entry_edges(&self, agent: &'d AgentDraft<'d>) -> Vec<RoutingEdge<'d>> {
+        let to = RoutingVertex::for_agent(agent.node.name);
 
         let mut edges = Vec::new();
         for collect in &agent.collects {
             let Some(queue) = collect.queue(self.drafts.queues) else { continue };
-            let Some(from) = self.vertex(collect.from.name, queue) else { continue };
-            edges.push(Edge { from, to, at: &collect.from.value, cause: Cause::Collect });
+            let Some(from) = self.find_vertex(collect.from.name, queue) else { continue };
+            edges.push(RoutingEdge { from, to, value: &collect.from.value, kind: RoutingEdgeKind::Collect });
         }
         edges
     }
 
-    fn of_consumer(&self, consumer: &'d ConsumerDraft<'d>) -> Option<Vec<Edge<'d>>> {
+    fn consumer_edges(&self, consumer: &'d ConsumerDraft<'d>) -> Option<Vec<RoutingEdge<'d>>> {
         let source = consumer.from.as_ref().ok()?;
         let queue = consumer.queue(self.drafts.queues)?;
-        let from = self.vertex(source.name, queue)?;
+        let from = self.find_vertex(source.name, queue)?;
 
         let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else { return None };
-        let value = target(&consumer.dial.section);
-        Some(self.mistaken(from, &consumer.node, &graphite.endpoints, Protocol::Graphite, value))
+        let value = target_value(&consumer.connection.section);
+        Some(self.listener_edges(from, &consumer.node, &graphite.endpoints, ListenProtocol::Graphite, value))
     }
 
     /// `None` if the node is unknown or an invalid agent.
-    fn vertex(&self, name: &'d str, queue: &'d str) -> Option<Vertex<'d>> {
+    fn find_vertex(&self, name: &'d str, queue: &'d str) -> Option<RoutingVertex<'d>> {
         match self.drafts.agents.get(name) {
-            Some(Ok(_)) => Some(Vertex::for_agent(name)),
-            None if self.drafts.brokers.get(name).is_some() => Some(Vertex::for_broker_queue(name, queue)),
+            Some(Ok(_)) => Some(RoutingVertex::for_agent(name)),
+            None if self.drafts.brokers.get(name).is_some() => {
+                Some(RoutingVertex::for_broker_queue(name, queue))
+            }
             Some(Err(_)) | None => None,
         }
     }
 
     /// The edges to the listeners for `protocol` that `node` reaches at one of `endpoints`.
-    fn mistaken(
+    fn listener_edges(
         &self,
-        from: Vertex<'d>,
+        from: RoutingVertex<'d>,
         node: &NodeDraft<'_>,
         endpoints: &[Endpoint],
-        protocol: Protocol,
-        value: &'d Value<'d>,
-    ) -> Vec<Edge<'d>> {
+        protocol: ListenProtocol,
+        value: &'d ConfigValue<'d>,
+    ) -> Vec<RoutingEdge<'d>> {
         let Ok(host) = &node.host else { return Vec::new() };
 
         let mut edges = Vec::new();
-        for listener in self.listeners.behind(endpoints, host.as_deref()) {
+        for listener in self.listeners.find_reachable(endpoints, host.as_deref()) {
             if listener.key.protocol == protocol {
-                let to = Vertex::for_agent(listener.owner);
-                edges.push(Edge { from, to, at: value, cause: Cause::Listener(listener) });
+                let to = RoutingVertex::for_agent(listener.owner);
+                edges.push(RoutingEdge { from, to, value, kind: RoutingEdgeKind::Listener(listener) });
             }
         }
         edges
@@ -268,47 +283,48 @@ impl<'d> Graph<'d> {
 }
 
 /// The value that names the target of a link or a consumer.
-fn target<'d>(section: &'d Section<'d>) -> &'d Value<'d> {
-    section.get("to").or(section.get("graphite")).unwrap_or(&section.at)
+fn target_value<'d>(section: &'d ConfigSection<'d>) -> &'d ConfigValue<'d> {
+    section.get("to").or(section.get("graphite")).unwrap_or(&section.value)
 }
 
 /// Reports a cycle at its last edge. If the cycle passes through a listener, reports it at the setting that points to
 /// the listener instead, because that is the likely mistake.
-fn report(cycle: &[&Edge<'_>]) {
-    let mut names: Vec<_> = cycle.iter().take(SHOWN_MAX).map(|edge| plain(edge.from.node)).collect();
-    if cycle.len() > SHOWN_MAX {
+fn report_routing_loop(cycle: &[&RoutingEdge<'_>]) {
+    let mut names: Vec<_> =
+        cycle.iter().take(MAX_LISTED_NODES).map(|edge| escape_for_message(edge.from.node)).collect();
+    if cycle.len() > MAX_LISTED_NODES {
         names.push("...".to_owned());
     }
     let message = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
 
-    for Edge { at: value, cause, .. } in cycle {
-        let Cause::Listener(listener) = cause else { continue };
+    for RoutingEdge { value, kind: cause, .. } in cycle {
+        let RoutingEdgeKind::Listener(listener) = cause else { continue };
 
         let fix = match listener.key.protocol {
-            Protocol::Graphite => "use the address of a Graphite server",
+            ListenProtocol::Graphite => "use the address of a Graphite server",
             _ => "set `urls` to the broker's address",
         };
         let fix = format!("{fix}, and move that listener to another port if they share a host");
-        value.fault(format!("points to {}, which {message}", listener.place()), fix);
+        value.report_error(format!("points to {}, which {message}", listener.location()), fix);
         return;
     }
 
-    let fix = if cycle.iter().all(|edge| matches!(edge.cause, Cause::Link)) {
+    let fix = if cycle.iter().all(|edge| matches!(edge.kind, RoutingEdgeKind::Link)) {
         "point one of these agents at a broker or Graphite instead"
     } else {
         "change the `forward` or `collect` of one of these agents"
     };
     let last_edge = cycle[cycle.len() - 1];
-    last_edge.at.fault(message, fix);
+    last_edge.value.report_error(message, fix);
 }
 
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
     /// Agents on separate hosts, one per line from line 3. Each edge is an agent and its next hops.
-    fn mesh(edges: &[(&str, &[&str])]) -> String {
+    fn mesh_yaml(edges: &[(&str, &[&str])]) -> String {
         let mut text = "mesh: m\nagents:\n".to_owned();
         for (name, next_hops) in edges {
             let links: Vec<_> = next_hops.iter().map(|to| format!("{{ to: {to} }}")).collect();
@@ -321,29 +337,29 @@ mod tests {
         text
     }
 
-    const FIX: &str = "point one of these agents at a broker or Graphite instead";
+    const FORWARD_FIX: &str = "point one of these agents at a broker or Graphite instead";
 
     #[test]
     fn a_cycle_is_shown() {
-        check(
-            &mesh(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]),
-            &format!("line 5: agents.c.forward[0].to: creates a routing loop: b -> c -> b; {FIX}"),
+        assert_errors(
+            &mesh_yaml(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]),
+            &format!("line 5: agents.c.forward[0].to: creates a routing loop: b -> c -> b; {FORWARD_FIX}"),
         );
     }
 
     #[test]
     fn each_cycle_is_shown_once() {
-        check(
-            &mesh(&[("a", &["b", "c"]), ("b", &["a"]), ("c", &["d"]), ("d", &["a"])]),
+        assert_errors(
+            &mesh_yaml(&[("a", &["b", "c"]), ("b", &["a"]), ("c", &["d"]), ("d", &["a"])]),
             &format!(
-                "line 4: agents.b.forward[0].to: creates a routing loop: a -> b -> a; {FIX}\n\
-                 line 6: agents.d.forward[0].to: creates a routing loop: a -> c -> d -> a; {FIX}"
+                "line 4: agents.b.forward[0].to: creates a routing loop: a -> b -> a; {FORWARD_FIX}\n\
+                 line 6: agents.d.forward[0].to: creates a routing loop: a -> c -> d -> a; {FORWARD_FIX}"
             ),
         );
     }
 
     /// `a` on line 5 and `b` on line 6, on separate hosts. The mesh has two queues and a broker `eu`.
-    fn two(a: &str, b: &str) -> String {
+    fn two_agents_yaml(a: &str, b: &str) -> String {
         let on_host = |host| format!("host: {host}, open: true, listen: {{ stomp: 0.0.0.0:1 }}");
         format!(
             "mesh: m\nqueues: [/queue/b]\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:\n  a: {{ {}, {a} }}\n  \
@@ -367,7 +383,7 @@ mod tests {
             )
         };
 
-        check(
+        assert_errors(
             &yaml("", "stomp://localhost"),
             &format!(
                 "line 4: agents.a.forward.to: points to agents.a (stomp, by default), which creates a routing loop: a \
@@ -386,7 +402,7 @@ mod tests {
         let each_other = "mesh: m\nbrokers: { to-b: { urls: ['stomp://b:1'] }, to-a: { urls: ['stomp://a:1'] } }\nagents:\n  \
              a: { host: a, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: to-b } }\n  \
              b: { host: b, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: to-a } }\n";
-        check(
+        assert_errors(
             each_other,
             &format!(
                 "line 4: agents.a.forward.to: points to agents.b.listen.stomp, which creates a routing loop: a -> b \
@@ -415,7 +431,7 @@ mod tests {
                 "line 3: agents.a.forward.to: points to agents.a.listen.graphite, which creates a routing loop: a -> \
                  a; {GRAPHITE_FIX}"
             );
-            check(&yaml(host, listen, to), &error);
+            assert_errors(&yaml(host, listen, to), &error);
         }
 
         for (host, listen, to) in [
@@ -437,7 +453,7 @@ mod tests {
             )
         };
 
-        check(
+        assert_errors(
             &text("graphite: [g, '127.0.0.1:2003']"),
             &format!(
                 "line 4: consumers.c.graphite: points to agents.a (graphite, by default), which creates a routing \
@@ -454,35 +470,39 @@ mod tests {
         }
     }
 
-    const OTHER_FIX: &str = "change the `forward` or `collect` of one of these agents";
+    const COLLECT_FIX: &str = "change the `forward` or `collect` of one of these agents";
 
     #[test]
     fn cycles_through_collects_are_found() {
-        check(
-            &two("forward: { to: b }", "collect: [{ from: a, name: x }], forward: { to: a }"),
-            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> b -> a; {FIX}"),
+        assert_errors(
+            &two_agents_yaml("forward: { to: b }", "collect: [{ from: a, name: x }], forward: { to: a }"),
+            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> b -> a; {FORWARD_FIX}"),
         );
-        check(
-            &two("collect: b", "collect: a"),
-            &format!("line 5: agents.a.collect: creates a routing loop: a -> b -> a; {OTHER_FIX}"),
+        assert_errors(
+            &two_agents_yaml("collect: b", "collect: a"),
+            &format!("line 5: agents.a.collect: creates a routing loop: a -> b -> a; {COLLECT_FIX}"),
         );
     }
 
     #[test]
     fn cycles_are_found_for_each_queue_of_a_broker() {
-        check(
-            &two("forward: { to: eu }", "collect: { from: eu, queue: /queue/b }, forward: { to: a }"),
-            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> eu -> b -> a; {OTHER_FIX}"),
+        assert_errors(
+            &two_agents_yaml(
+                "forward: { to: eu }",
+                "collect: { from: eu, queue: /queue/b }, forward: { to: a }",
+            ),
+            &format!("line 6: agents.b.forward.to: creates a routing loop: a -> eu -> b -> a; {COLLECT_FIX}"),
         );
 
         let bridge = "forward: [{ to: eu, queue: /queue/graphite }, { to: b, queue: /queue/b, name: b }]";
-        assert!(Topology::parse(&two(bridge, "collect: { from: eu, queue: /queue/b }")).is_ok());
+        assert!(Topology::parse(&two_agents_yaml(bridge, "collect: { from: eu, queue: /queue/b }")).is_ok());
     }
 
     #[test]
     fn two_routes_to_one_agent_are_not_a_cycle() {
         assert!(
-            Topology::parse(&mesh(&[("a", &["b", "c"]), ("b", &["d"]), ("c", &["d"]), ("d", &[])])).is_ok()
+            Topology::parse(&mesh_yaml(&[("a", &["b", "c"]), ("b", &["d"]), ("c", &["d"]), ("d", &[])]))
+                .is_ok()
         );
     }
 
@@ -494,9 +514,9 @@ mod tests {
         let edges: Vec<_> =
             names.iter().zip(&next_hops).map(|(name, next_hops)| (name.as_str(), &next_hops[..])).collect();
 
-        assert!(Topology::parse(&mesh(&edges[..4999]).replace("{ to: a4999 }", "")).is_ok());
+        assert!(Topology::parse(&mesh_yaml(&edges[..4999]).replace("{ to: a4999 }", "")).is_ok());
 
-        let error = Topology::parse(&mesh(&edges)).unwrap_err();
+        let error = Topology::parse(&mesh_yaml(&edges)).unwrap_err();
         assert!(error.to_string().contains("a18 -> a19 -> ... -> a0; point one"), "{error}");
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::ptr;
 
-use crate::check::read::drafts::Drafts;
-use crate::check::read::listeners::{Listener, Listeners};
-use crate::check::read::value::Value;
+use crate::check::read::drafts::MeshDraft;
+use crate::check::read::listeners::{ListenerDraft, ListenerDrafts};
+use crate::check::read::value::ConfigValue;
 use crate::model::Machine;
 
 /// Skips nodes with an invalid `host` or `listen`.
-pub(super) fn check(drafts: &Drafts<'_>) {
+pub(super) fn check_listener_conflicts(drafts: &MeshDraft<'_>) {
     let agents = drafts.agents.all.iter().map(|agent| &agent.node);
     let consumers = drafts.consumers.all.iter().map(|consumer| &consumer.node);
 
@@ -26,67 +26,67 @@ pub(super) fn check(drafts: &Drafts<'_>) {
     check_socket_path_conflicts(&nodes);
 }
 
-fn check_port_conflicts(nodes: &[(Machine, &Listeners<'_>)]) {
+fn check_port_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
     let mut first_on_port = HashMap::new();
     let mut first_on_address = HashMap::new();
 
     for (machine, listeners) in nodes {
-        for listener in listeners.all() {
+        for listener in listeners.iter_valid() {
             let port = listener.addr.port();
             let mut owner = *first_on_port.entry((machine, port)).or_insert(listener);
 
             // Listeners may share a port only if they bind distinct, specific addresses.
-            if !owner.collides(listener) {
+            if !owner.conflicts_with(listener) {
                 owner = first_on_address.entry((machine, port, listener.ip())).or_insert(listener);
             }
 
             if !ptr::eq(owner, listener) {
-                taken_twice(listener, owner, machine);
+                report_port_conflict(listener, owner, machine);
             }
         }
     }
 }
 
-fn check_socket_path_conflicts(nodes: &[(Machine, &Listeners<'_>)]) {
-    let mut first_on_path: HashMap<_, &Value<'_>> = HashMap::new();
+fn check_socket_path_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
+    let mut first_on_path: HashMap<_, &ConfigValue<'_>> = HashMap::new();
 
     for (machine, listeners) in nodes {
         let Some((path, value)) = &listeners.unix else { continue };
 
         if let Some(first) = first_on_path.get(&(machine, path)) {
-            let message = format!("{} is already used by {}", path.display(), first.place());
-            taken_by_another_node(value, &message, "path", machine);
+            let message = format!("{} is already used by {}", path.display(), first.location());
+            report_conflict_between_nodes(value, &message, "path", machine);
         } else {
             first_on_path.insert((machine, path), value);
         }
     }
 }
 
-fn taken_twice(listener: &Listener<'_>, earlier: &Listener<'_>, machine: &Machine) {
+fn report_port_conflict(listener: &ListenerDraft<'_>, earlier: &ListenerDraft<'_>, machine: &Machine) {
     let port = listener.addr.port();
     let message = format!(
         "port {port}{} is already used by {}{}",
-        listener.note(),
-        earlier.place(),
-        earlier.at.on_line()
+        listener.default_suffix(),
+        earlier.location(),
+        earlier.value.line_suffix()
     );
 
     if listener.owner == earlier.owner {
-        listener.at.fault(message, "give one of them a different port");
+        listener.value.report_error(message, "give one of them a different port");
     } else {
-        taken_by_another_node(&listener.at, &message, "port", machine);
+        report_conflict_between_nodes(&listener.value, &message, "port", machine);
     }
 }
 
 /// Reports that two nodes have the same `resource`: a port or a path.
-fn taken_by_another_node(value: &Value<'_>, message: &str, resource: &str, machine: &Machine) {
+fn report_conflict_between_nodes(value: &ConfigValue<'_>, message: &str, resource: &str, machine: &Machine) {
     if *machine == Machine::Unnamed {
-        value.fault(
+        value.report_error(
             format!("{message}; nodes without `host` are assumed to share a host"),
             format!("give one of them a different {resource}, or set `host` on each node"),
         );
     } else {
-        value.fault(
+        value.report_error(
             format!("{message}, on the same host"),
             format!("give one of them a different {resource}"),
         );
@@ -95,24 +95,24 @@ fn taken_by_another_node(value: &Value<'_>, message: &str, resource: &str, machi
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{agent, check, check_agent};
+    use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
     #[test]
     fn listeners_of_one_agent_need_different_ports() {
-        check_agent(
+        assert_agent_errors(
             "listen: { stomp: 127.0.0.1:1, http: 127.0.0.1:1 }",
             "line 4: agents.a.listen.http: port 1 is already used by agents.a.listen.stomp on line 4; give one of \
              them a different port",
         );
-        agent("listen: { stomp: 127.0.0.1:1, http: '[::1]:1' }");
-        check_agent(
+        parse_agent("listen: { stomp: 127.0.0.1:1, http: '[::1]:1' }");
+        assert_agent_errors(
             "listen: { stomp: 127.0.0.1:1, stomp+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }",
             "line 4: agents.a.listen.stomp+tls: port 1 is already used by agents.a.listen.stomp on line 4; give one \
              of them a different port",
         );
     }
 
-    fn two(a: &str, b: &str) -> String {
+    fn two_agents_yaml(a: &str, b: &str) -> String {
         format!("mesh: m\nagents:\n  a: {{ open: true, {a} }}\n  b: {{ open: true, {b} }}\n")
     }
 
@@ -122,15 +122,24 @@ mod tests {
         let message = "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3, on the \
                      same host; give one of them a different port";
 
-        check(&two(&listening_on("x", "10.0.0.1:1"), &listening_on("x", "10.0.0.1:1")), message);
-        check(&two(&listening_on("x", "0.0.0.0:1"), &listening_on("X.", "10.0.0.1:1")), message);
-        check(&two(&listening_on("x", "127.0.0.1:1"), &listening_on("x", "[::]:1")), message);
+        assert_errors(
+            &two_agents_yaml(&listening_on("x", "10.0.0.1:1"), &listening_on("x", "10.0.0.1:1")),
+            message,
+        );
+        assert_errors(
+            &two_agents_yaml(&listening_on("x", "0.0.0.0:1"), &listening_on("X.", "10.0.0.1:1")),
+            message,
+        );
+        assert_errors(
+            &two_agents_yaml(&listening_on("x", "127.0.0.1:1"), &listening_on("x", "[::]:1")),
+            message,
+        );
 
         for (a, b) in [
             (listening_on("x", "10.0.0.1:1"), listening_on("x", "10.0.0.2:1")),
             (listening_on("x", "0.0.0.0:1"), listening_on("y", "0.0.0.0:1")),
         ] {
-            assert!(crate::Topology::parse(&two(&a, &b)).is_ok());
+            assert!(crate::Topology::parse(&two_agents_yaml(&a, &b)).is_ok());
         }
     }
 
@@ -138,19 +147,23 @@ mod tests {
     fn agents_on_one_host_need_different_unix_sockets() {
         let listening_on = |host: &str, path: &str| format!("host: {host}, listen: {{ unix: {path} }}");
 
-        check(
-            &two(&listening_on("x", "/run/a"), &listening_on("x", "/run//a")),
+        assert_errors(
+            &two_agents_yaml(&listening_on("x", "/run/a"), &listening_on("x", "/run//a")),
             "line 4: agents.b.listen.unix: /run//a is already used by agents.a.listen.unix on line 3, on the same \
              host; give one of them a different path",
         );
-        check(
-            &two("listen: { unix: /run/a }", "listen: { unix: /run/a }"),
+        assert_errors(
+            &two_agents_yaml("listen: { unix: /run/a }", "listen: { unix: /run/a }"),
             "line 4: agents.b.listen.unix: /run/a is already used by agents.a.listen.unix on line 3; nodes without \
              `host` are assumed to share a host; give one of them a different path, or set `host` on each node",
         );
 
         assert!(
-            crate::Topology::parse(&two(&listening_on("x", "/run/a"), &listening_on("y", "/run/a"))).is_ok()
+            crate::Topology::parse(&two_agents_yaml(
+                &listening_on("x", "/run/a"),
+                &listening_on("y", "/run/a")
+            ))
+            .is_ok()
         );
     }
 
@@ -160,21 +173,21 @@ mod tests {
         let message = "nodes without `host` are assumed to share a host; give one of them a different port, or set \
                     `host` on each node";
 
-        check(
-            &two(&listening_on(1), &listening_on(1)),
+        assert_errors(
+            &two_agents_yaml(&listening_on(1), &listening_on(1)),
             &format!(
                 "line 4: agents.b.listen.stomp: port 1 is already used by agents.a.listen.stomp on line 3; {message}"
             ),
         );
-        check(
-            &two("host: localhost", &listening_on(2003)),
+        assert_errors(
+            &two_agents_yaml("host: localhost", &listening_on(2003)),
             &format!(
                 "line 4: agents.b.listen.stomp: port 2003 is already used by agents.a (graphite, by default) on line \
                  3; {message}"
             ),
         );
 
-        assert!(crate::Topology::parse(&two(&listening_on(1), &listening_on(2))).is_ok());
-        assert!(crate::Topology::parse(&two("host: x", &listening_on(2003))).is_ok());
+        assert!(crate::Topology::parse(&two_agents_yaml(&listening_on(1), &listening_on(2))).is_ok());
+        assert!(crate::Topology::parse(&two_agents_yaml("host: x", &listening_on(2003))).is_ok());
     }
 }

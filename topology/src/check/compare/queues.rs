@@ -1,31 +1,31 @@
 //! Reports queue limits that can never be reached, and queues or metrics that an agent has no link for.
 
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::drafts::Drafts;
-use crate::check::read::queues::FIX;
-use crate::check::read::section::Section;
-use crate::model::{Queue, SPOOL_BYTES_DEFAULT};
-use crate::names::plain;
-use crate::yaml::Node;
+use crate::check::read::drafts::MeshDraft;
+use crate::check::read::queues::QUEUES_FIX;
+use crate::check::read::section::ConfigSection;
+use crate::model::{DEFAULT_SPOOL_BYTES, Queue};
+use crate::names::escape_for_message;
+use crate::yaml::YamlNode;
 
 /// Reports a queue limit that exceeds an agent's spool limit.
-pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[AgentDraft<'_>]) {
+pub(crate) fn check_queue_limits(top: &ConfigSection<'_>, queues: &[Queue], agents: &[AgentDraft<'_>]) {
     // Only the map form of `queues` has limits.
     let Some(declarations) = top.get("queues") else { return };
-    if !matches!(declarations.node(), Node::Map(_)) {
+    if !matches!(declarations.node(), YamlNode::Map(_)) {
         return;
     }
-    let Ok(entries) = declarations.entries(FIX) else { return };
+    let Ok(entries) = declarations.read_entries(QUEUES_FIX) else { return };
 
     for (name, value) in entries {
         let Some(queue) = queues.iter().find(|queue| queue.name == name) else { continue };
         let Some(queue_limit) = queue.max_size_bytes else { continue };
 
         if let Some(agent) = find_agent_with_smaller_spool(agents, queue_limit) {
-            let agent = plain(agent.node.name);
+            let agent = escape_for_message(agent.node.name);
             let message = format!("exceeds the spool limit of `{agent}` and can never be reached");
             let fix = format!("lower it, or raise `spool.max_size` on `{agent}`");
-            value.fault_at("max_size", message, fix);
+            value.report_key_error("max_size", message, fix);
         }
     }
 }
@@ -35,7 +35,7 @@ fn find_agent_with_smaller_spool<'a, 'c>(
     agents: &'a [AgentDraft<'c>],
     queue_limit: u64,
 ) -> Option<&'a AgentDraft<'c>> {
-    let mut fits_a_spool = queue_limit <= SPOOL_BYTES_DEFAULT;
+    let mut fits_a_spool = queue_limit <= DEFAULT_SPOOL_BYTES;
 
     for agent in agents {
         let Ok(spool) = &agent.spool else { continue };
@@ -52,33 +52,32 @@ fn find_agent_with_smaller_spool<'a, 'c>(
 }
 
 /// Reports a queue that no link carries, and metrics that no link matches.
-pub(crate) fn check_carried(agent: &AgentDraft<'_>, drafts: &Drafts<'_>) {
-    let Some(value) = &agent.forward_at else { return };
+pub(crate) fn check_route_coverage(agent: &AgentDraft<'_>, drafts: &MeshDraft<'_>) {
+    let Some(value) = &agent.forward_value else { return };
 
     // Subscribers receive all metrics.
-    let may_have_subscribers = drafts.serves(agent).unwrap_or(true);
+    let may_have_subscribers = drafts.serves_subscribers(agent).unwrap_or(true);
     if may_have_subscribers {
         return;
     }
 
-    let has_default_route =
-        agent.links.iter().any(|link| link.queue == Ok(None) && link.takes_what_is_left());
+    let has_default_route = agent.links.iter().any(|link| link.queue == Ok(None) && link.is_catch_all());
     if has_default_route {
         return;
     }
 
     let queues = drafts.queues;
     for queue in queues {
-        let name = plain(&queue.name);
-        let links: Vec<_> = agent.links.iter().filter(|link| link.carries(queue, queues)).collect();
+        let name = escape_for_message(&queue.name);
+        let links: Vec<_> = agent.links.iter().filter(|link| link.carries_queue(queue, queues)).collect();
 
         if links.is_empty() {
             let fix = "add a link without `queue`, or one with this queue, or `serve: true`";
-            value.fault(format!("no link carries the queue `{name}`"), fix);
-        } else if !links.iter().any(|link| link.takes_what_is_left()) {
+            value.report_error(format!("no link carries the queue `{name}`"), fix);
+        } else if !links.iter().any(|link| link.is_catch_all()) {
             let subject = if queues.len() > 1 { &format!("link that carries `{name}`") } else { "link" };
             let message = format!("each {subject} has a `match`, so unmatched metrics have no route");
-            value.fault(message, "add a link without `match`, or one with `match: \"**\"`");
+            value.report_error(message, "add a link without `match`, or one with `match: \"**\"`");
         }
     }
 }
@@ -86,7 +85,7 @@ pub(crate) fn check_carried(agent: &AgentDraft<'_>, drafts: &Drafts<'_>) {
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
     #[test]
     fn a_queue_limit_above_the_default_spool_limit_is_an_error() {
@@ -101,7 +100,7 @@ mod tests {
             Topology::parse(&text("10GiB", "spool: { max_size: 100GiB }")).is_ok(),
             "the limit applies at the hub"
         );
-        check(
+        assert_errors(
             &text("5GiB", ""),
             "line 2: queues./queue/b.max_size: exceeds the spool limit of `a` and can never be reached; lower it, or \
              raise `spool.max_size` on `a`",
@@ -117,7 +116,7 @@ mod tests {
         };
 
         assert!(Topology::parse(&text("1GiB")).is_ok());
-        check(
+        assert_errors(
             &text("2GiB"),
             "line 2: queues./queue/b.max_size: exceeds the spool limit of `a` and can never be reached; lower it, or \
              raise `spool.max_size` on `a`",

@@ -1,24 +1,24 @@
 //! Reports spool directory conflicts between agents.
 
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::spools::Spool;
-use crate::groups::grouped;
+use crate::check::read::spools::SpoolDraft;
+use crate::groups::group_by_key;
 use crate::model::Machine;
 
 /// Reports identical or nested spool directories on the same host.
-pub(super) fn check(agents: &[AgentDraft<'_>]) {
+pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
     let spools = agents.iter().filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
 
-    for (machine, mut spools) in grouped(spools) {
+    for (machine, mut spools) in group_by_key(spools) {
         // Paths sort by component, so a directory immediately precedes its descendants.
         spools.sort_by(|a, b| a.settings.dir.cmp(&b.settings.dir));
 
-        let mut outer: Option<&Spool<'_>> = None;
+        let mut outer: Option<&SpoolDraft<'_>> = None;
         for spool in spools {
             if let Some(outer) = outer
                 && spool.settings.dir.starts_with(&outer.settings.dir)
             {
-                shared(spool, outer, &machine);
+                report_spool_dir_conflict(spool, outer, &machine);
             } else {
                 outer = Some(spool);
             }
@@ -26,11 +26,11 @@ pub(super) fn check(agents: &[AgentDraft<'_>]) {
     }
 }
 
-fn shared(spool: &Spool<'_>, outer: &Spool<'_>, machine: &Machine) {
+fn report_spool_dir_conflict(spool: &SpoolDraft<'_>, outer: &SpoolDraft<'_>, machine: &Machine) {
     let relation = if spool.settings.dir == outer.settings.dir { "is" } else { "is inside" };
     let dir = spool.settings.dir.display();
     let mut message =
-        format!("the spool directory {dir} {relation} the one used by {}", outer.dir_at.place());
+        format!("the spool directory {dir} {relation} the one used by {}", outer.dir_value.location());
     let mut fix = "use a separate directory for each spool".to_owned();
 
     if *machine == Machine::Unnamed {
@@ -38,14 +38,14 @@ fn shared(spool: &Spool<'_>, outer: &Spool<'_>, machine: &Machine) {
         fix.push_str(", or set `host` on each agent");
     }
 
-    spool.dir_at.fault(message, fix);
+    spool.dir_value.report_error(message, fix);
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
-    fn two(a: &str, b: &str) -> String {
+    fn two_agents_yaml(a: &str, b: &str) -> String {
         let listen = |port| format!("listen: {{ stomp: 127.0.0.1:{port} }}");
         format!("mesh: m\nagents:\n  a: {{ {}, {a} }}\n  b: {{ {}, {b} }}\n", listen(1), listen(2))
     }
@@ -54,43 +54,49 @@ mod tests {
     fn two_spools_in_one_directory_are_an_error() {
         let message = "nodes without `host` are assumed to share a host; use a separate directory for each spool, or set \
                     `host` on each agent";
-        check(
-            &two("spool: { dir: /s/x }", "spool: { dir: /s//x/. }"),
+        assert_errors(
+            &two_agents_yaml("spool: { dir: /s/x }", "spool: { dir: /s//x/. }"),
             &format!(
                 "line 4: agents.b.spool.dir: the spool directory /s//x/. is the one used by agents.a.spool.dir on \
                  line 3; {message}"
             ),
         );
-        check(
-            &two("region: x", "spool: { dir: /var/lib/packetboat/a }"),
+        assert_errors(
+            &two_agents_yaml("region: x", "spool: { dir: /var/lib/packetboat/a }"),
             &format!(
                 "line 4: agents.b.spool.dir: the spool directory /var/lib/packetboat/a is the one used by agents.a on \
                  line 3; {message}"
             ),
         );
-        check(
-            &two("host: h, spool: { dir: /s }", "host: h, spool: { dir: /s }"),
+        assert_errors(
+            &two_agents_yaml("host: h, spool: { dir: /s }", "host: h, spool: { dir: /s }"),
             "line 4: agents.b.spool.dir: the spool directory /s is the one used by agents.a.spool.dir on line 3; use \
              a separate directory for each spool",
         );
 
         assert!(
-            crate::Topology::parse(&two("host: x, spool: { dir: /s }", "host: y, spool: { dir: /s }"))
-                .is_ok()
+            crate::Topology::parse(&two_agents_yaml(
+                "host: x, spool: { dir: /s }",
+                "host: y, spool: { dir: /s }"
+            ))
+            .is_ok()
         );
     }
 
     #[test]
     fn a_spool_inside_another_is_an_error() {
-        check(
-            &two("host: h, spool: { dir: /s/a/b }", "host: h, spool: { dir: /s }"),
+        assert_errors(
+            &two_agents_yaml("host: h, spool: { dir: /s/a/b }", "host: h, spool: { dir: /s }"),
             "line 3: agents.a.spool.dir: the spool directory /s/a/b is inside the one used by agents.b.spool.dir on \
              line 4; use a separate directory for each spool",
         );
 
         assert!(
-            crate::Topology::parse(&two("host: h, spool: { dir: /s/a }", "host: h, spool: { dir: /s/ab }"))
-                .is_ok()
+            crate::Topology::parse(&two_agents_yaml(
+                "host: h, spool: { dir: /s/a }",
+                "host: h, spool: { dir: /s/ab }"
+            ))
+            .is_ok()
         );
     }
 }

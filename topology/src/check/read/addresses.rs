@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::value::{Parsed, refused, wrong};
+use super::value::{ParseResult, invalid_text_error, parse_error};
 use crate::model::{Endpoint, GRAPHITE_PORT, HttpUrl, STOMP_PORT};
-use crate::names::plain;
+use crate::names::escape_for_message;
 
 const STOMP_TLS_PORT: u16 = 61614;
 const MUNIN_PORT: u16 = 4949;
@@ -16,77 +16,87 @@ const MAX_DNS_LABEL_BYTES: usize = 63;
 
 /// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Also returns whether it uses
 /// TLS.
-pub(crate) fn broker_url(text: &str) -> Parsed<(Endpoint, bool)> {
+pub(crate) fn parse_broker_url(text: &str) -> ParseResult<(Endpoint, bool)> {
     let Some((scheme, rest)) = split_scheme(text)? else {
-        return wrong(text, "has no scheme", format!("use stomp://{}", plain(text)));
+        return invalid_text_error(
+            text,
+            "has no scheme",
+            format!("use stomp://{}", escape_for_message(text)),
+        );
     };
 
     match scheme {
-        "stomp" => Ok((endpoint(rest, STOMP_PORT)?, false)),
-        "stomp+tls" => Ok((endpoint(rest, STOMP_TLS_PORT)?, true)),
-        "stomp+ssl" | "stomps" => {
-            refused(format!("{scheme}:// is not supported"), format!("use stomp+tls://{}", plain(rest)))
-        }
-        _ => refused(
-            format!("{}:// is not supported", plain(scheme)),
+        "stomp" => Ok((parse_endpoint(rest, STOMP_PORT)?, false)),
+        "stomp+tls" => Ok((parse_endpoint(rest, STOMP_TLS_PORT)?, true)),
+        "stomp+ssl" | "stomps" => parse_error(
+            format!("{scheme}:// is not supported"),
+            format!("use stomp+tls://{}", escape_for_message(rest)),
+        ),
+        _ => parse_error(
+            format!("{}:// is not supported", escape_for_message(scheme)),
             "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port",
         ),
     }
 }
 
 /// Parses a Graphite address: `host[:port]` or `graphite://host[:port]`.
-pub(crate) fn graphite(text: &str) -> Parsed<Endpoint> {
+pub(crate) fn parse_graphite_address(text: &str) -> ParseResult<Endpoint> {
     match split_scheme(text)? {
-        None => endpoint(text, GRAPHITE_PORT),
-        Some(("graphite", rest)) => endpoint(rest, GRAPHITE_PORT),
-        Some((scheme, _)) => refused(
-            format!("{}:// is not supported for Graphite", plain(scheme)),
+        None => parse_endpoint(text, GRAPHITE_PORT),
+        Some(("graphite", rest)) => parse_endpoint(rest, GRAPHITE_PORT),
+        Some((scheme, _)) => parse_error(
+            format!("{}:// is not supported for Graphite", escape_for_message(scheme)),
             "use HOST:PORT with the port of carbon's line receiver",
         ),
     }
 }
 
 /// Parses the address of a munin-node: `host[:port]`.
-pub(crate) fn munin(text: &str) -> Parsed<Endpoint> {
+pub(crate) fn parse_munin_address(text: &str) -> ParseResult<Endpoint> {
     match split_scheme(text)? {
-        None => endpoint(text, MUNIN_PORT),
-        Some(_) => wrong(text, "is a URL", "use HOST or HOST:PORT"),
+        None => parse_endpoint(text, MUNIN_PORT),
+        Some(_) => invalid_text_error(text, "is a URL", "use HOST or HOST:PORT"),
     }
 }
 
 /// Parses the address of an exporter: `host[:port]`, or a URL with http:// or https://.
-pub(crate) fn exporter(text: &str) -> Parsed<HttpUrl> {
+pub(crate) fn parse_exporter_url(text: &str) -> ParseResult<HttpUrl> {
     match split_scheme(text)? {
-        None => http_url(false, text, "/metrics"),
-        Some((scheme @ ("http" | "https"), rest)) => http_url(scheme == "https", rest, "/metrics"),
-        Some((scheme, _)) => {
-            refused(format!("{}:// is not supported for exporters", plain(scheme)), "use http:// or https://")
-        }
+        None => parse_http_url(false, text, "/metrics"),
+        Some((scheme @ ("http" | "https"), rest)) => parse_http_url(scheme == "https", rest, "/metrics"),
+        Some((scheme, _)) => parse_error(
+            format!("{}:// is not supported for exporters", escape_for_message(scheme)),
+            "use http:// or https://",
+        ),
     }
 }
 
 /// Parses the part of a URL after the scheme.
-pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Parsed<HttpUrl> {
+pub(crate) fn parse_http_url(is_tls: bool, rest: &str, default_path: &str) -> ParseResult<HttpUrl> {
     let (address, path) = match rest.find('/') {
         Some(path_start) => rest.split_at(path_start),
         None => (rest, default_path),
     };
     if !path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
-        return wrong(path, "is not a valid URL path", "percent-encode special characters as %XX");
+        return invalid_text_error(
+            path,
+            "is not a valid URL path",
+            "percent-encode special characters as %XX",
+        );
     }
 
     // Users write `?match[]={job="x"}`, but some of these characters are not allowed in an HTTP request target.
     let path = path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
 
     let default_port = if is_tls { HTTPS_PORT } else { HTTP_PORT };
-    Ok(HttpUrl { is_tls, endpoint: endpoint(address, default_port)?, path })
+    Ok(HttpUrl { is_tls, endpoint: parse_endpoint(address, default_port)?, path })
 }
 
 /// Splits a URL into its scheme and the rest, or returns `None` if it is not a URL. The error for embedded credentials
 /// does not quote the input, which may contain a passcode.
-pub(crate) fn split_scheme(text: &str) -> Parsed<Option<(&str, &str)>> {
+pub(crate) fn split_scheme(text: &str) -> ParseResult<Option<(&str, &str)>> {
     if has_credentials(text) {
-        return refused(
+        return parse_error(
             "credentials in a URL would leak into logs and process lists",
             "use `login` and `passcode_file` instead",
         );
@@ -119,28 +129,28 @@ fn has_credentials(url: &str) -> bool {
     })
 }
 
-pub(super) fn endpoint(text: &str, default_port: u16) -> Parsed<Endpoint> {
+pub(super) fn parse_endpoint(text: &str, default_port: u16) -> ParseResult<Endpoint> {
     if let Some(address_end) = text.find(['/', '?', '#']) {
-        let fix = format!("remove `{}`", plain(&text[address_end..]));
-        return wrong(text, "must contain only a host and port", fix);
+        let fix = format!("remove `{}`", escape_for_message(&text[address_end..]));
+        return invalid_text_error(text, "must contain only a host and port", fix);
     }
 
     let (host_text, port_text) = split_port(text)?;
     let port = match port_text {
-        Some(digits) => port(digits)?,
+        Some(digits) => parse_port(digits)?,
         None => default_port,
     };
-    Ok(Endpoint { host: host(host_text)?, port })
+    Ok(Endpoint { host: parse_host(host_text)?, port })
 }
 
 /// `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
+fn split_port(text: &str) -> ParseResult<(&str, Option<&str>)> {
     if text.starts_with('[') {
         let host_end = text.find(']').map_or(text.len(), |bracket| bracket + 1);
         return match text.split_at(host_end) {
             (host, "") => Ok((host, None)),
             (host, port) if port.starts_with(':') => Ok((host, Some(&port[1..]))),
-            _ => wrong(
+            _ => invalid_text_error(
                 text,
                 "is not a valid address",
                 "add a colon between the bracket and the port: [2001:db8::1]:61613",
@@ -150,32 +160,36 @@ fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
 
     match text.split_once(':') {
         None => Ok((text, None)),
-        Some((_, rest)) if rest.contains(':') => {
-            wrong(text, "is an IPv6 address without brackets", "use the form [2001:db8::1]:61613, in quotes")
-        }
+        Some((_, rest)) if rest.contains(':') => invalid_text_error(
+            text,
+            "is an IPv6 address without brackets",
+            "use the form [2001:db8::1]:61613, in quotes",
+        ),
         Some((host, port)) => Ok((host, Some(port))),
     }
 }
 
-fn port(digits: &str) -> Parsed<u16> {
+fn parse_port(digits: &str) -> ParseResult<u16> {
     match digits.parse() {
         Ok(port) if port > 0 && digits.bytes().all(|byte| byte.is_ascii_digit()) => Ok(port),
-        _ => wrong(digits, "is not a valid port", "use a number from 1 to 65535"),
+        _ => invalid_text_error(digits, "is not a valid port", "use a number from 1 to 65535"),
     }
 }
 
 /// Parses a DNS name or an IP address. Strips the optional brackets from an IPv6 address.
-pub(crate) fn host(text: &str) -> Parsed<String> {
+pub(crate) fn parse_host(text: &str) -> ParseResult<String> {
     let inside_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let host = match inside_brackets.unwrap_or(text).parse::<Ipv6Addr>() {
         Ok(address) => address.to_string(),
         Err(_) if is_host_name(text) => text.to_owned(),
-        Err(_) => return wrong(text, "is not a valid host", "use only a DNS name or an IP address"),
+        Err(_) => {
+            return invalid_text_error(text, "is not a valid host", "use only a DNS name or an IP address");
+        }
     };
 
     if host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified()) {
         let problem = "is a wildcard address, so a node would connect to itself";
-        return wrong(text, problem, "use a name or address that other hosts can reach");
+        return invalid_text_error(text, problem, "use a name or address that other hosts can reach");
     }
     Ok(host)
 }
@@ -198,17 +212,17 @@ fn is_dns_label(label: &str) -> bool {
 }
 
 /// Parses the address of a listener: an IP address and a port.
-pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
+pub(crate) fn parse_listen_address(text: &str) -> ParseResult<SocketAddr> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() == 0 => {
-            refused("port 0 selects a different port on every start", "use a number from 1 to 65535")
+            parse_error("port 0 selects a different port on every start", "use a number from 1 to 65535")
         }
         Ok(addr) => Ok(addr),
-        Err(_) => wrong(text, "is not an IP address with a port", listen_fix(text)),
+        Err(_) => invalid_text_error(text, "is not an IP address with a port", suggest_listen_address(text)),
     }
 }
 
-fn listen_fix(text: &str) -> String {
+fn suggest_listen_address(text: &str) -> String {
     let port = text.strip_prefix("*:").or(text.strip_prefix(':')).unwrap_or_default();
 
     if port.parse::<u16>().is_ok() {
@@ -216,7 +230,7 @@ fn listen_fix(text: &str) -> String {
     } else if text.parse::<u16>().is_ok() {
         format!("use 127.0.0.1:{text} for this machine, or 0.0.0.0:{text} for all interfaces")
     } else if let Some(port) = text.strip_prefix("localhost:") {
-        format!("use 127.0.0.1:{}", plain(port))
+        format!("use 127.0.0.1:{}", escape_for_message(port))
     } else {
         "use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes".to_owned()
     }
@@ -225,23 +239,23 @@ fn listen_fix(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::read::value::FaultText;
-    use crate::tests::check_agent;
+    use crate::check::read::value::ParseValueError;
+    use crate::tests::assert_agent_errors;
 
-    fn complaint<T: std::fmt::Debug>(result: Result<T, FaultText>) -> String {
-        let FaultText { message, fix } = result.unwrap_err();
+    fn error_text<T: std::fmt::Debug>(result: Result<T, ParseValueError>) -> String {
+        let ParseValueError { message, fix } = result.unwrap_err();
         format!("{message}; {fix}")
     }
 
     fn check_broker(url: &str, expected: &str) {
-        assert_eq!(broker_url(url).unwrap().0.to_string(), expected);
+        assert_eq!(parse_broker_url(url).unwrap().0.to_string(), expected);
     }
 
     #[test]
     fn a_wildcard_address_is_not_a_valid_target() {
         for unspecified in ["0.0.0.0", "::", "[::]", "::ffff:0.0.0.0"] {
             assert_eq!(
-                complaint(host(unspecified)),
+                error_text(parse_host(unspecified)),
                 format!(
                     "`{unspecified}` is a wildcard address, so a node would connect to itself; use a name or address \
                      that other hosts can reach"
@@ -250,7 +264,8 @@ mod tests {
         }
 
         assert!(
-            complaint(broker_url("stomp://0.0.0.0:61613")).starts_with("`0.0.0.0` is a wildcard address")
+            error_text(parse_broker_url("stomp://0.0.0.0:61613"))
+                .starts_with("`0.0.0.0` is a wildcard address")
         );
     }
 
@@ -266,11 +281,17 @@ mod tests {
     #[test]
     fn another_scheme_is_an_error() {
         let message = "use stomp://HOST:PORT or stomp+tls://HOST:PORT with the broker's STOMP port";
-        assert_eq!(complaint(broker_url("amqp://mq")), format!("amqp:// is not supported; {message}"));
-        assert_eq!(complaint(broker_url("mq:61613")), "`mq:61613` has no scheme; use stomp://mq:61613");
-        assert_eq!(complaint(broker_url("stomps://mq")), "stomps:// is not supported; use stomp+tls://mq");
+        assert_eq!(error_text(parse_broker_url("amqp://mq")), format!("amqp:// is not supported; {message}"));
         assert_eq!(
-            complaint(graphite("http://g")),
+            error_text(parse_broker_url("mq:61613")),
+            "`mq:61613` has no scheme; use stomp://mq:61613"
+        );
+        assert_eq!(
+            error_text(parse_broker_url("stomps://mq")),
+            "stomps:// is not supported; use stomp+tls://mq"
+        );
+        assert_eq!(
+            error_text(parse_graphite_address("http://g")),
             "http:// is not supported for Graphite; use HOST:PORT with the port of carbon's line receiver"
         );
     }
@@ -280,10 +301,10 @@ mod tests {
         let message = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
                     instead";
         for url in ["stomp://me:geheim@mq", "me:geheim@mq", "amqp://me:geheim@mq"] {
-            assert_eq!(complaint(broker_url(url)), message);
+            assert_eq!(error_text(parse_broker_url(url)), message);
         }
 
-        check_agent(
+        assert_agent_errors(
             "forward: { to: 'stomp://me:geheim@mq' }",
             &format!("line 4: agents.a.forward.to: {message}"),
         );
@@ -293,24 +314,24 @@ mod tests {
     fn an_invalid_port_is_an_error() {
         for port in ["0", "65536", "x", "", "+1", "-1"] {
             let expected = format!("`{port}` is not a valid port; use a number from 1 to 65535");
-            assert_eq!(complaint(broker_url(&format!("stomp://mq:{port}"))), expected);
+            assert_eq!(error_text(parse_broker_url(&format!("stomp://mq:{port}"))), expected);
         }
     }
 
     #[test]
     fn text_after_the_port_is_an_error() {
         let expected = "`mq:1/vhost` must contain only a host and port; remove `/vhost`";
-        assert_eq!(complaint(broker_url("stomp://mq:1/vhost")), expected);
+        assert_eq!(error_text(parse_broker_url("stomp://mq:1/vhost")), expected);
     }
 
     #[test]
     fn an_ipv6_address_needs_brackets() {
         assert_eq!(
-            complaint(broker_url("stomp://2001:db8::1")),
+            error_text(parse_broker_url("stomp://2001:db8::1")),
             "`2001:db8::1` is an IPv6 address without brackets; use the form [2001:db8::1]:61613, in quotes"
         );
         assert_eq!(
-            complaint(graphite("[2001:db8::1]2003")),
+            error_text(parse_graphite_address("[2001:db8::1]2003")),
             "`[2001:db8::1]2003` is not a valid address; add a colon between the bracket and the port: \
              [2001:db8::1]:61613"
         );
@@ -319,31 +340,34 @@ mod tests {
     #[test]
     fn a_host_is_a_name_or_an_address() {
         for good in ["a", "a-b.c_d.", "192.0.2.1", "x1.2y"] {
-            assert_eq!(host(good), Ok(good.to_owned()));
+            assert_eq!(parse_host(good), Ok(good.to_owned()));
         }
-        assert_eq!(host("[2001:DB8::1]"), Ok("2001:db8::1".to_owned()));
+        assert_eq!(parse_host("[2001:DB8::1]"), Ok("2001:db8::1".to_owned()));
 
         for bad in
             ["", "a..b", "a b", "é", "1.2.3", "1.2.3.400", "[mq]", "[::1", "a:1", "http://a", &"a".repeat(64)]
         {
             let expected = format!("`{bad}` is not a valid host; use only a DNS name or an IP address");
-            assert_eq!(complaint(host(bad)), expected);
+            assert_eq!(error_text(parse_host(bad)), expected);
         }
     }
 
     #[test]
     fn the_default_port_of_a_graphite_is_2003() {
-        assert_eq!(graphite("g").unwrap().to_string(), "g:2003");
-        assert_eq!(graphite("graphite://[::1]:7").unwrap().to_string(), "[::1]:7");
+        assert_eq!(parse_graphite_address("g").unwrap().to_string(), "g:2003");
+        assert_eq!(parse_graphite_address("graphite://[::1]:7").unwrap().to_string(), "[::1]:7");
     }
 
     fn check_listen(text: &str, expected: &str) {
-        assert_eq!(complaint(listen(text)), format!("`{text}` is not an IP address with a port; {expected}"));
+        assert_eq!(
+            error_text(parse_listen_address(text)),
+            format!("`{text}` is not an IP address with a port; {expected}")
+        );
     }
 
     #[test]
     fn a_listener_has_an_ip_address_and_a_port() {
-        assert!(listen("0.0.0.0:61613").is_ok() && listen("[::]:61613").is_ok());
+        assert!(parse_listen_address("0.0.0.0:61613").is_ok() && parse_listen_address("[::]:61613").is_ok());
         check_listen("*:61613", "use 0.0.0.0:61613 for all interfaces");
         check_listen(":61613", "use 0.0.0.0:61613 for all interfaces");
         check_listen("61613", "use 127.0.0.1:61613 for this machine, or 0.0.0.0:61613 for all interfaces");
@@ -356,6 +380,6 @@ mod tests {
     #[test]
     fn a_listener_has_a_fixed_port() {
         let expected = "port 0 selects a different port on every start; use a number from 1 to 65535";
-        assert_eq!(complaint(listen("127.0.0.1:0")), expected);
+        assert_eq!(error_text(parse_listen_address("127.0.0.1:0")), expected);
     }
 }

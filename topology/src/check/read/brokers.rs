@@ -1,63 +1,64 @@
 //! Parses brokers: STOMP servers other than Packetboat agents.
 
-use super::dials::{Credentials, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
-use super::section::{Key, Section, Shape, TEXTS, keys};
-use super::value::{Checked, Parsed, Value, every, wrong};
+use super::connections::{CredentialSettings, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape, keys};
+use super::value::{CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error};
 use super::{addresses, tls};
-use crate::model::{Acks, Broker, HttpUrl, Management, StompUpstream, TlsClient};
-use crate::yaml::Node;
+use crate::model::{Broker, BrokerAckMode, HttpUrl, ManagementApi, StompUpstream, TlsClientSettings};
+use crate::yaml::YamlNode;
 
 keys! { Broker:
-    Key::required(
+    KeySpec::required(
         "urls",
-        Shape::List(&Shape::Text),
+        ValueShape::List(&ValueShape::Text),
         "The broker's STOMP URLs, in failover order: stomp://HOST:PORT or stomp+tls://HOST:PORT.",
     ),
-    Key::new("vhost", Shape::Text, "The virtual host. Default: `/`.") => stomp.vhost = Value::text,
+    KeySpec::new("vhost", ValueShape::Text, "The virtual host. Default: `/`.") => stomp.vhost = ConfigValue::read_str,
     LOGIN,
     PASSCODE_FILE,
-    TLS => stomp.tls = tls::client,
-    PREFER_FIRST => stomp.prefer_first = Value::flag,
-    Key::new(
+    TLS => stomp.tls = tls::read_client_tls,
+    PREFER_FIRST => stomp.prefer_first = ConfigValue::read_bool,
+    KeySpec::new(
         "acks",
-        Shape::Choice(&ACKS),
+        ValueShape::Choice(&ACK_MODES),
         "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
-    ) => acks = |value| value.choice(&ACKS),
-    Key::new("headers", Shape::Map(HEADER_KEYS), "Extra headers for the broker."),
-    Key::new(
+    ) => acks = |value| value.read_choice(&ACK_MODES),
+    KeySpec::new("headers", ValueShape::Map(HEADER_KEYS), "Extra headers for the broker."),
+    KeySpec::new(
         "management",
-        Shape::Map(MANAGEMENT_KEYS),
+        ValueShape::Map(MANAGEMENT_KEYS),
         "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
-    ) => management = management,
+    ) => management = read_management_api,
 }
 
-const ACKS: [(&str, Acks); 2] = [("broker", Acks::Broker), ("end-to-end", Acks::EndToEnd)];
+const ACK_MODES: [(&str, BrokerAckMode); 2] =
+    [("broker", BrokerAckMode::Broker), ("end-to-end", BrokerAckMode::EndToEnd)];
 
-const MANAGEMENT_KEYS: &[Key] = &[
-    Key::required(
+const MANAGEMENT_KEYS: &[KeySpec] = &[
+    KeySpec::required(
         "urls",
-        TEXTS,
+        TEXT_OR_LIST,
         "The API URLs, such as http://HOST:15672. The first one that responds is used.",
     ),
-    Key::required("login", Shape::Text, "A user with the tag `monitoring`."),
-    Key::required("passcode_file", Shape::Text, "A file whose first line is that user's passcode."),
+    KeySpec::required("login", ValueShape::Text, "A user with the tag `monitoring`."),
+    KeySpec::required("passcode_file", ValueShape::Text, "A file whose first line is that user's passcode."),
     TLS,
 ];
 
-const HEADER_KEYS: &[Key] = &[
-    Key::new("send", Shape::Names(&Shape::Scalar), "Extra headers for each SEND."),
-    Key::new("subscribe", Shape::Names(&Shape::Scalar), "Extra headers for each SUBSCRIBE."),
+const HEADER_KEYS: &[KeySpec] = &[
+    KeySpec::new("send", ValueShape::NameMap(&ValueShape::Scalar), "Extra headers for each SEND."),
+    KeySpec::new("subscribe", ValueShape::NameMap(&ValueShape::Scalar), "Extra headers for each SUBSCRIBE."),
 ];
 
 const URLS_FIX: &str = "use a list such as [stomp://mq.example.net:61613]";
 const MANAGEMENT_FIX: &str = "use a URL such as http://mq.example.net:15672";
 
 /// Default virtual host of a broker.
-pub(crate) const VHOST: &str = "/";
+pub(crate) const DEFAULT_VHOST: &str = "/";
 
 /// Headers reserved by Packetboat. In STOMP the first occurrence of a header wins, so a configured value could redirect
 /// batches or disable persistence or receipts.
-const OURS: [&str; 14] = [
+const RESERVED_HEADERS: [&str; 14] = [
     "ack",
     "activemq.prefetchSize",
     "content-encoding",
@@ -74,20 +75,20 @@ const OURS: [&str; 14] = [
     "transaction",
 ];
 
-pub(crate) fn read(name: &str, value: &Value<'_>) -> Checked<Broker> {
-    let section = Section::open(value, KEYS)?;
+pub(crate) fn read_broker(name: &str, value: &ConfigValue<'_>) -> CheckResult<Broker> {
+    let section = ConfigSection::parse(value, KEYS)?;
 
-    let mut stomp = StompUpstream { vhost: VHOST.to_owned(), ..StompUpstream::default() };
-    let urls = section.need("urls", URLS_FIX, |value| urls(value, &mut stomp));
+    let mut stomp = StompUpstream { vhost: DEFAULT_VHOST.to_owned(), ..StompUpstream::default() };
+    let urls = section.read_required("urls", URLS_FIX, |value| read_broker_urls(value, &mut stomp));
     let credentials = read_credentials(&section, &mut stomp);
-    let headers = headers(&section, &mut stomp);
+    let headers = read_stomp_headers(&section, &mut stomp);
     let is_plain = urls.is_ok() && stomp.tls.is_none();
 
     let mut broker = Broker { name: name.to_owned(), stomp, management: None, acks: None };
     let other_keys = read_independent_keys(&mut broker, &section);
-    if is_plain && section.has("tls") {
+    if is_plain && section.has_key("tls") {
         let fix = "use stomp+tls:// in `urls`, or remove the key";
-        section.fault("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
+        section.report_error("tls", "has no effect on stomp:// URLs, which are not encrypted", fix);
     }
 
     // Fail only now, so that the errors of all keys are reported.
@@ -98,61 +99,69 @@ pub(crate) fn read(name: &str, value: &Value<'_>) -> Checked<Broker> {
     Ok(broker)
 }
 
-fn read_credentials(broker: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
-    Credentials::read(broker)?.override_in(stomp, broker)
+fn read_credentials(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
+    CredentialSettings::read(broker)?.apply_to_upstream(stomp, broker)
 }
 
-fn management(value: &Value<'_>) -> Checked<Management> {
-    let section = Section::open(value, MANAGEMENT_KEYS)?;
-    let urls = section
-        .need("urls", MANAGEMENT_FIX, |value| value.each(MANAGEMENT_FIX, |item| item.parse(management_url)));
-    let login = section.need("login", "specify a user with the `monitoring` tag", Value::string);
-    let passcode_file = section.need("passcode_file", "specify the passcode file for `login`", Value::file);
-    let tls = section.read("tls", tls::client);
+fn read_management_api(value: &ConfigValue<'_>) -> CheckResult<ManagementApi> {
+    let section = ConfigSection::parse(value, MANAGEMENT_KEYS)?;
+    let urls = section.read_required("urls", MANAGEMENT_FIX, |value| {
+        value.read_each(MANAGEMENT_FIX, |item| item.parse(parse_management_url))
+    });
+    let login =
+        section.read_required("login", "specify a user with the `monitoring` tag", ConfigValue::read_string);
+    let passcode_file = section.read_required(
+        "passcode_file",
+        "specify the passcode file for `login`",
+        ConfigValue::read_absolute_path,
+    );
+    let tls = section.read("tls", tls::read_client_tls);
 
     let urls = urls?;
     if let Some(value) = section.get("tls")
         && urls.iter().all(|url| !url.is_tls)
     {
-        return Err(value.fault("has no effect on http://", "use https:// in `urls`, or remove the key"));
+        return Err(
+            value.report_error("has no effect on http://", "use https:// in `urls`, or remove the key")
+        );
     }
 
-    Ok(Management { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
+    Ok(ManagementApi { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
 }
 
 /// Parses a management URL. It includes a path if RabbitMQ is behind a reverse proxy or sets `management.path_prefix`.
-fn management_url(text: &str) -> Parsed<HttpUrl> {
+fn parse_management_url(text: &str) -> ParseResult<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains('?') => (scheme == "https", rest),
-        _ => return wrong(text, "is not a valid management API URL", MANAGEMENT_FIX),
+        _ => return invalid_text_error(text, "is not a valid management API URL", MANAGEMENT_FIX),
     };
 
     // Accept URLs copied from a browser or from the API documentation.
     let without_fragment = rest.split('#').next().unwrap_or(rest);
-    let url = addresses::http_url(is_tls, without_fragment, "")?;
+    let url = addresses::parse_http_url(is_tls, without_fragment, "")?;
     let path = url.path.trim_end_matches('/');
     Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
 }
 
 /// Reads the endpoints, and whether they are reached over TLS.
-fn urls(value: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
-    let items = value.items(URLS_FIX)?;
-    let urls = every(items.iter().map(|url| url.parse(addresses::broker_url)))?;
+fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
+    let items = value.read_list(URLS_FIX)?;
+    let urls = collect_all_results(items.iter().map(|url| url.parse(addresses::parse_broker_url)))?;
 
     let has_tls = urls.iter().any(|(_, is_tls)| *is_tls);
     let has_plaintext = urls.iter().any(|(_, is_tls)| !is_tls);
     if has_tls && has_plaintext {
         let message = "mixes stomp:// and stomp+tls://, so a failover could disable encryption";
-        return Err(value.fault(message, "use stomp+tls:// for all URLs"));
+        return Err(value.report_error(message, "use stomp+tls:// for all URLs"));
     }
 
     stomp.endpoints = urls.into_iter().map(|(endpoint, _)| endpoint).collect();
-    stomp.tls = has_tls.then(TlsClient::default);
+    stomp.tls = has_tls.then(TlsClientSettings::default);
     Ok(())
 }
 
-fn headers(broker: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
-    let section = broker.inner("headers", HEADER_KEYS)?;
+fn read_stomp_headers(broker: &ConfigSection<'_>, stomp: &mut StompUpstream) -> CheckResult<()> {
+    let section = broker.subsection("headers", HEADER_KEYS)?;
     let send = section.read("send", read_header_map);
     let subscribe = section.read("subscribe", read_header_map);
 
@@ -161,29 +170,29 @@ fn headers(broker: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
     Ok(())
 }
 
-fn read_header_map(map: &Value<'_>) -> Checked<Vec<(String, String)>> {
-    let entries = map.map("use a map such as { x-queue-type: quorum }")?;
-    every(entries.iter().map(|(key, value)| header(key, value)))
+fn read_header_map(map: &ConfigValue<'_>) -> CheckResult<Vec<(String, String)>> {
+    let entries = map.read_map("use a map such as { x-queue-type: quorum }")?;
+    collect_all_results(entries.iter().map(|(key, value)| read_stomp_header(key, value)))
 }
 
-fn header(key: &str, value: &Value<'_>) -> Checked<(String, String)> {
+fn read_stomp_header(key: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b':' && byte != b'\\';
     if key.is_empty() || !key.bytes().all(is_allowed) {
-        return Err(value.wrong(
+        return Err(value.report_invalid_text(
             key,
             "is not a valid header name",
             "use visible ASCII characters other than `:` and `\\`",
         ));
     }
 
-    if OURS.contains(&key) || key.starts_with("packetboat-") {
-        return Err(value.fault(format!("Packetboat sets the header `{key}` itself"), "remove it"));
+    if RESERVED_HEADERS.contains(&key) || key.starts_with("packetboat-") {
+        return Err(value.report_error(format!("Packetboat sets the header `{key}` itself"), "remove it"));
     }
 
     let text = match value.node() {
-        Node::Number(number) => number.clone(),
-        Node::Flag(flag) => flag.to_string(),
-        _ => value.string()?,
+        YamlNode::Number(number) => number.clone(),
+        YamlNode::Bool(flag) => flag.to_string(),
+        _ => value.read_string()?,
     };
     Ok((key.to_owned(), text))
 }
@@ -191,14 +200,14 @@ fn header(key: &str, value: &Value<'_>) -> Checked<(String, String)> {
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
-    fn text(settings: &str) -> String {
+    fn broker_yaml(settings: &str) -> String {
         format!("mesh: m\nbrokers:\n  eu: {{ {settings} }}\nagents: {{ a: {{}} }}")
     }
 
     fn check_broker(settings: &str, expected: &str) {
-        check(&text(settings), expected);
+        assert_errors(&broker_yaml(settings), expected);
     }
 
     #[test]
@@ -210,8 +219,9 @@ mod tests {
     #[test]
     fn the_management_api_has_addresses_and_a_login() {
         let urls = "urls: ['http://a:15672/#/queues', 'https://b/rabbit/api/']";
-        let text =
-            text(&format!("urls: [stomp://mq], management: {{ {urls}, login: l, passcode_file: /p }}"));
+        let text = broker_yaml(&format!(
+            "urls: [stomp://mq], management: {{ {urls}, login: l, passcode_file: /p }}"
+        ));
 
         let management = Topology::parse(&text).unwrap().brokers.remove(0).management.unwrap();
         let urls: Vec<_> = management.urls.iter().map(ToString::to_string).collect();
@@ -243,7 +253,7 @@ mod tests {
 
     #[test]
     fn headers_keep_their_exact_text() {
-        let text = text(
+        let text = broker_yaml(
             "urls: [stomp://mq], vhost: m, headers: { send: { x-queue-type: quorum, priority: 7, x: true } }",
         );
         let mesh = Topology::parse(&text).unwrap();
@@ -258,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_does_not_replace_ours() {
+    fn a_reserved_header_is_an_error() {
         check_broker(
             "urls: [stomp://mq], headers: { send: { persistent: false, packetboat-seq: 1 }, subscribe: { ack: auto } }",
             "line 3: brokers.eu.headers.send.persistent: Packetboat sets the header `persistent` itself; remove it\n\

@@ -2,19 +2,23 @@
 
 use std::collections::HashMap;
 
-use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
-use super::links::{LinkDraft, NodeReference, node_name};
+use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::links::{LinkDraft, NodeReference, read_source_node};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::{Key, Section, Shape};
-use super::value::{Checked, Value};
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::value::{CheckResult, ConfigValue};
 use super::{queues, tls};
-use crate::model::{Pacing, Queue};
+use crate::model::{LinkPacing, Queue};
 
-const KEYS: &[Key] = &[
-    Key::required("from", Shape::Text, "The agent or broker to fetch metrics from."),
-    Key::new("name", Shape::Text, "The name used in metrics and logs. Default: the source node's name."),
-    Key::new("queue", Shape::Text, "The queue to fetch. Default: the mesh's default queue."),
+const KEYS: &[KeySpec] = &[
+    KeySpec::required("from", ValueShape::Text, "The agent or broker to fetch metrics from."),
+    KeySpec::new(
+        "name",
+        ValueShape::Text,
+        "The name used in metrics and logs. Default: the source node's name.",
+    ),
+    KeySpec::new("queue", ValueShape::Text, "The queue to fetch. Default: the mesh's default queue."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -25,36 +29,36 @@ const KEYS: &[Key] = &[
 ];
 
 /// A node, a map, or a list of them.
-pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
-    Shape::Text,
-    Shape::Map(KEYS),
-    Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
+pub(crate) const SHAPE: ValueShape = ValueShape::AnyOf(&[
+    ValueShape::Text,
+    ValueShape::Map(KEYS),
+    ValueShape::List(&ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)])),
 ]);
 
-const FIX: &str = "specify an agent, a broker, or a list of them";
+const FROM_FIX: &str = "specify an agent, a broker, or a list of them";
 
 /// An entry of `collect` whose node is not resolved yet.
 pub(crate) struct CollectDraft<'c> {
     pub(crate) from: NodeReference<'c>,
-    pub(crate) name: Checked<String>,
-    pub(crate) queue: Checked<Option<String>>,
-    pub(crate) dial: DialDraft<'c>,
-    pub(crate) pacing: Pacing,
+    pub(crate) name: CheckResult<String>,
+    pub(crate) queue: CheckResult<Option<String>>,
+    pub(crate) connection: ConnectionDraft<'c>,
+    pub(crate) pacing: LinkPacing,
 }
 
 impl<'c> CollectDraft<'c> {
-    pub(crate) fn read(value: &Value<'c>, queues: &[Queue]) -> Checked<Self> {
-        let section = Section::open_or_short(value, KEYS)?;
-        let from = section.need("from", FIX, node_name)?;
-        let queue = section.read("queue", |value| queues::known(value, queues));
+    pub(crate) fn read(value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<Self> {
+        let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
+        let from = section.read_required("from", FROM_FIX, read_source_node)?;
+        let queue = section.read("queue", |value| queues::read_declared_queue_name(value, queues));
         let name = match section.get("name") {
-            Some(value) => value.name(),
+            Some(value) => value.read_name(),
             None => Ok(from.name.to_owned()),
         };
 
-        let connection = DialDraft::read(&section, tls::client);
-        let pacing = pacing::read(&section, None);
-        Ok(CollectDraft { from, name, queue, dial: connection, pacing })
+        let connection = ConnectionDraft::read(&section, tls::read_client_tls);
+        let pacing = pacing::read_pacing(&section, None);
+        Ok(CollectDraft { from, name, queue, connection, pacing })
     }
 
     /// The queue to fetch. Without a `queue`, this is the default queue.
@@ -68,20 +72,20 @@ impl<'c> CollectDraft<'c> {
 }
 
 /// Reports an entry whose name is already used by a link or another entry.
-pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
+pub(crate) fn check_collect_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
     // If links share a name, the first one wins.
     let mut first_uses = HashMap::new();
     for link in links {
-        first_uses.entry(&link.model.name).or_insert(&link.dial.section.at);
+        first_uses.entry(&link.model.name).or_insert(&link.connection.section.value);
     }
 
     for collect in collects {
         let Ok(name) = &collect.name else { continue };
-        let value = &collect.dial.section.at;
+        let value = &collect.connection.section.value;
 
         if let Some(first_use) = first_uses.get(name) {
-            let message = format!("`{name}` is already used by {}", first_use.place());
-            value.fault(message, "give one of them a different `name`");
+            let message = format!("`{name}` is already used by {}", first_use.location());
+            value.report_error(message, "give one of them a different `name`");
         } else {
             first_uses.insert(name, value);
         }
@@ -91,24 +95,24 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     #[test]
     fn collect_is_a_name_or_a_list() {
-        let collect = agent("collect: eu").collect;
+        let collect = parse_agent("collect: eu").collect;
         assert_eq!(
             (&*collect[0].name, &*collect[0].from, &*collect[0].queue),
             ("eu", "eu", "/queue/graphite")
         );
-        assert_eq!(collect, agent("collect: [eu]").collect);
+        assert_eq!(collect, parse_agent("collect: [eu]").collect);
 
         let with_name =
-            agent("collect: [{ from: eu, name: x, login: l, passcode_file: /p, prefer_first: true }]")
+            parse_agent("collect: [{ from: eu, name: x, login: l, passcode_file: /p, prefer_first: true }]")
                 .collect;
         assert_eq!((&*with_name[0].name, with_name[0].upstream.login.as_deref()), ("x", Some("l")));
         assert!(with_name[0].upstream.prefer_first);
 
-        assert_eq!(agent("collect: []").collect.len(), 0);
+        assert_eq!(parse_agent("collect: []").collect.len(), 0);
     }
 
     #[test]
@@ -132,15 +136,18 @@ mod tests {
     fn a_collect_names_a_node_and_not_its_url() {
         let message = "credentials in a URL would leak into logs and process lists; use `login` and `passcode_file` \
                     instead";
-        check_agent("collect: ['stomp://me:geheim@mq']", &format!("line 4: agents.a.collect[0]: {message}"));
+        assert_agent_errors(
+            "collect: ['stomp://me:geheim@mq']",
+            &format!("line 4: agents.a.collect[0]: {message}"),
+        );
 
         let message = "a STOMP broker must be referenced by name; declare it with its `urls` under `brokers`, and use \
                     its name here";
-        check_agent(
+        assert_agent_errors(
             "collect: { from: stomp+tls://mq }",
             &format!("line 4: agents.a.collect.from: {message}"),
         );
-        check_agent(
+        assert_agent_errors(
             "collect: { from: graphite://g }",
             "line 4: agents.a.collect.from: cannot fetch metrics over graphite://; specify a broker or an agent",
         );
@@ -148,36 +155,36 @@ mod tests {
 
     #[test]
     fn invalid_collects_are_errors() {
-        check_agent(
+        assert_agent_errors(
             "collect: [eu-hb]",
             "line 4: agents.a.collect[0]: unknown broker or agent `eu-hb`; did you mean `eu`?",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: a",
             "line 4: agents.a.collect: `a` would collect from itself; specify another node",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: [{ name: x }]",
             "line 4: agents.a.collect[0].from: is missing; specify an agent, a broker, or a list of them",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: eu, forward: { to: eu }",
             "line 4: agents.a.collect: creates a routing loop: a -> eu -> a; change the `forward` or `collect` of one \
              of these agents\n\
              line 4: agents.a.collect: `eu` is already used by agents.a.forward on line 4; give one of them a \
              different `name`",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: { from: eu, queue: /queue/x }",
             "line 4: agents.a.collect.queue: `/queue/x` is not a declared queue; use one of `/queue/graphite`, or add \
              it to `queues`",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: [eu, { from: eu }]",
             "line 4: agents.a.collect[1]: `eu` is already used by agents.a.collect[0] on line 4; give one of them a \
              different `name`",
         );
-        check_agent(
+        assert_agent_errors(
             "collect: 7",
             "line 4: agents.a.collect: is the number 7, but must be a string; put it in quotes",
         );

@@ -2,67 +2,77 @@
 
 use std::sync::Arc;
 
-use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
-use super::links::{NodeReference, node_name};
-use super::listeners::{CONSUMER_KEYS, Listeners};
+use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
+use super::links::{NodeReference, read_source_node};
+use super::listeners::{CONSUMER_KEYS, ListenerDrafts};
 use super::nodes::{self, NodeDraft};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::{Key, Section, Shape};
-use super::spools::{self, Spool};
-use super::value::{Checked, Parsed, Value, refused, wrong};
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::spools::{self, SpoolDraft};
+use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error, parse_error};
 use super::{addresses, graphite, graphite_web, prometheus, rules, tls};
-use crate::model::{Consumer, Database, Endpoint, Hold, HttpUrl, Queue, Ring, Spread, StompUpstream};
-use crate::names::plain;
-use crate::yaml::Node;
+use crate::model::{
+    Consumer, Database, Endpoint, HashRing, HoldRetention, HttpUrl, LoadBalancing, Queue, StompUpstream,
+};
+use crate::names::escape_for_message;
+use crate::yaml::YamlNode;
 
-pub(crate) const KEYS: &[Key] = &[
-    Key::required("from", Shape::Text, "The broker or agent to consume from."),
-    Key::new(
+pub(crate) const KEYS: &[KeySpec] = &[
+    KeySpec::required("from", ValueShape::Text, "The broker or agent to consume from."),
+    KeySpec::new(
         "graphite",
-        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(graphite::RING_KEYS)]),
+        ValueShape::AnyOf(&[
+            ValueShape::Text,
+            ValueShape::List(&ValueShape::Text),
+            ValueShape::Map(graphite::RING_KEYS),
+        ]),
         "Interchangeable Graphite addresses, such as 127.0.0.1:2003, or a sharded cluster with a consistent hash \
          `ring`.",
     ),
-    Key::new(
+    KeySpec::new(
         "to",
-        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(prometheus::KEYS)]),
+        ValueShape::AnyOf(&[
+            ValueShape::Text,
+            ValueShape::List(&ValueShape::Text),
+            ValueShape::Map(prometheus::KEYS),
+        ]),
         "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, \
          prometheus+https://HOST/api/v1/write, or a map with a `url`.",
     ),
     graphite::CONNECTIONS,
     graphite::CONFIRM,
-    Key::new("spool", Shape::Map(spools::KEYS), "The disk queue for the shards of a `ring`."),
+    KeySpec::new("spool", ValueShape::Map(spools::KEYS), "The disk queue for the shards of a `ring`."),
     rules::RULES,
-    Key::new("queue", Shape::Text, "The queue to consume. Default: the mesh's default queue."),
+    KeySpec::new("queue", ValueShape::Text, "The queue to consume. Default: the mesh's default queue."),
     LOGIN,
     PASSCODE_FILE,
     nodes::TLS,
-    Key {
-        about: "The proxy for connecting to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a \
+    KeySpec {
+        description: "The proxy for connecting to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a \
                 login.",
         ..PROXY
     },
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,
-    Key::new("host", Shape::Text, "The name or address of the consumer's host."),
+    KeySpec::new("host", ValueShape::Text, "The name or address of the consumer's host."),
     nodes::OPEN,
-    Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. Default: none."),
-    Key {
-        about: "Retain the metrics delivered to a `ring` for replay, or `off`. Default: 6h with `acks: end-to-end`.",
+    KeySpec::new("listen", ValueShape::Map(CONSUMER_KEYS), "The listeners. Default: none."),
+    KeySpec {
+        description: "Retain the metrics delivered to a `ring` for replay, or `off`. Default: 6h with `acks: end-to-end`.",
         ..spools::HOLD
     },
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,
 ];
 
-const GRAPHITE: &str = "graphite://";
+const GRAPHITE_URL_PREFIX: &str = "graphite://";
 const GRAPHITE_FIX: &str = "use a list such as [127.0.0.1:2003]";
 const TO_FIX: &str = "use graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
 
 /// Default number of connections to Graphite.
-const CONNECTIONS: usize = 4;
+const DEFAULT_GRAPHITE_CONNECTIONS: usize = 4;
 
 /// A consumer whose `from` is not resolved yet.
 pub(crate) struct ConsumerDraft<'c> {
@@ -70,47 +80,57 @@ pub(crate) struct ConsumerDraft<'c> {
     /// `None` if the database is invalid.
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
-    pub(crate) dial: DialDraft<'c>,
-    pub(crate) from: Checked<NodeReference<'c>>,
+    pub(crate) connection: ConnectionDraft<'c>,
+    pub(crate) from: CheckResult<NodeReference<'c>>,
     /// Its ring, and the spool that a ring needs.
-    pub(crate) ring: Option<(Arc<Ring>, Spool<'c>)>,
+    pub(crate) ring: Option<(Arc<HashRing>, SpoolDraft<'c>)>,
     /// The `hold` of its ring.
-    pub(crate) hold: Option<Hold>,
+    pub(crate) hold: Option<HoldRetention>,
 }
 
 impl<'c> ConsumerDraft<'c> {
-    pub(crate) fn read(name: &'c str, value: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
-        let section = Section::open(value, KEYS)?;
-        let node = NodeDraft::read(&section, name, Listeners::of_consumer(&section, name));
-        let from = section.need("from", "specify the broker or agent to consume from", node_name);
+    pub(crate) fn read(name: &'c str, value: &ConfigValue<'c>) -> CheckResult<ConsumerDraft<'c>> {
+        let section = ConfigSection::parse(value, KEYS)?;
+        let node = NodeDraft::read(&section, name, ListenerDrafts::read_for_consumer(&section, name));
+        let from =
+            section.read_required("from", "specify the broker or agent to consume from", read_source_node);
 
-        let ring = ring(&section, name);
+        let ring = read_ring_and_spool(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), Spread::Failover, CONNECTIONS),
-            Ok(None) => database(&section),
+            Ok(Some((ring, _))) => graphite::read_connection_pool(
+                &section,
+                ring.endpoints(),
+                LoadBalancing::Failover,
+                DEFAULT_GRAPHITE_CONNECTIONS,
+            ),
+            Ok(None) => read_consumer_database(&section),
             Err(_) => None,
         };
 
         let mut hold = None;
         if let Some(value) = section.get("hold") {
             match &ring {
-                Ok(Some((_, spool))) => hold = spools::hold(value, Some(&spool.settings)).unwrap_or(None),
+                Ok(Some((_, spool))) => {
+                    hold = spools::read_hold(value, Some(&spool.settings)).unwrap_or(None)
+                }
                 Ok(None) => {
-                    value
-                        .fault("has no effect without a `ring`", "set it on the links of the sending agents");
+                    value.report_error(
+                        "has no effect without a `ring`",
+                        "set it on the links of the sending agents",
+                    );
                 }
                 Err(_) => {}
             }
         }
 
-        let pacing = pacing::read(&section, database.as_ref());
-        let mut connection = DialDraft::read(&section, |_| node.client_tls());
+        let pacing = pacing::read_pacing(&section, database.as_ref());
+        let mut connection = ConnectionDraft::read(&section, |_| node.client_tls());
         connection.is_tls_shared = match &node.listeners {
-            Ok(listeners) => listeners.has(|key| key.is_tls),
+            Ok(listeners) => listeners.has_any(|key| key.is_tls),
             Err(_) => true,
         };
 
-        let rules = section.value("rules", rules::read).unwrap_or_default();
+        let rules = section.read_if_valid("rules", rules::read_rules).unwrap_or_default();
         let model = database.map(|database| Consumer {
             name: name.to_owned(),
             host: node.host.clone().unwrap_or_default(),
@@ -120,18 +140,18 @@ impl<'c> ConsumerDraft<'c> {
             pacing,
             database,
             rules,
-            listen: node.listen(),
+            listen: node.listen_addresses(),
             tls: node.server_tls(),
             client_tls: node.client_tls().unwrap_or_default(),
         });
 
-        Ok(ConsumerDraft { model, node, dial: connection, from, hold, ring: ring.unwrap_or_default() })
+        Ok(ConsumerDraft { model, node, connection, from, hold, ring: ring.unwrap_or_default() })
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
     pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
-        match self.dial.section.get("queue").map(Value::node) {
-            Some(Node::Text(name)) => Some(name),
+        match self.connection.section.get("queue").map(ConfigValue::node) {
+            Some(YamlNode::Text(name)) => Some(name),
             Some(_) => None,
             None => queues.first().map(|queue| &*queue.name),
         }
@@ -139,53 +159,68 @@ impl<'c> ConsumerDraft<'c> {
 }
 
 /// Parses the consumer's ring and its spool. `None` if the consumer has no ring.
-fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spool<'c>)>> {
+fn read_ring_and_spool<'c>(
+    section: &ConfigSection<'c>,
+    name: &str,
+) -> CheckResult<Option<(Arc<HashRing>, SpoolDraft<'c>)>> {
     if let Some(value) = section.get("graphite")
-        && matches!(value.node(), Node::Map(_))
-        && !section.has("to")
+        && matches!(value.node(), YamlNode::Map(_))
+        && !section.has_key("to")
     {
-        let ring = graphite::ring(value);
-        let spool = Spool::read(section, name);
+        let ring = graphite::read_ring(value);
+        let spool = SpoolDraft::read(section, name);
         return Ok(Some((ring?, spool?)));
     }
 
     if let Some(spool) = section.get("spool") {
-        return Err(spool.fault("has no effect without a `ring`", "remove the key"));
+        return Err(spool.report_error("has no effect without a `ring`", "remove the key"));
     }
     Ok(None)
 }
 
 /// Parses the database of a consumer without a ring, from either `graphite` or `to`.
-fn database(section: &Section<'_>) -> Option<Database> {
+fn read_consumer_database(section: &ConfigSection<'_>) -> Option<Database> {
     let Some(to) = section.get("to") else {
         let fix = "use a list such as [127.0.0.1:2003], or specify the database under `to`";
-        let endpoints = section
-            .need("graphite", fix, |value| value.each(GRAPHITE_FIX, |item| item.parse(listed_graphite)));
-        return graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS);
+        let endpoints = section.read_required("graphite", fix, |value| {
+            value.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_list_item))
+        });
+        return graphite::read_connection_pool(
+            section,
+            endpoints.unwrap_or_default(),
+            LoadBalancing::InTurn,
+            DEFAULT_GRAPHITE_CONNECTIONS,
+        );
     };
 
     if let Some(value) = section.get("graphite") {
-        value.fault("cannot be combined with `to`", "remove the key");
+        value.report_error("cannot be combined with `to`", "remove the key");
     }
 
     let is_graphite = match to.node() {
         // Only Graphite supports a list of addresses.
-        Node::List(_) => true,
-        Node::Text(url) => url.starts_with(GRAPHITE),
+        YamlNode::List(_) => true,
+        YamlNode::Text(url) => url.starts_with(GRAPHITE_URL_PREFIX),
         _ => false,
     };
     if is_graphite {
-        let endpoints = to.each(GRAPHITE_FIX, |item| item.parse(pooled_graphite));
-        return graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS);
+        let endpoints = to.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_url));
+        return graphite::read_connection_pool(
+            section,
+            endpoints.unwrap_or_default(),
+            LoadBalancing::InTurn,
+            DEFAULT_GRAPHITE_CONNECTIONS,
+        );
     }
 
-    let settings = Section::open_or_short(to, prometheus::KEYS).ok()?;
-    let url =
-        settings.need("url", "use prometheus+https://HOST/api/v1/write", |value| value.parse(remote_write));
-    let connection = DialDraft::read(&settings, tls::client);
-    let database = prometheus::database(&connection, url.ok())?;
+    let settings = ConfigSection::parse_with_shorthand(to, prometheus::KEYS).ok()?;
+    let url = settings.read_required("url", "use prometheus+https://HOST/api/v1/write", |value| {
+        value.parse(parse_database_url)
+    });
+    let connection = ConnectionDraft::read(&settings, tls::read_client_tls);
+    let database = prometheus::read_remote_write_database(&connection, url.ok())?;
 
-    section.refuse(
+    section.reject_keys(
         &["connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
         "Prometheus remote write",
     );
@@ -193,18 +228,18 @@ fn database(section: &Section<'_>) -> Option<Database> {
 }
 
 /// An address under `graphite`.
-fn listed_graphite(text: &str) -> Parsed<Endpoint> {
-    match prometheus::url(text) {
-        Ok(Some(_)) => refused("is a remote write URL, not a Graphite address", "move it to `to`"),
-        _ => addresses::graphite(text),
+fn parse_graphite_list_item(text: &str) -> ParseResult<Endpoint> {
+    match prometheus::parse_remote_write_url(text) {
+        Ok(Some(_)) => parse_error("is a remote write URL, not a Graphite address", "move it to `to`"),
+        _ => addresses::parse_graphite_address(text),
     }
 }
 
 /// Parses a Graphite address under `to`. As on a link, the scheme is required.
-fn pooled_graphite(text: &str) -> Parsed<Endpoint> {
+fn parse_graphite_url(text: &str) -> ParseResult<Endpoint> {
     match addresses::split_scheme(text)? {
-        Some(("graphite", _)) => addresses::graphite(text),
-        _ => wrong(
+        Some(("graphite", _)) => addresses::parse_graphite_address(text),
+        _ => invalid_text_error(
             text,
             "cannot be in a list",
             "list only addresses like graphite://HOST:PORT, or use a single address without brackets",
@@ -212,13 +247,13 @@ fn pooled_graphite(text: &str) -> Parsed<Endpoint> {
     }
 }
 
-fn remote_write(text: &str) -> Parsed<HttpUrl> {
-    match prometheus::url(text)? {
+fn parse_database_url(text: &str) -> ParseResult<HttpUrl> {
+    match prometheus::parse_remote_write_url(text)? {
         Some(url) => Ok(url),
-        None if text.starts_with(GRAPHITE) => {
-            refused("is only for remote write", format!("use `to: {}`", plain(text)))
+        None if text.starts_with(GRAPHITE_URL_PREFIX) => {
+            parse_error("is only for remote write", format!("use `to: {}`", escape_for_message(text)))
         }
-        None => wrong(text, "is not a valid database URL", TO_FIX),
+        None => invalid_text_error(text, "is not a valid database URL", TO_FIX),
     }
 }
 
@@ -228,16 +263,16 @@ mod tests {
     use std::path::Path;
 
     use crate::Topology;
-    use crate::model::Protocol::Pages;
-    use crate::model::{Consumer, Database, GraphiteConfirm, GraphiteUpstream};
-    use crate::tests::check;
+    use crate::model::ListenProtocol::Status;
+    use crate::model::{Consumer, Database, GraphiteConfirmMode, GraphiteUpstream};
+    use crate::tests::assert_errors;
 
-    fn text(settings: &str) -> String {
+    fn topology_yaml(settings: &str) -> String {
         format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nconsumers:\n  c: {{ {settings} }}\n")
     }
 
     fn check_consumer(settings: &str, expected: &str) {
-        check(&text(settings), expected);
+        assert_errors(&topology_yaml(settings), expected);
     }
 
     fn graphite(consumer: &Consumer) -> &GraphiteUpstream {
@@ -249,7 +284,7 @@ mod tests {
     fn a_consumer_can_write_to_prometheus() {
         let read = |to: &str| {
             let consumer =
-                Topology::parse(&text(&format!("from: eu, to: {to}"))).unwrap().consumers.remove(0);
+                Topology::parse(&topology_yaml(&format!("from: eu, to: {to}"))).unwrap().consumers.remove(0);
             assert!(!consumer.pacing.fresh_first, "remote write needs strict order");
             let Database::Prometheus(prometheus) = consumer.database else { panic!() };
             (prometheus.url.to_string(), prometheus.passcode_file)
@@ -270,7 +305,7 @@ mod tests {
         let read = |database: &str| {
             let settings =
                 format!("from: eu, {database}, connections: 2, confirm: kernel, fresh_first: false");
-            Topology::parse(&text(&settings)).unwrap_or_else(|errors| panic!("{errors}"))
+            Topology::parse(&topology_yaml(&settings)).unwrap_or_else(|errors| panic!("{errors}"))
         };
 
         for form in
@@ -309,26 +344,26 @@ mod tests {
 
     #[test]
     fn a_consumer_has_defaults() {
-        let mesh = Topology::parse(&text("from: eu, graphite: [g]")).unwrap();
+        let mesh = Topology::parse(&topology_yaml("from: eu, graphite: [g]")).unwrap();
         let consumer = &mesh.consumers[0];
         assert_eq!((&*consumer.from, &consumer.broker), ("eu", &mesh.brokers[0].stomp));
 
         let graphite = graphite(consumer);
-        assert_eq!((graphite.connections, graphite.confirm), (4, GraphiteConfirm::HalfClose));
-        assert_eq!((&*consumer.queue, consumer.listen.plain(Pages)), ("/queue/graphite", None));
+        assert_eq!((graphite.connections, graphite.confirm), (4, GraphiteConfirmMode::HalfClose));
+        assert_eq!((&*consumer.queue, consumer.listen.plain_address(Status)), ("/queue/graphite", None));
     }
 
     #[test]
     fn the_settings_of_a_consumer_are_read() {
         let settings =
             "from: eu, graphite: [g, 'h:7'], connections: 9, confirm: kernel, listen: { http: 127.0.0.1:8 }";
-        let consumer = Topology::parse(&text(settings)).unwrap().consumers.remove(0);
+        let consumer = Topology::parse(&topology_yaml(settings)).unwrap().consumers.remove(0);
 
         let graphite = graphite(&consumer);
         let endpoints: Vec<_> = graphite.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["g:2003", "h:7"]);
-        assert_eq!((graphite.connections, graphite.confirm), (9, GraphiteConfirm::Kernel));
-        assert_eq!(consumer.listen.plain(Pages), Some(SocketAddr::from(([127, 0, 0, 1], 8))));
+        assert_eq!((graphite.connections, graphite.confirm), (9, GraphiteConfirmMode::Kernel));
+        assert_eq!(consumer.listen.plain_address(Status), Some(SocketAddr::from(([127, 0, 0, 1], 8))));
     }
 
     #[test]
@@ -353,10 +388,11 @@ mod tests {
     fn a_consumer_can_serve_https() {
         let settings = "from: eu, graphite: [g], listen: { https: 127.0.0.1:8 }";
         let tls = "tls: { cert: /c, key: /k, client_ca: /ca }";
-        let consumer = Topology::parse(&text(&format!("{settings}, {tls}"))).unwrap().consumers.remove(0);
+        let consumer =
+            Topology::parse(&topology_yaml(&format!("{settings}, {tls}"))).unwrap().consumers.remove(0);
 
         assert_eq!(
-            (consumer.listen.plain(Pages), consumer.listen.tls(Pages)),
+            (consumer.listen.plain_address(Status), consumer.listen.tls_address(Status)),
             (None, Some(SocketAddr::from(([127, 0, 0, 1], 8))))
         );
         assert_eq!(consumer.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
@@ -384,7 +420,7 @@ mod tests {
             format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nconsumers:\n  {a}\n  {b}\n")
         };
 
-        check(
+        assert_errors(
             &text(consumer_yaml("x", "host: h,"), consumer_yaml("y", "host: h,")),
             "line 5: consumers.y.listen.http: port 8 is already used by consumers.x.listen.http on line 4, on the \
              same host; give one of them a different port",

@@ -2,25 +2,40 @@
 
 use std::net::IpAddr;
 
-use super::section::{Key, Section, TEXTS};
-use super::value::{Checked, Parsed, Value, every, wrong};
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST};
+use super::value::{CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error};
 use crate::model::{ClientSelector, ClientSet, ExpectedSenders};
 
-pub(super) const KEYS: &[Key] = &[
-    Key::new("stopped", TEXTS, "The clients that may stop sending, such as a retired host or a nightly job."),
-    Key::new("old_timestamps", TEXTS, "The clients that report earlier periods, such as the previous hour."),
-    Key::new("future_timestamps", TEXTS, "The clients that report forecasts. Whisper does not store them."),
-    Key::new(
+pub(super) const KEYS: &[KeySpec] = &[
+    KeySpec::new(
+        "stopped",
+        TEXT_OR_LIST,
+        "The clients that may stop sending, such as a retired host or a nightly job.",
+    ),
+    KeySpec::new(
+        "old_timestamps",
+        TEXT_OR_LIST,
+        "The clients that report earlier periods, such as the previous hour.",
+    ),
+    KeySpec::new(
+        "future_timestamps",
+        TEXT_OR_LIST,
+        "The clients that report forecasts. Whisper does not store them.",
+    ),
+    KeySpec::new(
         "new_series",
-        TEXTS,
+        TEXT_OR_LIST,
         "The clients that may create many series at once. Their series limit still applies.",
     ),
 ];
 
 /// `source_names` lists the agent's poll targets and `collect` entries. Only their new series can be expected, because their
 /// silence is an outage.
-pub(super) fn read(value: &Value<'_>, source_names: &[String]) -> Checked<ExpectedSenders> {
-    let section = Section::open(value, KEYS)?;
+pub(super) fn read_expected_senders(
+    value: &ConfigValue<'_>,
+    source_names: &[String],
+) -> CheckResult<ExpectedSenders> {
+    let section = ConfigSection::parse(value, KEYS)?;
 
     Ok(ExpectedSenders {
         stopped: read_client_set(&section, "stopped", &[]),
@@ -31,13 +46,15 @@ pub(super) fn read(value: &Value<'_>, source_names: &[String]) -> Checked<Expect
 }
 
 /// The clients under `key`. Empty if any of them is invalid.
-fn read_client_set(section: &Section<'_>, key: &str, source_names: &[String]) -> ClientSet {
+fn read_client_set(section: &ConfigSection<'_>, key: &str, source_names: &[String]) -> ClientSet {
     let items = section.list_items(key);
-    let selectors = every(items.iter().map(|item| item.parse(|text| selector(text, source_names))));
+    let selectors = collect_all_results(
+        items.iter().map(|item| item.parse(|text| parse_client_selector(text, source_names))),
+    );
     selectors.map(ClientSet).unwrap_or_default()
 }
 
-fn selector(text: &str, source_names: &[String]) -> Parsed<ClientSelector> {
+fn parse_client_selector(text: &str, source_names: &[String]) -> ParseResult<ClientSelector> {
     if let Some(digits) = text.strip_prefix("uid ")
         && let Ok(uid) = digits.parse::<u32>()
     {
@@ -53,7 +70,7 @@ fn selector(text: &str, source_names: &[String]) -> Parsed<ClientSelector> {
     };
     let Ok(address) = address.parse::<IpAddr>() else {
         let fix = "name the client as `packetboat status` does, such as 192.0.2.7 or `uid 998`, or use a network such as 192.0.2.0/24";
-        return wrong(text, "is not a client address", fix);
+        return invalid_text_error(text, "is not a client address", fix);
     };
     let address = address.to_canonical();
 
@@ -61,18 +78,18 @@ fn selector(text: &str, source_names: &[String]) -> Parsed<ClientSelector> {
     match prefix_length.map(str::parse) {
         None => Ok(ClientSelector::Network(address, max_bits)),
         Some(Ok(bits)) if bits <= max_bits => Ok(ClientSelector::Network(address, bits)),
-        Some(_) => wrong(text, "has an invalid prefix length", format!("use 0 to {max_bits}")),
+        Some(_) => invalid_text_error(text, "has an invalid prefix length", format!("use 0 to {max_bits}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     #[test]
     fn a_client_is_an_address_a_network_or_a_local_user() {
         let expected =
-            agent("expected_senders: { stopped: [192.0.2.7, 10.8.0.0/15, '2001:DB8::/32', uid 998] }")
+            parse_agent("expected_senders: { stopped: [192.0.2.7, 10.8.0.0/15, '2001:DB8::/32', uid 998] }")
                 .expected_senders;
 
         for client in ["192.0.2.7", "::ffff:192.0.2.7", "10.9.255.1", "2001:db8::1", "uid 998"] {
@@ -85,12 +102,12 @@ mod tests {
 
     #[test]
     fn a_selector_that_could_never_match_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             "expected_senders: { stopped: web1 }",
             "line 4: agents.a.expected_senders.stopped: `web1` is not a client address; name the client as `packetboat \
              status` does, such as 192.0.2.7 or `uid 998`, or use a network such as 192.0.2.0/24",
         );
-        check_agent(
+        assert_agent_errors(
             "expected_senders: { stopped: 10.0.0.0/33 }",
             "line 4: agents.a.expected_senders.stopped: `10.0.0.0/33` has an invalid prefix length; use 0 to 32",
         );

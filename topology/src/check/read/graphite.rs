@@ -4,103 +4,112 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::section::{Key, Section, Shape};
-use super::value::{Checked, Parsed, Value, every, refused, wrong};
-use super::{addresses, graphite_web, measures, rules};
-use crate::model::{
-    Action, Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Rule, Shard, Spread,
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::value::{
+    CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error, parse_error,
 };
-use crate::names::plain;
-use crate::yaml::Node;
+use super::{addresses, graphite_web, quantities, rules};
+use crate::model::{
+    Database, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing, LoadBalancing, RelayFlavor,
+    RingHashFunction, Rule, RuleAction, Shard,
+};
+use crate::names::escape_for_message;
+use crate::yaml::YamlNode;
 
 /// A larger pool does not make carbon faster.
-const CONNECTIONS_MAX: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
-pub(crate) const CONNECTIONS: Key = Key::new(
+pub(crate) const CONNECTIONS: KeySpec = KeySpec::new(
     "connections",
-    Shape::Count(CONNECTIONS_MAX),
+    ValueShape::Count(MAX_CONNECTIONS),
     "Maximum number of connections per Graphite server that can be waiting for an acknowledgement.",
 );
 
-pub(crate) const CONFIRM: Key = Key::new(
+pub(crate) const CONFIRM: KeySpec = KeySpec::new(
     "confirm",
-    Shape::Choice(&RECEIPTS),
+    ValueShape::Choice(&CONFIRM_MODES),
     "When delivery counts as confirmed: Graphite responds to a half-close, or its kernel acknowledges every byte.",
 );
 
-pub(crate) const REPLAY_WINDOW: Key = Key::new(
+pub(crate) const REPLAY_WINDOW: KeySpec = KeySpec::new(
     "replay_window",
-    Shape::AnyOf(&[Shape::Text, Shape::Switch]),
+    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Switch]),
     "How far back to replay deliveries after a Graphite server has restarted, or `off`. Default: 10m.",
 );
 
 /// At its default rate of 500 updates per second, carbon needs this long to write 300,000 series.
-const REPLAY_WINDOW_DEFAULT: Duration = Duration::from_secs(600);
+const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
 
-const RECEIPTS: [(&str, GraphiteConfirm); 2] =
-    [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
+const CONFIRM_MODES: [(&str, GraphiteConfirmMode); 2] =
+    [("half-close", GraphiteConfirmMode::HalfClose), ("kernel", GraphiteConfirmMode::Kernel)];
 
-const REPLICAS_MAX: usize = 8;
-pub(crate) const RING_KEYS: &[Key] = &[
-    Key::required(
+const MAX_REPLICAS: usize = 8;
+pub(crate) const RING_KEYS: &[KeySpec] = &[
+    KeySpec::required(
         "ring",
-        Shape::List(&Shape::Text),
+        ValueShape::List(&ValueShape::Text),
         "The carbon-caches as HOST:PORT or HOST:PORT:INSTANCE, in the order of the relay's DESTINATIONS, each with its line port.",
     ),
-    Key::new(
+    KeySpec::new(
         "replicas",
-        Shape::Count(REPLICAS_MAX),
+        ValueShape::Count(MAX_REPLICAS),
         "The number of shards that store each metric. Default: 1.",
     ),
-    Key::new(
+    KeySpec::new(
         "hash",
-        Shape::Choice(&HASHES),
+        ValueShape::Choice(&HASHES),
         "The hash function that selects the shards. Default: carbon_ch.",
     ),
-    Key::new(
+    KeySpec::new(
         "relay",
-        Shape::Choice(&RELAYS),
+        ValueShape::Choice(&RELAYS),
         "The relay that previously fed the cluster. Each relay hashes slightly differently. Default: carbon-relay.",
     ),
-    Key::new(
+    KeySpec::new(
         "diverse_replicas",
-        Shape::Flag,
+        ValueShape::Flag,
         "Whether to place replicas on different hosts. Default: true for carbon-relay, false for other relays.",
     ),
-    Key::new(
+    KeySpec::new(
         "hash_as",
         rules::RULES.shape,
         "Rules that rewrite a name for hashing only, like `route using` in carbon-c-relay.",
     ),
 ];
 
-const HASHES: [(&str, RingHash); 3] =
-    [("carbon_ch", RingHash::Carbon), ("fnv1a_ch", RingHash::Fnv1a), ("jump_fnv1a_ch", RingHash::JumpFnv1a)];
+const HASHES: [(&str, RingHashFunction); 3] = [
+    ("carbon_ch", RingHashFunction::Carbon),
+    ("fnv1a_ch", RingHashFunction::Fnv1a),
+    ("jump_fnv1a_ch", RingHashFunction::JumpFnv1a),
+];
 
-const RELAYS: [(&str, Relay); 5] = [
-    ("carbon-relay", Relay::Carbon),
-    ("carbon-c-relay", Relay::C),
-    ("carbon-relay-ng", Relay::Ng),
-    ("carbon-relay-ng-v2", Relay::NgV2),
-    ("carbon-relay-0.9", Relay::OldCarbon),
+const RELAYS: [(&str, RelayFlavor); 5] = [
+    ("carbon-relay", RelayFlavor::Carbon),
+    ("carbon-c-relay", RelayFlavor::CarbonCRelay),
+    ("carbon-relay-ng", RelayFlavor::Ng),
+    ("carbon-relay-ng-v2", RelayFlavor::NgV2),
+    ("carbon-relay-0.9", RelayFlavor::OldCarbon),
 ];
 
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 
 /// Parses the connection pool settings for `endpoints`. Returns `None` if there are no endpoints, but still validates
 /// the settings.
-pub(crate) fn pool(
-    section: &Section<'_>,
+pub(crate) fn read_connection_pool(
+    section: &ConfigSection<'_>,
     endpoints: Vec<Endpoint>,
-    spread: Spread,
+    spread: LoadBalancing,
     default_connections: usize,
 ) -> Option<Database> {
-    let connections =
-        section.value("connections", |value| value.count(CONNECTIONS_MAX)).unwrap_or(default_connections);
-    let confirm =
-        section.value("confirm", |value| value.choice(&RECEIPTS)).unwrap_or(GraphiteConfirm::HalfClose);
-    let replay_window = section.value("replay_window", replay_window).unwrap_or(Some(REPLAY_WINDOW_DEFAULT));
-    let web = section.value("graphite_web", graphite_web::read).map(Box::new);
+    let connections = section
+        .read_if_valid("connections", |value| value.read_count(MAX_CONNECTIONS))
+        .unwrap_or(default_connections);
+    let confirm = section
+        .read_if_valid("confirm", |value| value.read_choice(&CONFIRM_MODES))
+        .unwrap_or(GraphiteConfirmMode::HalfClose);
+    let replay_window =
+        section.read_if_valid("replay_window", read_replay_window).unwrap_or(Some(DEFAULT_REPLAY_WINDOW));
+    let web = section.read_if_valid("graphite_web", graphite_web::read_graphite_web).map(Box::new);
 
     if endpoints.is_empty() {
         return None;
@@ -108,104 +117,117 @@ pub(crate) fn pool(
     Some(Database::Graphite(GraphiteUpstream { endpoints, spread, connections, confirm, replay_window, web }))
 }
 
-fn replay_window(value: &Value<'_>) -> Checked<Option<Duration>> {
+fn read_replay_window(value: &ConfigValue<'_>) -> CheckResult<Option<Duration>> {
     match value.node() {
-        Node::Flag(true) => Ok(Some(REPLAY_WINDOW_DEFAULT)),
-        Node::Flag(false) => Ok(None),
-        _ => value.parse(measures::replay_window).map(Some),
+        YamlNode::Bool(true) => Ok(Some(DEFAULT_REPLAY_WINDOW)),
+        YamlNode::Bool(false) => Ok(None),
+        _ => value.parse(quantities::parse_replay_window).map(Some),
     }
 }
 
-pub(crate) fn ring(value: &Value<'_>) -> Checked<Arc<Ring>> {
-    let section = Section::open(value, RING_KEYS)?;
-    let hash =
-        section.read("hash", |value| value.choice(&HASHES)).map(|hash| hash.unwrap_or(RingHash::Carbon));
-    let replicas = section.read("replicas", |value| value.count(REPLICAS_MAX));
-    let is_diverse = section.read("diverse_replicas", Value::flag);
-    let relay = relay(&section, hash);
-    let hash_as = section.value("hash_as", hash_as).unwrap_or_default();
-    let shards = section.need("ring", RING_FIX, |value| shards(value, hash?, relay?))?;
+pub(crate) fn read_ring(value: &ConfigValue<'_>) -> CheckResult<Arc<HashRing>> {
+    let section = ConfigSection::parse(value, RING_KEYS)?;
+    let hash = section
+        .read("hash", |value| value.read_choice(&HASHES))
+        .map(|hash| hash.unwrap_or(RingHashFunction::Carbon));
+    let replicas = section.read("replicas", |value| value.read_count(MAX_REPLICAS));
+    let is_diverse = section.read("diverse_replicas", ConfigValue::read_bool);
+    let relay = read_relay(&section, hash);
+    let hash_as = section.read_if_valid("hash_as", read_hash_rules).unwrap_or_default();
+    let shards = section.read_required("ring", RING_FIX, |value| read_shards(value, hash?, relay?))?;
 
     let replicas = replicas?.unwrap_or(1);
     let hash = hash?;
     let relay = relay?;
     let is_diverse = is_diverse?;
 
-    if hash == RingHash::JumpFnv1a && is_diverse == Some(true) {
-        return Err(value.fault_at(
+    if hash == RingHashFunction::JumpFnv1a && is_diverse == Some(true) {
+        return Err(value.report_key_error(
             "diverse_replicas",
             "is not supported with jump_fnv1a_ch",
             "remove the key",
         ));
     }
     if replicas > shards.len() {
-        return Err(value.fault_at("replicas", "exceeds the number of shards", "lower it, or add shards"));
+        return Err(value.report_key_error(
+            "replicas",
+            "exceeds the number of shards",
+            "lower it, or add shards",
+        ));
     }
 
-    let is_diverse = is_diverse.unwrap_or(relay == Relay::Carbon);
+    let is_diverse = is_diverse.unwrap_or(relay == RelayFlavor::Carbon);
     let hosts: HashSet<_> = shards.iter().map(|shard| &shard.endpoint.host).collect();
     if is_diverse && replicas > hosts.len() {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
-        return Err(value.fault_at("replicas", "exceeds the number of hosts in the ring", fix));
+        return Err(value.report_key_error("replicas", "exceeds the number of hosts in the ring", fix));
     }
 
-    let ring = Ring::new(shards, replicas, hash, relay, is_diverse).hashing_as(hash_as);
+    let ring = HashRing::new(shards, replicas, hash, relay, is_diverse).with_hash_rules(hash_as);
     Ok(Arc::new(ring))
 }
 
-fn hash_as(value: &Value<'_>) -> Checked<Vec<Rule>> {
-    let rules = rules::read(value)?;
-    if rules.iter().any(|rule| rule.action == Action::Drop) {
-        return Err(value.fault("cannot drop metrics", "move the `drop` into `rules`"));
+fn read_hash_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
+    let rules = rules::read_rules(value)?;
+    if rules.iter().any(|rule| rule.action == RuleAction::Drop) {
+        return Err(value.report_error("cannot drop metrics", "move the `drop` into `rules`"));
     }
     Ok(rules)
 }
 
 /// Only carbon-c-relay supports the jump hash, so it is the default `relay` for that hash.
-fn relay(section: &Section<'_>, hash: Checked<RingHash>) -> Checked<Relay> {
+fn read_relay(section: &ConfigSection<'_>, hash: CheckResult<RingHashFunction>) -> CheckResult<RelayFlavor> {
     let Some(value) = section.get("relay") else {
         return match hash? {
-            RingHash::JumpFnv1a => Ok(Relay::C),
-            RingHash::Carbon | RingHash::Fnv1a => Ok(Relay::Carbon),
+            RingHashFunction::JumpFnv1a => Ok(RelayFlavor::CarbonCRelay),
+            RingHashFunction::Carbon | RingHashFunction::Fnv1a => Ok(RelayFlavor::Carbon),
         };
     };
 
-    let relay = value.choice(&RELAYS)?;
+    let relay = value.read_choice(&RELAYS)?;
     let supports_hash = match hash? {
-        RingHash::Carbon => true,
-        RingHash::Fnv1a => matches!(relay, Relay::Carbon | Relay::C),
-        RingHash::JumpFnv1a => relay == Relay::C,
+        RingHashFunction::Carbon => true,
+        RingHashFunction::Fnv1a => matches!(relay, RelayFlavor::Carbon | RelayFlavor::CarbonCRelay),
+        RingHashFunction::JumpFnv1a => relay == RelayFlavor::CarbonCRelay,
     };
     if !supports_hash {
-        return Err(value.fault("does not support this `hash`", "use carbon-c-relay, or remove `hash`"));
+        return Err(
+            value.report_error("does not support this `hash`", "use carbon-c-relay, or remove `hash`")
+        );
     }
 
     Ok(relay)
 }
 
-fn shards(value: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>> {
-    let items = value.items(RING_FIX)?;
-    if items.len() > Ring::SHARDS_MAX {
-        let message = format!("has more than {} shards", Ring::SHARDS_MAX);
-        return Err(value.fault(message, "split the cluster with `match`"));
+fn read_shards(
+    value: &ConfigValue<'_>,
+    hash: RingHashFunction,
+    relay: RelayFlavor,
+) -> CheckResult<Vec<Shard>> {
+    let items = value.read_list(RING_FIX)?;
+    if items.len() > HashRing::MAX_SHARDS {
+        let message = format!("has more than {} shards", HashRing::MAX_SHARDS);
+        return Err(value.report_error(message, "split the cluster with `match`"));
     }
 
-    let shards = every(items.iter().map(|item| item.parse(shard)))?;
+    let shards = collect_all_results(items.iter().map(|item| item.parse(parse_shard)))?;
     for (index, (shard, item)) in shards.iter().zip(&items).enumerate() {
         let earlier_shards = &shards[..index];
         if earlier_shards.iter().any(|other| other.endpoint == shard.endpoint) {
             let message = format!("{} is in the ring twice", shard.endpoint);
-            return Err(item.fault(message, "give each cache its own line port"));
+            return Err(item.report_error(message, "give each cache its own line port"));
         }
 
-        let ring_key = shard.key(hash, relay, 0);
-        if let Some(other) = earlier_shards.iter().find(|other| other.key(hash, relay, 0) == ring_key) {
+        let ring_key = shard.point_hash_key(hash, relay, 0);
+        if let Some(other) =
+            earlier_shards.iter().find(|other| other.point_hash_key(hash, relay, 0) == ring_key)
+        {
             let message = format!("hashes to the same ring position as {other}");
             let mut fix = "give it a unique instance, as in HOST:PORT:b".to_owned();
-            if hash == RingHash::Fnv1a && relay == Relay::Carbon && shard.instance.is_none() {
+            if hash == RingHashFunction::Fnv1a && relay == RelayFlavor::Carbon && shard.instance.is_none() {
                 fix += ", or add `relay: carbon-c-relay`";
             }
-            return Err(item.fault(message, fix));
+            return Err(item.report_error(message, fix));
         }
     }
 
@@ -213,10 +235,10 @@ fn shards(value: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>
 }
 
 /// Parses `HOST`, `HOST:PORT` or `HOST:PORT:INSTANCE`.
-fn shard(text: &str) -> Parsed<Shard> {
+fn parse_shard(text: &str) -> ParseResult<Shard> {
     if let Some((address, instance)) = text.split_once('=') {
-        let fix = format!("write {}:{}", plain(address), plain(instance));
-        return refused("uses carbon-c-relay's instance syntax", fix);
+        let fix = format!("write {}:{}", escape_for_message(address), escape_for_message(instance));
+        return parse_error("uses carbon-c-relay's instance syntax", fix);
     }
 
     let (address, instance) = split_instance(text);
@@ -225,10 +247,10 @@ fn shard(text: &str) -> Parsed<Shard> {
     {
         let fix =
             "use HOST:PORT:INSTANCE, with an IPv6 address in brackets, and letters or digits as the instance";
-        return wrong(text, "is not a valid carbon-cache address", fix);
+        return invalid_text_error(text, "is not a valid carbon-cache address", fix);
     }
 
-    let endpoint = addresses::graphite(address)?;
+    let endpoint = addresses::parse_graphite_address(address)?;
     Ok(Shard { endpoint, instance: instance.map(str::to_owned) })
 }
 
@@ -255,17 +277,18 @@ fn is_valid_instance(instance: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::Topology;
-    use crate::tests::check;
+    use crate::tests::assert_errors;
 
-    fn text(forward: &str) -> String {
+    fn forward_yaml(forward: &str) -> String {
         format!("mesh: m\nagents:\n  a: {{ forward: {forward} }}\n")
     }
 
     #[test]
     fn each_shard_has_a_link() {
-        let mesh =
-            Topology::parse(&text("{ graphite: { ring: [a, b:2103:x, '[::1]:2203:y'] }, max_rate: 5/s }"))
-                .unwrap();
+        let mesh = Topology::parse(&forward_yaml(
+            "{ graphite: { ring: [a, b:2103:x, '[::1]:2203:y'] }, max_rate: 5/s }",
+        ))
+        .unwrap();
 
         let links = &mesh.agents[0].forward;
         let names: Vec<&str> = links.iter().map(|link| &*link.name).collect();
@@ -281,7 +304,10 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
 
         let agent = mesh.agent("c").unwrap();
         assert_eq!((&*agent.collect[0].from, agent.forward.len()), ("mq", 2));
-        assert_eq!((&*agent.unit(), agent.spool.max_size_bytes), ("packetboat-consumer@c", Some(1 << 30)));
+        assert_eq!(
+            (&*agent.systemd_unit(), agent.spool.max_size_bytes),
+            ("packetboat-consumer@c", Some(1 << 30))
+        );
     }
 
     #[test]
@@ -309,14 +335,14 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
                  `diverse_replicas: false`",
             ),
         ] {
-            check(
-                &text(&format!("{{ graphite: {{ {ring} }} }}")),
+            assert_errors(
+                &forward_yaml(&format!("{{ graphite: {{ {ring} }} }}")),
                 &format!("line 3: agents.a.forward.graphite.{error}"),
             );
         }
 
-        check(
-            &text("{ graphite: 'a:2003' }"),
+        assert_errors(
+            &forward_yaml("{ graphite: 'a:2003' }"),
             "line 3: agents.a.forward.graphite: must be a map with a `ring`; use `to: graphite://HOST:PORT` for a \
              single server, or `graphite: { ring: [a:2003, b:2003] }` for a cluster",
         );

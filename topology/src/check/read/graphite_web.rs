@@ -1,38 +1,42 @@
 //! Parses `graphite_web`, from which a link or a consumer reads carbon's drop counters.
 
-use super::dials::TLS;
-use super::section::{Key, Section, Shape};
-use super::value::{Checked, Parsed, Value, wrong};
+use super::connections::TLS;
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error};
 use super::{addresses, tls};
 use crate::model::{GraphiteWeb, HttpUrl};
 
-pub(super) const KEY: Key = Key::new(
+pub(super) const KEY: KeySpec = KeySpec::new(
     "graphite_web",
-    Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)]),
+    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)]),
     "The URL of graphite-web, or a map with a `url`. The node then reports the metrics that carbon drops.",
 );
 
-const KEYS: &[Key] = &[
-    Key::required("url", Shape::Text, "The URL of graphite-web, such as http://graphite.example.net:8080."),
-    Key::new("login", Shape::Text, "The user for basic authentication."),
-    Key::new(
+const KEYS: &[KeySpec] = &[
+    KeySpec::required(
+        "url",
+        ValueShape::Text,
+        "The URL of graphite-web, such as http://graphite.example.net:8080.",
+    ),
+    KeySpec::new("login", ValueShape::Text, "The user for basic authentication."),
+    KeySpec::new(
         "passcode_file",
-        Shape::Text,
+        ValueShape::Text,
         "A file whose first line is the passcode, or a bearer token without `login`.",
     ),
     TLS,
-    Key::new("prefix", Shape::Text, "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon."),
+    KeySpec::new("prefix", ValueShape::Text, "CARBON_METRIC_PREFIX in carbon.conf. Default: carbon."),
 ];
 
 const URL_FIX: &str = "use a URL such as http://graphite.example.net:8080";
 
-pub(super) fn read(value: &Value<'_>) -> Checked<GraphiteWeb> {
-    let section = Section::open_or_short(value, KEYS)?;
-    let url = section.need("url", URL_FIX, |value| value.parse(url));
-    let login = section.read("login", Value::string);
-    let passcode_file = section.read("passcode_file", Value::file);
-    let tls = section.read("tls", tls::client);
-    let prefix = section.read("prefix", |value| value.parse(prefix));
+pub(super) fn read_graphite_web(value: &ConfigValue<'_>) -> CheckResult<GraphiteWeb> {
+    let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
+    let url = section.read_required("url", URL_FIX, |value| value.parse(parse_graphite_web_url));
+    let login = section.read("login", ConfigValue::read_string);
+    let passcode_file = section.read("passcode_file", ConfigValue::read_absolute_path);
+    let tls = section.read("tls", tls::read_client_tls);
+    let prefix = section.read("prefix", |value| value.parse(parse_carbon_prefix));
 
     let web = GraphiteWeb {
         url: url?,
@@ -43,10 +47,14 @@ pub(super) fn read(value: &Value<'_>) -> Checked<GraphiteWeb> {
     };
 
     if web.login.is_some() && web.passcode_file.is_none() {
-        return Err(section.fault("passcode_file", "is missing", "specify the passcode file for `login`"));
+        return Err(section.report_error(
+            "passcode_file",
+            "is missing",
+            "specify the passcode file for `login`",
+        ));
     }
-    if section.has("tls") && !web.url.is_tls {
-        return Err(section.fault(
+    if section.has_key("tls") && !web.url.is_tls {
+        return Err(section.report_error(
             "tls",
             "has no effect on http://",
             "use https:// in `url`, or remove the key",
@@ -57,25 +65,29 @@ pub(super) fn read(value: &Value<'_>) -> Checked<GraphiteWeb> {
 }
 
 /// The URL has a path if graphite-web sets `URL_PREFIX`.
-fn url(text: &str) -> Parsed<HttpUrl> {
+fn parse_graphite_web_url(text: &str) -> ParseResult<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
         Some((scheme @ ("http" | "https"), rest)) if !rest.contains(['?', '#']) => (scheme == "https", rest),
-        _ => return wrong(text, "is not a valid graphite-web URL", URL_FIX),
+        _ => return invalid_text_error(text, "is not a valid graphite-web URL", URL_FIX),
     };
 
-    let url = addresses::http_url(is_tls, rest, "")?;
+    let url = addresses::parse_http_url(is_tls, rest, "")?;
     let path = url.path.trim_end_matches('/');
     Ok(HttpUrl { path: path.strip_suffix("/render").unwrap_or(path).to_owned(), ..url })
 }
 
-fn prefix(text: &str) -> Parsed<String> {
+fn parse_carbon_prefix(text: &str) -> ParseResult<String> {
     let is_valid_segment = |segment: &str| {
         !segment.is_empty()
             && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
 
     if !text.split('.').all(is_valid_segment) {
-        return wrong(text, "is not a valid metric prefix", "copy CARBON_METRIC_PREFIX from carbon.conf");
+        return invalid_text_error(
+            text,
+            "is not a valid metric prefix",
+            "copy CARBON_METRIC_PREFIX from carbon.conf",
+        );
     }
     Ok(text.to_owned())
 }

@@ -1,43 +1,43 @@
 //! Parses an agent's client limits, both per client and in total.
 
-use super::section::{Key, Section, Shape, keys};
-use super::value::{Checked, Value};
-use crate::model::Limits;
+use super::section::{ConfigSection, KeySpec, ValueShape, keys};
+use super::value::{CheckResult, ConfigValue};
+use crate::model::ClientLimits;
 
 const DEFAULT_CONNECTION_LIMIT: usize = 16_384;
 /// `LimitNOFILE` in the systemd unit allows this many connections per input.
-const CONNECTIONS_MAX: usize = 60_000;
+const MAX_CONNECTIONS: usize = 60_000;
 /// A node has one connection for fresh metrics, and one for its backlog.
-const NODE_CONNECTIONS: usize = 2;
+const CONNECTIONS_PER_NODE: usize = 2;
 /// A higher limit would make no difference.
-const RATE_MAX: usize = 100_000_000;
+const MAX_LINES_PER_SECOND: usize = 100_000_000;
 /// An agent tracks 8,000,000 series across all clients.
-const SERIES_MAX: usize = 6_000_000;
+const MAX_SERIES_PER_CLIENT: usize = 6_000_000;
 
-keys! { Limits:
-    Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections per listener.")
-        => connections = |value| value.count::<usize>(CONNECTIONS_MAX),
-    Key::new(
+keys! { ClientLimits:
+    KeySpec::new("connections", ValueShape::Count(MAX_CONNECTIONS), "Maximum number of connections per listener.")
+        => connections = |value| value.read_count::<usize>(MAX_CONNECTIONS),
+    KeySpec::new(
         "connections_per_client",
-        Shape::Count(CONNECTIONS_MAX),
+        ValueShape::Count(MAX_CONNECTIONS),
         "Maximum number of connections per client address. Default: a quarter of `connections`.",
-    ) => connections_per_client = |value| value.count::<usize>(CONNECTIONS_MAX),
-    Key::new(
+    ) => connections_per_client = |value| value.read_count::<usize>(MAX_CONNECTIONS),
+    KeySpec::new(
         "lines_per_second",
-        Shape::Count(RATE_MAX),
+        ValueShape::Count(MAX_LINES_PER_SECOND),
         "Rate limit per client address, in metrics per second. Faster clients get backpressure.",
-    ) => lines_per_second = |value| value.count::<u32>(RATE_MAX),
-    Key::new(
+    ) => lines_per_second = |value| value.read_count::<u32>(MAX_LINES_PER_SECOND),
+    KeySpec::new(
         "series_per_client",
-        Shape::Count(SERIES_MAX),
+        ValueShape::Count(MAX_SERIES_PER_CLIENT),
         "Cardinality limit per client address. New series above the limit become dead letters. Known series are \
          always accepted.",
-    ) => series_per_client = |value| value.count::<u32>(SERIES_MAX),
+    ) => series_per_client = |value| value.read_count::<u32>(MAX_SERIES_PER_CLIENT),
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for ClientLimits {
+    fn default() -> ClientLimits {
+        ClientLimits {
             connections: DEFAULT_CONNECTION_LIMIT,
             connections_per_client: None,
             lines_per_second: None,
@@ -47,22 +47,22 @@ impl Default for Limits {
 }
 
 /// The `limits` of an agent.
-pub(crate) fn read(value: &Value<'_>) -> Checked<Limits> {
-    let section = Section::open(value, KEYS)?;
-    let mut limits = Limits::default();
+pub(crate) fn read_client_limits(value: &ConfigValue<'_>) -> CheckResult<ClientLimits> {
+    let section = ConfigSection::parse(value, KEYS)?;
+    let mut limits = ClientLimits::default();
     read_independent_keys(&mut limits, &section)?;
 
     if let Some(client_limit) = limits.connections_per_client {
         if client_limit > limits.connections {
             let message = "exceeds the total connection limit";
             let fix = format!("use at most {}, or raise `connections`", limits.connections);
-            return Err(section.fault("connections_per_client", message, fix));
+            return Err(section.report_error("connections_per_client", message, fix));
         }
 
-        if client_limit < NODE_CONNECTIONS {
+        if client_limit < CONNECTIONS_PER_NODE {
             let message = "would block backlogs from other nodes, which need two connections per queue";
-            let fix = format!("use at least {NODE_CONNECTIONS}");
-            return Err(section.fault("connections_per_client", message, fix));
+            let fix = format!("use at least {CONNECTIONS_PER_NODE}");
+            return Err(section.report_error("connections_per_client", message, fix));
         }
     }
 
@@ -71,22 +71,22 @@ pub(crate) fn read(value: &Value<'_>) -> Checked<Limits> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::Limits;
-    use crate::tests::{agent, check_agent};
+    use crate::model::ClientLimits;
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     #[test]
     fn limits_have_defaults() {
-        assert_eq!(agent("limits: {}").limits, Limits::default());
-        assert_eq!(agent("").limits, Limits::default());
+        assert_eq!(parse_agent("limits: {}").limits, ClientLimits::default());
+        assert_eq!(parse_agent("").limits, ClientLimits::default());
 
-        let limits = agent("limits: { connections: 100, lines_per_second: 5000 }").limits;
+        let limits = parse_agent("limits: { connections: 100, lines_per_second: 5000 }").limits;
         assert_eq!((limits.connections, limits.connections_per_client), (100, None));
         assert_eq!(limits.lines_per_second, Some(5000));
     }
 
     #[test]
     fn a_client_limit_above_the_total_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             "limits: { connections: 10, connections_per_client: 11 }",
             "line 4: agents.a.limits.connections_per_client: exceeds the total connection limit; use at most 10, or \
              raise `connections`",
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_client_limit_must_allow_a_backlog_connection() {
-        check_agent(
+        assert_agent_errors(
             "limits: { connections_per_client: 1 }",
             "line 4: agents.a.limits.connections_per_client: would block backlogs from other nodes, which need two \
              connections per queue; use at least 2",

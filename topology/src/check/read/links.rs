@@ -3,52 +3,53 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::connections::{ConnectionDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
 use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::{self, PROXY};
-use super::section::{Key, Section, Shape, TEXTS, keys};
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape, keys};
 use super::spools::{self, MAX_SIZE, WHEN_FULL};
-use super::value::{Checked, Parsed, Value, by_ref, every, refused};
-use super::{addresses, graphite, graphite_web, measures, prometheus, queues, rules, tls};
-use crate::groups::repeats;
+use super::value::{CheckResult, ConfigValue, ParseResult, borrow_result, collect_all_results, parse_error};
+use super::{addresses, graphite, graphite_web, prometheus, quantities, queues, rules, tls};
+use crate::groups::find_duplicates;
 use crate::model::{
-    Database, Encoding, Endpoint, HttpUrl, Link, Pattern, Queue, Ring, SpoolSettings, Spread, Upstream,
+    Database, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern, Queue,
+    SpoolSettings, Upstream,
 };
-use crate::names::plain;
-use crate::yaml::Node;
+use crate::names::escape_for_message;
+use crate::yaml::YamlNode;
 
 keys! { Link:
-    Key::new(
+    KeySpec::new(
         "to",
-        TEXTS,
+        TEXT_OR_LIST,
         "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. List \
          several agents or Graphite servers for failover.",
     ),
-    Key::new("spread", Shape::Choice(&SPREADS), "How to choose among Graphite servers: the first healthy one \
+    KeySpec::new("spread", ValueShape::Choice(&SPREAD_MODES), "How to choose among Graphite servers: the first healthy one \
         (default), or by hashing the metric name."),
-    Key::new("graphite", Shape::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
-    Key::new("name", Shape::Text, "The name of the link and its backlog. Default: the next hop's name."),
-    Key::new(
+    KeySpec::new("graphite", ValueShape::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
+    KeySpec::new("name", ValueShape::Text, "The name of the link and its backlog. Default: the next hop's name."),
+    KeySpec::new(
         "match",
         rules::PATTERNS,
         "The metrics to route to this link, such as web.**. `*` matches within a segment. Default: all unmatched \
          metrics.",
-    ) => takes.patterns = rules::patterns,
-    Key::new("copy", Shape::Flag, "Mirror metrics to this link without affecting routing to other links.")
-        => takes.is_copy = Value::flag,
-    Key { about: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => takes.rules = rules::read,
-    Key::new("queue", Shape::Text, "Restrict the link to one queue. Default: all queues."),
+    ) => filter.patterns = rules::read_patterns,
+    KeySpec::new("copy", ValueShape::Flag, "Mirror metrics to this link without affecting routing to other links.")
+        => filter.is_copy = ConfigValue::read_bool,
+    KeySpec { description: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => filter.rules = rules::read_rules,
+    KeySpec::new("queue", ValueShape::Text, "Restrict the link to one queue. Default: all queues."),
     LOGIN,
     PASSCODE_FILE,
     TLS,
     PROXY,
     PREFER_FIRST,
-    Key::new(
+    KeySpec::new(
         "encoding",
-        Shape::Choice(&ENCODINGS),
+        ValueShape::Choice(&ENCODINGS),
         "`zstd` is compressed and readable only by Packetboat nodes. It is the default for links to agents. \
          `remote_write` also carries native histograms, exemplars and metadata through a broker.",
-    ) => encoding = |value| value.choice(&ENCODINGS),
+    ) => encoding = |value| value.read_choice(&ENCODINGS),
     MAX_SIZE,
     WHEN_FULL,
     graphite::CONNECTIONS,
@@ -57,29 +58,33 @@ keys! { Link:
     prometheus::LABELS,
     FRESH_FIRST,
     MAX_RATE,
-    Key::new("max_age", Shape::Text, "Drop metrics queued for longer than this, such as 7d.")
-        => max_age = |value| value.parse(measures::age),
+    KeySpec::new("max_age", ValueShape::Text, "Drop metrics queued for longer than this, such as 7d.")
+        => max_age = |value| value.parse(quantities::parse_max_age),
     spools::HOLD,
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,
 }
 
-const ENCODINGS: [(&str, Encoding); 3] =
-    [("plain", Encoding::Plain), ("zstd", Encoding::Zstd), ("remote_write", Encoding::RemoteWrite)];
-const SPREADS: [(&str, Spread); 2] = [("failover", Spread::Failover), ("by_name", Spread::ByName)];
+const ENCODINGS: [(&str, LinkEncoding); 3] = [
+    ("plain", LinkEncoding::Plain),
+    ("zstd", LinkEncoding::Zstd),
+    ("remote_write", LinkEncoding::RemoteWrite),
+];
+const SPREAD_MODES: [(&str, LoadBalancing); 2] =
+    [("failover", LoadBalancing::Failover), ("by_name", LoadBalancing::ByName)];
 
 /// A next hop, a map, or a list of them.
-pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
-    Shape::Text,
-    Shape::Map(KEYS),
-    Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
+pub(crate) const SHAPE: ValueShape = ValueShape::AnyOf(&[
+    ValueShape::Text,
+    ValueShape::Map(KEYS),
+    ValueShape::List(&ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)])),
 ]);
 
 /// Default number of connections to Graphite.
-const CONNECTIONS: usize = 2;
+const DEFAULT_GRAPHITE_CONNECTIONS: usize = 2;
 
 /// The default link name for a ring.
-pub(crate) const RING: &str = "graphite";
+pub(crate) const DEFAULT_RING_LINK_NAME: &str = "graphite";
 
 const TO_FIX: &str =
     "specify a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
@@ -103,81 +108,85 @@ const NOT_FOR_PROMETHEUS: &[&str] = &[
 ];
 
 /// The name reserved for subscriber backlogs.
-const SUBSCRIBERS: &str = "subscribers";
+const SUBSCRIBER_BACKLOG_NAME: &str = "subscribers";
 
 /// A node name, and the YAML value that contains it.
 pub(crate) struct NodeReference<'c> {
     pub(crate) name: &'c str,
-    pub(crate) value: Value<'c>,
+    pub(crate) value: ConfigValue<'c>,
 }
 
 /// A link whose target is not resolved yet.
 pub(crate) struct LinkDraft<'c> {
     /// The link without its queues or STOMP upstream. An invalid name is left empty.
     pub(crate) model: Link,
-    pub(crate) target: Checked<Target<'c>>,
-    pub(crate) queue: Checked<Option<String>>,
-    pub(crate) dial: DialDraft<'c>,
+    pub(crate) target: CheckResult<LinkTarget<'c>>,
+    pub(crate) queue: CheckResult<Option<String>>,
+    pub(crate) connection: ConnectionDraft<'c>,
 }
 
 /// The target of a link.
-pub(crate) enum Target<'c> {
+pub(crate) enum LinkTarget<'c> {
     /// Node names in failover order, never empty. `resolve` checks that they exist, and that a failover list contains
     /// only agents.
     Nodes(Vec<NodeReference<'c>>),
     /// The addresses of Graphite servers that share one backlog. Never empty.
     Graphite(Vec<Endpoint>),
     /// The shards of a Graphite cluster.
-    Ring(Arc<Ring>),
+    Ring(Arc<HashRing>),
     /// A Prometheus remote write endpoint.
     Prometheus(HttpUrl),
 }
 
 impl<'c> LinkDraft<'c> {
     /// Parses a link. `spool` is `None` if the spool settings are invalid.
-    pub(crate) fn read(value: &Value<'c>, queues: &[Queue], spool: Option<&SpoolSettings>) -> Checked<Self> {
+    pub(crate) fn read(
+        value: &ConfigValue<'c>,
+        queues: &[Queue],
+        spool: Option<&SpoolSettings>,
+    ) -> CheckResult<Self> {
         let section = match value.node() {
-            Node::Text(_) => Section::open_or_short(value, KEYS)?,
-            _ => Section::open(value, KEYS)?,
+            YamlNode::Text(_) => ConfigSection::parse_with_shorthand(value, KEYS)?,
+            _ => ConfigSection::parse(value, KEYS)?,
         };
 
-        let target = target(&section);
+        let target = read_link_target(&section);
         if let Ok(target) = &target {
-            check_options(&section, target);
+            check_keys_apply_to_target(&section, target);
         }
-        let name = name(&section, &target).unwrap_or_default();
+        let name = read_link_name(&section, &target).unwrap_or_default();
 
         // If the mesh has several queues, an unknown name is a typo. With only one, `queue` renames it at the next hop.
         let queue = if queues.len() > 1 {
-            section.read("queue", |value| queues::known(value, queues))
+            section.read("queue", |value| queues::read_declared_queue_name(value, queues))
         } else {
-            section.read("queue", queues::destination)
+            section.read("queue", queues::read_destination)
         };
 
-        let connection = DialDraft::read(&section, tls::client);
-        let database = database(&connection, &target);
-        let pacing = pacing::read(&section, database.as_ref());
+        let connection = ConnectionDraft::read(&section, tls::read_client_tls);
+        let database = read_link_database(&connection, &target);
+        let pacing = pacing::read_pacing(&section, database.as_ref());
         let upstream = database.map(Upstream::Database).unwrap_or_default();
-        let (max_size_bytes, when_full) = spools::link_limit(&section, spool).unwrap_or_default();
+        let (max_size_bytes, when_full) = spools::read_link_limit(&section, spool).unwrap_or_default();
 
         let mut model = Link { name, pacing, upstream, max_size_bytes, when_full, ..Link::default() };
         _ = read_independent_keys(&mut model, &section);
-        model.hold = section.value("hold", |value| spools::hold(value, spool)).flatten();
+        model.hold = section.read_if_valid("hold", |value| spools::read_hold(value, spool)).flatten();
 
-        Ok(LinkDraft { model, target, queue, dial: connection })
+        Ok(LinkDraft { model, target, queue, connection })
     }
 
     /// The next-hop nodes.
-    pub(crate) fn nodes(&self) -> &[NodeReference<'c>] {
+    pub(crate) fn next_hops(&self) -> &[NodeReference<'c>] {
         match &self.target {
-            Ok(Target::Nodes(nodes)) => nodes,
+            Ok(LinkTarget::Nodes(nodes)) => nodes,
             _ => &[],
         }
     }
 
     /// Whether the link carries `queue`, which is one of `queues`. A link whose `queue` key is missing or invalid
     /// carries all queues. If the mesh has only the default queue, every link carries it.
-    pub(crate) fn carries(&self, queue: &Queue, queues: &[Queue]) -> bool {
+    pub(crate) fn carries_queue(&self, queue: &Queue, queues: &[Queue]) -> bool {
         match &self.queue {
             Ok(Some(name)) if queues.len() > 1 => *name == queue.name,
             _ => true,
@@ -199,155 +208,164 @@ impl<'c> LinkDraft<'c> {
     }
 
     /// Whether the link is a catch-all. An invalid `match` is treated as missing, because its meaning is unknown.
-    pub(crate) fn takes_what_is_left(&self) -> bool {
-        let patterns = &self.model.takes.patterns;
-        patterns.is_empty() || patterns.iter().any(Pattern::matches_all)
+    pub(crate) fn is_catch_all(&self) -> bool {
+        let patterns = &self.model.filter.patterns;
+        patterns.is_empty() || patterns.iter().any(NamePattern::matches_all)
     }
 }
 
 /// The link's database. Validates both the Graphite and the Prometheus keys, regardless of the target.
-fn database(connection: &DialDraft<'_>, target: &Checked<Target<'_>>) -> Option<Database> {
+fn read_link_database(
+    connection: &ConnectionDraft<'_>,
+    target: &CheckResult<LinkTarget<'_>>,
+) -> Option<Database> {
     let endpoints = match target {
-        Ok(Target::Graphite(endpoints)) => endpoints.clone(),
-        Ok(Target::Ring(ring)) => ring.endpoints(),
-        Ok(Target::Prometheus(_) | Target::Nodes(_)) | Err(_) => Vec::new(),
+        Ok(LinkTarget::Graphite(endpoints)) => endpoints.clone(),
+        Ok(LinkTarget::Ring(ring)) => ring.endpoints(),
+        Ok(LinkTarget::Prometheus(_) | LinkTarget::Nodes(_)) | Err(_) => Vec::new(),
     };
-    let spread =
-        connection.section.value("spread", |value| value.choice(&SPREADS)).unwrap_or(Spread::Failover);
-    let graphite = graphite::pool(&connection.section, endpoints, spread, CONNECTIONS);
+    let spread = connection
+        .section
+        .read_if_valid("spread", |value| value.read_choice(&SPREAD_MODES))
+        .unwrap_or(LoadBalancing::Failover);
+    let graphite =
+        graphite::read_connection_pool(&connection.section, endpoints, spread, DEFAULT_GRAPHITE_CONNECTIONS);
 
     let url = match target {
-        Ok(Target::Prometheus(url)) => Some(url.clone()),
+        Ok(LinkTarget::Prometheus(url)) => Some(url.clone()),
         _ => None,
     };
-    let prometheus = prometheus::database(connection, url);
+    let prometheus = prometheus::read_remote_write_database(connection, url);
 
     graphite.or(prometheus)
 }
 
-fn target<'c>(section: &Section<'c>) -> Checked<Target<'c>> {
+fn read_link_target<'c>(section: &ConfigSection<'c>) -> CheckResult<LinkTarget<'c>> {
     match (section.get("graphite"), section.get("to")) {
-        (Some(value), None) if matches!(value.node(), Node::Map(_)) => {
-            graphite::ring(value).map(Target::Ring)
+        (Some(value), None) if matches!(value.node(), YamlNode::Map(_)) => {
+            graphite::read_ring(value).map(LinkTarget::Ring)
         }
-        (Some(value), None) => Err(value.fault("must be a map with a `ring`", RING_FIX)),
+        (Some(value), None) => Err(value.report_error("must be a map with a `ring`", RING_FIX)),
         (Some(value), Some(_)) => {
-            Err(value.fault("cannot be combined with `to`", "use one link per next hop"))
+            Err(value.report_error("cannot be combined with `to`", "use one link per next hop"))
         }
-        (None, Some(value)) if matches!(value.node(), Node::List(_)) => failover_list(value),
-        (None, _) => section.need("to", TO_FIX, one_target),
+        (None, Some(value)) if matches!(value.node(), YamlNode::List(_)) => read_failover_list(value),
+        (None, _) => section.read_required("to", TO_FIX, read_single_target),
     }
 }
 
-fn failover_list<'c>(value: &Value<'c>) -> Checked<Target<'c>> {
-    let items = value.items("list agents in failover order, such as [eu-a, eu-b]")?;
+fn read_failover_list<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>> {
+    let items = value.read_list("list agents in failover order, such as [eu-a, eu-b]")?;
 
     let mut nodes = Vec::new();
     let mut endpoints = Vec::new();
     let mut names = Vec::new();
     for item in &items {
-        let name = match one_target(item) {
-            Ok(Target::Nodes(item_nodes)) if endpoints.is_empty() => {
+        let name = match read_single_target(item) {
+            Ok(LinkTarget::Nodes(item_nodes)) if endpoints.is_empty() => {
                 nodes.extend(item_nodes);
-                item.string()
+                item.read_string()
             }
-            Ok(Target::Graphite(item_endpoints)) if nodes.is_empty() => {
+            Ok(LinkTarget::Graphite(item_endpoints)) if nodes.is_empty() => {
                 endpoints.extend_from_slice(&item_endpoints);
                 Ok(item_endpoints[0].to_string())
             }
-            Ok(_) => {
-                Err(item.fault("is not allowed in this list", "list only agents, or only Graphite servers"))
-            }
+            Ok(_) => Err(item
+                .report_error("is not allowed in this list", "list only agents, or only Graphite servers")),
             Err(reported) => Err(reported),
         };
         names.push(name);
     }
-    let names = every(names)?;
+    let names = collect_all_results(names)?;
 
     let mut unique_names = HashSet::new();
     for (name, item) in names.iter().zip(&items) {
         if !unique_names.insert(name) {
-            return Err(item.wrong(name, "is listed twice", "remove the duplicate"));
+            return Err(item.report_invalid_text(name, "is listed twice", "remove the duplicate"));
         }
     }
 
-    if endpoints.is_empty() { Ok(Target::Nodes(nodes)) } else { Ok(Target::Graphite(endpoints)) }
+    if endpoints.is_empty() { Ok(LinkTarget::Nodes(nodes)) } else { Ok(LinkTarget::Graphite(endpoints)) }
 }
 
-fn one_target<'c>(value: &Value<'c>) -> Checked<Target<'c>> {
-    let name = value.text()?;
-    value.parse(|text| match scheme(text)? {
-        None => Ok(Target::Nodes(vec![NodeReference { name, value: value.clone() }])),
-        Some("graphite") => addresses::graphite(text).map(|endpoint| Target::Graphite(vec![endpoint])),
-        Some(scheme) => match prometheus::url(text)? {
-            Some(url) => Ok(Target::Prometheus(url)),
-            None => refused(format!("{}:// is not supported", plain(scheme)), TO_FIX),
+fn read_single_target<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>> {
+    let name = value.read_str()?;
+    value.parse(|text| match parse_target_scheme(text)? {
+        None => Ok(LinkTarget::Nodes(vec![NodeReference { name, value: value.clone() }])),
+        Some("graphite") => {
+            addresses::parse_graphite_address(text).map(|endpoint| LinkTarget::Graphite(vec![endpoint]))
+        }
+        Some(scheme) => match prometheus::parse_remote_write_url(text)? {
+            Some(url) => Ok(LinkTarget::Prometheus(url)),
+            None => parse_error(format!("{}:// is not supported", escape_for_message(scheme)), TO_FIX),
         },
     })
 }
 
 /// The name of a node to fetch from.
-pub(crate) fn node_name<'c>(value: &Value<'c>) -> Checked<NodeReference<'c>> {
-    let name = value.text()?;
-    value.parse(|text| match scheme(text)? {
+pub(crate) fn read_source_node<'c>(value: &ConfigValue<'c>) -> CheckResult<NodeReference<'c>> {
+    let name = value.read_str()?;
+    value.parse(|text| match parse_target_scheme(text)? {
         None => Ok(NodeReference { name, value: value.clone() }),
-        Some(scheme) => {
-            refused(format!("cannot fetch metrics over {}://", plain(scheme)), "specify a broker or an agent")
-        }
+        Some(scheme) => parse_error(
+            format!("cannot fetch metrics over {}://", escape_for_message(scheme)),
+            "specify a broker or an agent",
+        ),
     })
 }
 
 /// The scheme of a URL. `None` for the name of a node.
-fn scheme(text: &str) -> Parsed<Option<&str>> {
+fn parse_target_scheme(text: &str) -> ParseResult<Option<&str>> {
     let scheme = addresses::split_scheme(text)?.map(|(scheme, _)| scheme);
     if let Some("stomp" | "stomp+tls") = scheme {
         let fix = "declare it with its `urls` under `brokers`, and use its name here";
-        return refused("a STOMP broker must be referenced by name", fix);
+        return parse_error("a STOMP broker must be referenced by name", fix);
     }
     Ok(scheme)
 }
 
-fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> {
+fn read_link_name(section: &ConfigSection<'_>, target: &CheckResult<LinkTarget<'_>>) -> CheckResult<String> {
     if let Some(value) = section.get("name") {
-        return value.name();
+        return value.read_name();
     }
 
-    match by_ref(target)? {
-        Target::Nodes(nodes) => Ok(nodes[0].name.to_owned()),
-        Target::Ring(_) => Ok(RING.to_owned()),
-        Target::Graphite(_) | Target::Prometheus(_) => {
+    match borrow_result(target)? {
+        LinkTarget::Nodes(nodes) => Ok(nodes[0].name.to_owned()),
+        LinkTarget::Ring(_) => Ok(DEFAULT_RING_LINK_NAME.to_owned()),
+        LinkTarget::Graphite(_) | LinkTarget::Prometheus(_) => {
             let fix = "a link to a URL needs a name to identify its backlog and metrics";
-            Err(section.fault("name", "is missing", fix))
+            Err(section.report_error("name", "is missing", fix))
         }
     }
 }
 
-fn check_options(section: &Section<'_>, target: &Target<'_>) {
-    if !matches!(target, Target::Graphite(_)) {
-        section.refuse(&["spread"], "anything but a list of Graphite servers");
+fn check_keys_apply_to_target(section: &ConfigSection<'_>, target: &LinkTarget<'_>) {
+    if !matches!(target, LinkTarget::Graphite(_)) {
+        section.reject_keys(&["spread"], "anything but a list of Graphite servers");
     }
 
     match target {
-        Target::Nodes(_) => section.refuse(NOT_FOR_STOMP, "a STOMP link"),
-        Target::Prometheus(_) => section.refuse(NOT_FOR_PROMETHEUS, "Prometheus remote write"),
-        Target::Graphite(_) | Target::Ring(_) => {
-            section.refuse(NOT_FOR_GRAPHITE, "a Graphite link");
-            proxies::refuse_for_graphite(section);
+        LinkTarget::Nodes(_) => section.reject_keys(NOT_FOR_STOMP, "a STOMP link"),
+        LinkTarget::Prometheus(_) => section.reject_keys(NOT_FOR_PROMETHEUS, "Prometheus remote write"),
+        LinkTarget::Graphite(_) | LinkTarget::Ring(_) => {
+            section.reject_keys(NOT_FOR_GRAPHITE, "a Graphite link");
+            proxies::reject_graphite_proxy(section);
         }
     }
 }
 
 /// Reports duplicate link names within an agent, and use of the name reserved for subscriber backlogs.
-pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
-    for link in links.iter().filter(|link| link.model.name == SUBSCRIBERS) {
-        let message = format!("`{SUBSCRIBERS}` is reserved for subscriber backlogs");
-        link.dial.section.fault("name", message, "give the link a different `name`");
+pub(crate) fn check_link_names(links: &[LinkDraft<'_>]) {
+    for link in links.iter().filter(|link| link.model.name == SUBSCRIBER_BACKLOG_NAME) {
+        let message = format!("`{SUBSCRIBER_BACKLOG_NAME}` is reserved for subscriber backlogs");
+        link.connection.section.report_error("name", message, "give the link a different `name`");
     }
 
     let named_links = links.iter().filter(|link| !link.model.name.is_empty());
-    for (link, first) in repeats(named_links.map(|link| (&link.model.name, link))) {
-        let message = format!("`{}` is already used by {}", link.model.name, first.dial.section.at.place());
-        link.dial.section.fault("name", message, "give each link a unique `name`");
+    for (link, first) in find_duplicates(named_links.map(|link| (&link.model.name, link))) {
+        let message =
+            format!("`{}` is already used by {}", link.model.name, first.connection.section.value.location());
+        link.connection.section.report_error("name", message, "give each link a unique `name`");
     }
 }
 

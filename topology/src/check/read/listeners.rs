@@ -5,69 +5,75 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use super::addresses;
-use super::section::{Key, Section, Shape, TEXTS};
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
 use super::tls::NodeTls;
-use super::value::{Checked, Value, by_ref};
-use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_BYTES_MAX};
+use super::value::{CheckResult, ConfigValue, borrow_result};
+use crate::model::{
+    ListenKey, ListenProtocol, ListenSettings, ListenTransport, MAX_UNIX_PATH_BYTES, PROTOCOLS,
+};
 
-pub(crate) const AGENT_KEYS: &[Key] = keys(true).as_slice();
-pub(crate) const CONSUMER_KEYS: &[Key] = keys(false).as_slice();
+pub(crate) const AGENT_KEYS: &[KeySpec] = build_listen_keys(true).as_slice();
+pub(crate) const CONSUMER_KEYS: &[KeySpec] = build_listen_keys(false).as_slice();
 
 /// Both keys of every protocol, plus `udp`.
 const MAX_LISTEN_KEYS: usize = 2 * PROTOCOLS.len() + 1;
 
 /// A list of `listen` keys that can be built at compile time.
 struct ListenKeyList {
-    keys: [Key; MAX_LISTEN_KEYS],
+    keys: [KeySpec; MAX_LISTEN_KEYS],
     len: usize,
 }
 
 impl ListenKeyList {
     const fn new() -> Self {
-        Self { keys: [Key::new("", Shape::Text, ""); MAX_LISTEN_KEYS], len: 0 }
+        Self { keys: [KeySpec::new("", ValueShape::Text, ""); MAX_LISTEN_KEYS], len: 0 }
     }
 
-    const fn push(&mut self, key: Key) {
+    const fn push(&mut self, key: KeySpec) {
         self.keys[self.len] = key;
         self.len += 1;
     }
 
-    const fn as_slice(&self) -> &[Key] {
+    const fn as_slice(&self) -> &[KeySpec] {
         self.keys.split_at(self.len).0
     }
 }
 
 /// The keys of all protocols, with or without the protocols that ingest metrics.
-const fn keys(with_inputs: bool) -> ListenKeyList {
+const fn build_listen_keys(with_inputs: bool) -> ListenKeyList {
     let mut keys = ListenKeyList::new();
 
     // A `const fn` cannot use `for`.
     let mut protocols = PROTOCOLS;
     while let [protocol, rest @ ..] = protocols {
         protocols = rest;
-        if protocol.takes_metrics && !with_inputs {
+        if protocol.accepts_metrics && !with_inputs {
             continue;
         }
 
-        let shape = if matches!(protocol.transport, Transport::TcpPorts) { TEXTS } else { Shape::Text };
-        let (name, description) = protocol.plain;
-        keys.push(Key::new(name, shape, description));
-        if let Some((name, description)) = protocol.tls {
-            keys.push(Key::new(name, shape, description));
+        let shape = if matches!(protocol.transport, ListenTransport::TcpPorts) {
+            TEXT_OR_LIST
+        } else {
+            ValueShape::Text
+        };
+        let (name, description) = protocol.plain_key;
+        keys.push(KeySpec::new(name, shape, description));
+        if let Some((name, description)) = protocol.tls_key {
+            keys.push(KeySpec::new(name, shape, description));
         }
     }
 
     if with_inputs {
         let description = "Whether the `graphite` listener also accepts UDP. Default: true.";
-        keys.push(Key::new("udp", Shape::Flag, description));
+        keys.push(KeySpec::new("udp", ValueShape::Flag, description));
     }
 
     keys
 }
 
 /// A listener, and its location in the file.
-pub(crate) struct Listener<'c> {
-    pub(crate) at: Value<'c>,
+pub(crate) struct ListenerDraft<'c> {
+    pub(crate) value: ConfigValue<'c>,
     pub(crate) owner: &'c str,
     pub(crate) key: ListenKey,
     /// Whether it is a default listener, which the file does not mention.
@@ -76,72 +82,79 @@ pub(crate) struct Listener<'c> {
 }
 
 /// The listeners of one node. Invalid listeners have already been reported.
-pub(crate) struct Listeners<'c> {
-    ports: Vec<(ListenKey, Checked<Listener<'c>>)>,
+pub(crate) struct ListenerDrafts<'c> {
+    ports: Vec<(ListenKey, CheckResult<ListenerDraft<'c>>)>,
     /// The Unix socket path, and its location in the file.
-    pub(crate) unix: Option<(PathBuf, Value<'c>)>,
-    lacks_udp: bool,
+    pub(crate) unix: Option<(PathBuf, ConfigValue<'c>)>,
+    is_udp_disabled: bool,
 }
 
-impl<'c> Listeners<'c> {
+impl<'c> ListenerDrafts<'c> {
     /// The listeners of an agent. Without `listen`, it has the default ports on loopback.
-    pub(crate) fn of_agent(agent: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
+    pub(crate) fn read_for_agent(
+        agent: &ConfigSection<'c>,
+        owner: &'c str,
+    ) -> CheckResult<ListenerDrafts<'c>> {
         let Some(value) = agent.get("listen") else {
-            return Ok(Listeners::with_default_ports(agent, owner));
+            return Ok(ListenerDrafts::with_default_ports(agent, owner));
         };
-        let section = Section::open(value, AGENT_KEYS)?;
+        let section = ConfigSection::parse(value, AGENT_KEYS)?;
 
         let has_input =
-            ListenKey::all().any(|key| key.protocol.row().takes_metrics && section.has(key.name()));
-        let fetches_metrics = agent.has("collect") || agent.has("poll");
+            ListenKey::all().any(|key| key.protocol.spec().accepts_metrics && section.has_key(key.name()));
+        let fetches_metrics = agent.has_key("collect") || agent.has_key("poll");
         if !has_input && !fetches_metrics {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
-            value.fault("has no listener that accepts metrics", fix);
+            value.report_error("has no listener that accepts metrics", fix);
         }
 
-        Ok(Listeners::read(&section, owner))
+        Ok(ListenerDrafts::read(&section, owner))
     }
 
     /// The listeners of a consumer, which has no metric inputs.
-    pub(crate) fn of_consumer(consumer: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
-        let section = consumer.inner("listen", CONSUMER_KEYS)?;
-        Ok(Listeners::read(&section, owner))
+    pub(crate) fn read_for_consumer(
+        consumer: &ConfigSection<'c>,
+        owner: &'c str,
+    ) -> CheckResult<ListenerDrafts<'c>> {
+        let section = consumer.subsection("listen", CONSUMER_KEYS)?;
+        Ok(ListenerDrafts::read(&section, owner))
     }
 
-    fn with_default_ports(agent: &Section<'c>, owner: &'c str) -> Listeners<'c> {
+    fn with_default_ports(agent: &ConfigSection<'c>, owner: &'c str) -> ListenerDrafts<'c> {
         let mut ports = Vec::new();
         for row in PROTOCOLS {
             let Some(port) = row.default_port else { continue };
 
-            let key = row.protocol.plain();
+            let key = row.protocol.plain_key();
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            let listener = Listener { at: agent.at.clone(), owner, key, is_default: true, addr };
+            let listener = ListenerDraft { value: agent.value.clone(), owner, key, is_default: true, addr };
             ports.push((key, Ok(listener)));
         }
 
-        Listeners { ports, unix: None, lacks_udp: false }
+        ListenerDrafts { ports, unix: None, is_udp_disabled: false }
     }
 
-    fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
-        let lacks_udp = section.value("udp", Value::flag) == Some(false);
-        let mut listeners = Listeners { ports: Vec::new(), unix: None, lacks_udp };
+    fn read(section: &ConfigSection<'c>, owner: &'c str) -> ListenerDrafts<'c> {
+        let lacks_udp = section.read_if_valid("udp", ConfigValue::read_bool) == Some(false);
+        let mut listeners = ListenerDrafts { ports: Vec::new(), unix: None, is_udp_disabled: lacks_udp };
 
         for key in ListenKey::all() {
             let Some(value) = section.get(key.name()).cloned() else { continue };
-            if key.protocol.row().transport == Transport::Unix {
-                listeners.unix = unix_path(&value).ok().map(|path| (path, value));
+            if key.protocol.spec().transport == ListenTransport::Unix {
+                listeners.unix = read_socket_path(&value).ok().map(|path| (path, value));
                 continue;
             }
 
-            let items = match key.protocol.row().transport {
-                Transport::TcpPorts => {
-                    value.one_or_more("use an address such as 127.0.0.1:4317").unwrap_or_default()
+            let items = match key.protocol.spec().transport {
+                ListenTransport::TcpPorts => {
+                    value.one_or_more_items("use an address such as 127.0.0.1:4317").unwrap_or_default()
                 }
                 _ => vec![value],
             };
             for item in items {
-                let addr = item.parse(addresses::listen);
-                let listener = addr.map(|addr| Listener { at: item, owner, key, is_default: false, addr });
+                let addr = item.parse(addresses::parse_listen_address);
+                let listener =
+                    addr.map(|addr| ListenerDraft { value: item, owner, key, is_default: false, addr });
                 listeners.ports.push((key, listener));
             }
         }
@@ -150,25 +163,29 @@ impl<'c> Listeners<'c> {
     }
 
     /// The addresses of the valid listeners.
-    pub(crate) fn listen(&self) -> Listen {
-        let ports = self.all().map(|listener| (listener.key, listener.addr)).collect();
-        Listen { ports, unix: self.unix.clone().map(|(path, _)| path), lacks_udp: self.lacks_udp }
+    pub(crate) fn to_model(&self) -> ListenSettings {
+        let ports = self.iter_valid().map(|listener| (listener.key, listener.addr)).collect();
+        ListenSettings {
+            ports,
+            unix: self.unix.clone().map(|(path, _)| path),
+            is_udp_disabled: self.is_udp_disabled,
+        }
     }
 
-    pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {
+    pub(crate) fn get(&self, key: ListenKey) -> CheckResult<Option<&ListenerDraft<'c>>> {
         match self.ports.iter().find(|(listener_key, _)| *listener_key == key) {
-            Some((_, listener)) => by_ref(listener).map(Some),
+            Some((_, listener)) => borrow_result(listener).map(Some),
             None => Ok(None),
         }
     }
 
     /// Whether the key of any TCP listener, valid or not, satisfies `predicate`.
-    pub(crate) fn has(&self, predicate: impl FnMut(ListenKey) -> bool) -> bool {
+    pub(crate) fn has_any(&self, predicate: impl FnMut(ListenKey) -> bool) -> bool {
         self.ports.iter().map(|(key, _)| *key).any(predicate)
     }
 
     /// All valid TCP listeners, plaintext before TLS.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Listener<'c>> {
+    pub(crate) fn iter_valid(&self) -> impl Iterator<Item = &ListenerDraft<'c>> {
         let listeners = self.ports.iter().filter_map(|(_, listener)| listener.as_ref().ok());
         let plaintext = listeners.clone().filter(|listener| !listener.key.is_tls);
         let tls = listeners.filter(|listener| listener.key.is_tls);
@@ -178,9 +195,9 @@ impl<'c> Listeners<'c> {
     /// Without `open: true`, a listener must bind to loopback or authenticate clients. `users` protects the protocols
     /// that support logins, and client certificates protect TLS listeners. An invalid key counts as protection, because
     /// its meaning is unknown.
-    pub(crate) fn check_guards(&self, has_users: bool, requests_certificates: bool) {
-        for listener in self.all().filter(|listener| !listener.is_loopback()) {
-            let supports_logins = listener.key.protocol.row().has_logins;
+    pub(crate) fn check_authentication(&self, has_users: bool, requests_certificates: bool) {
+        for listener in self.iter_valid().filter(|listener| !listener.is_loopback()) {
+            let supports_logins = listener.key.protocol.spec().supports_logins;
             let supports_certificates = listener.key.is_tls;
             let is_protected =
                 (supports_logins && has_users) || (supports_certificates && requests_certificates);
@@ -192,7 +209,8 @@ impl<'c> Listeners<'c> {
             let mut message =
                 format!("{} is reachable from other hosts without authentication", listener.addr);
             if has_users {
-                message += &format!(", because `users` protects {} only", Protocol::with_logins());
+                message +=
+                    &format!(", because `users` protects {} only", ListenProtocol::list_login_protocols());
             }
 
             let auth_fix = match (supports_logins, supports_certificates) {
@@ -202,45 +220,46 @@ impl<'c> Listeners<'c> {
                 (false, false) => String::new(),
             };
             let fix = format!("listen on 127.0.0.1, {auth_fix}or set `open: true` for `{owner}`");
-            listener.at.fault(message, fix);
+            listener.value.report_error(message, fix);
         }
     }
 
     /// Reports a TLS listener without a certificate, and a `client_ca` without a TLS listener.
-    pub(crate) fn check_tls(&self, node: &Section<'c>, tls: &NodeTls) {
+    pub(crate) fn check_tls(&self, node: &ConfigSection<'c>, tls: &NodeTls) {
         if let Some(value) = node.get("tls")
             && tls.client_ca.is_some()
-            && !self.has(|key| key.is_tls)
+            && !self.has_any(|key| key.is_tls)
         {
-            let is_consumer = node.has("from");
-            let key = if is_consumer { Protocol::Pages.tls() } else { Protocol::Stomp.tls() };
+            let is_consumer = node.has_key("from");
+            let key =
+                if is_consumer { ListenProtocol::Status.tls_key() } else { ListenProtocol::Stomp.tls_key() };
             let fix = format!("add `{key}` to `listen`, or remove the key");
-            value.fault_at("client_ca", "has no effect without a TLS listener", fix);
+            value.report_key_error("client_ca", "has no effect without a TLS listener", fix);
         }
 
         if tls.client.identity.is_none() {
-            for listener in self.all().filter(|listener| listener.key.is_tls) {
+            for listener in self.iter_valid().filter(|listener| listener.key.is_tls) {
                 let owner = listener.owner;
                 let fix = format!(
                     "add `tls: {{ cert: /etc/packetboat/{owner}.pem, key: /etc/packetboat/{owner}.key }}` to `{owner}`"
                 );
-                listener.at.fault("requires a certificate", fix);
+                listener.value.report_error("requires a certificate", fix);
             }
         }
     }
 }
 
-fn unix_path(value: &Value<'_>) -> Checked<PathBuf> {
-    let path = value.file()?;
+fn read_socket_path(value: &ConfigValue<'_>) -> CheckResult<PathBuf> {
+    let path = value.read_absolute_path()?;
     let bytes = path.as_os_str().len();
-    if bytes > UNIX_PATH_BYTES_MAX {
-        let message = format!("is {bytes} bytes long, but the Unix socket limit is {UNIX_PATH_BYTES_MAX}");
-        return Err(value.fault(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
+    if bytes > MAX_UNIX_PATH_BYTES {
+        let message = format!("is {bytes} bytes long, but the Unix socket limit is {MAX_UNIX_PATH_BYTES}");
+        return Err(value.report_error(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
     }
     Ok(path)
 }
 
-impl Listener<'_> {
+impl ListenerDraft<'_> {
     pub(crate) fn is_loopback(&self) -> bool {
         self.ip().is_loopback()
     }
@@ -250,18 +269,18 @@ impl Listener<'_> {
     }
 
     /// The listener's location in the file, for error messages.
-    pub(crate) fn place(&self) -> String {
-        format!("{}{}", self.at.path(), self.note())
+    pub(crate) fn location(&self) -> String {
+        format!("{}{}", self.value.path(), self.default_suffix())
     }
 
     /// A message suffix that identifies a default listener.
-    pub(crate) fn note(&self) -> String {
+    pub(crate) fn default_suffix(&self) -> String {
         if self.is_default { format!(" ({}, by default)", self.key) } else { String::new() }
     }
 
     /// Whether the two listeners would conflict on one host. A wildcard address conflicts with every other address,
     /// even of the other IP version, because Linux binds `[::]` as dual-stack.
-    pub(crate) fn collides(&self, other: &Listener<'_>) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &ListenerDraft<'_>) -> bool {
         let has_wildcard = self.ip().is_unspecified() || other.ip().is_unspecified();
         self.addr.port() == other.addr.port() && (self.ip() == other.ip() || has_wildcard)
     }
@@ -269,14 +288,18 @@ impl Listener<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::Protocol::{Graphite, Pages, Stomp};
-    use crate::tests::{agent, check, check_agent};
+    use crate::model::ListenProtocol::{Graphite, Status, Stomp};
+    use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
     #[test]
     fn listen_opens_only_the_named_listeners() {
-        let listen = agent("listen: { stomp: 127.0.0.1:7 }").listen;
+        let listen = parse_agent("listen: { stomp: 127.0.0.1:7 }").listen;
         assert_eq!(
-            (listen.plain(Stomp).map(|addr| addr.port()), listen.plain(Graphite), listen.plain(Pages)),
+            (
+                listen.plain_address(Stomp).map(|addr| addr.port()),
+                listen.plain_address(Graphite),
+                listen.plain_address(Status)
+            ),
             (Some(7), None, None)
         );
     }
@@ -284,31 +307,34 @@ mod tests {
     #[test]
     fn an_agent_without_an_input_is_an_error() {
         let message = "has no listener that accepts metrics; add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
-        check_agent("listen: { http: 127.0.0.1:1 }", &format!("line 4: agents.a.listen: {message}"));
-        check_agent("listen:", &format!("line 4: agents.a.listen: {message}"));
+        assert_agent_errors("listen: { http: 127.0.0.1:1 }", &format!("line 4: agents.a.listen: {message}"));
+        assert_agent_errors("listen:", &format!("line 4: agents.a.listen: {message}"));
 
-        agent("listen: { graphite+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }");
-        agent("listen: { http: 127.0.0.1:1 }, collect: eu, serve: false");
+        parse_agent("listen: { graphite+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k }");
+        parse_agent("listen: { http: 127.0.0.1:1 }, collect: eu, serve: false");
     }
 
     #[test]
     fn a_unix_socket_needs_a_short_absolute_path() {
         let path = format!("/{}", "x".repeat(106));
-        assert_eq!(agent(&format!("listen: {{ unix: {path} }}")).listen.unix, Some(path.clone().into()));
+        assert_eq!(
+            parse_agent(&format!("listen: {{ unix: {path} }}")).listen.unix,
+            Some(path.clone().into())
+        );
 
-        check_agent(
+        assert_agent_errors(
             &format!("listen: {{ unix: {path}x }}"),
             "line 4: agents.a.listen.unix: is 108 bytes long, but the Unix socket limit is 107; choose a shorter \
              path, such as /run/packetboat/edge.sock",
         );
-        check_agent(
+        assert_agent_errors(
             "listen: { unix: edge.sock }",
             "line 4: agents.a.listen.unix: `edge.sock` is a relative path; use an absolute path (`~` and `$` are not \
              expanded)",
         );
     }
 
-    fn not_open(key: &str, addr: &str, reason: &str, auth_fix: &str) -> String {
+    fn unauthenticated_error(key: &str, addr: &str, reason: &str, auth_fix: &str) -> String {
         format!(
             "line 4: agents.a.listen.{key}: {addr} is reachable from other hosts without authentication{reason}; listen \
              on 127.0.0.1, {auth_fix}or set `open: true` for `a`"
@@ -323,44 +349,45 @@ mod tests {
         let users = "users: { x: { passcode_hash_file: /x } }";
         let reason = ", because `users` protects STOMP, POST, remote write and OTLP only";
         let expected = [
-            not_open("http", "0.0.0.0:5", reason, ""),
-            not_open("graphite+tls", "0.0.0.0:2", reason, "add `tls.client_ca` to `a`, "),
-            not_open("https", "0.0.0.0:3", reason, "add `tls.client_ca` to `a`, "),
+            unauthenticated_error("http", "0.0.0.0:5", reason, ""),
+            unauthenticated_error("graphite+tls", "0.0.0.0:2", reason, "add `tls.client_ca` to `a`, "),
+            unauthenticated_error("https", "0.0.0.0:3", reason, "add `tls.client_ca` to `a`, "),
         ];
 
-        check_agent(&format!("{TLS} }}, {users}"), &expected.join("\n"));
-        agent(&format!("listen: {{ stomp: 0.0.0.0:1 }}, {users}"));
+        assert_agent_errors(&format!("{TLS} }}, {users}"), &expected.join("\n"));
+        parse_agent(&format!("listen: {{ stomp: 0.0.0.0:1 }}, {users}"));
     }
 
     #[test]
     fn remote_write_has_the_authentication_of_post_and_pickle_has_none() {
         let users = "users: { x: { passcode_hash_file: /x } }";
-        agent(&format!("listen: {{ remote_write: 0.0.0.0:1 }}, {users}"));
-        agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
+        parse_agent(&format!("listen: {{ remote_write: 0.0.0.0:1 }}, {users}"));
+        parse_agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
 
-        let error = not_open("remote_write", "0.0.0.0:1", "", "add `users` to `a`, ");
-        check_agent("listen: { remote_write: 0.0.0.0:1 }", &error);
+        let error = unauthenticated_error("remote_write", "0.0.0.0:1", "", "add `users` to `a`, ");
+        assert_agent_errors("listen: { remote_write: 0.0.0.0:1 }", &error);
 
-        let error = not_open(
+        let error = unauthenticated_error(
             "pickle",
             "0.0.0.0:1",
             ", because `users` protects STOMP, POST, remote write and OTLP only",
             "",
         );
-        check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &error);
+        assert_agent_errors(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &error);
     }
 
     #[test]
     fn client_certificates_protect_only_tls_listeners() {
         let expected = [
-            not_open("stomp", "0.0.0.0:4", "", "add `users` to `a`, "),
-            not_open("http", "0.0.0.0:5", "", ""),
+            unauthenticated_error("stomp", "0.0.0.0:4", "", "add `users` to `a`, "),
+            unauthenticated_error("http", "0.0.0.0:5", "", ""),
         ];
-        check_agent(&format!("{TLS}, client_ca: /ca }}"), &expected.join("\n"));
+        assert_agent_errors(&format!("{TLS}, client_ca: /ca }}"), &expected.join("\n"));
 
-        let error = not_open("stomp+tls", "0.0.0.0:1", "", "add `users` or `tls.client_ca` to `a`, ");
-        check_agent("listen: { stomp+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k }", &error);
-        agent(
+        let error =
+            unauthenticated_error("stomp+tls", "0.0.0.0:1", "", "add `users` or `tls.client_ca` to `a`, ");
+        assert_agent_errors("listen: { stomp+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k }", &error);
+        parse_agent(
             "listen: { stomp+tls: 0.0.0.0:1, https: 0.0.0.0:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
         );
     }
@@ -369,15 +396,15 @@ mod tests {
     fn beyond_loopback_needs_open() {
         let all = "listen: { stomp: 0.0.0.0:1, graphite: 192.0.2.1:2, http: '[::]:3' }";
         let expected = [
-            not_open("stomp", "0.0.0.0:1", "", "add `users` to `a`, "),
-            not_open("graphite", "192.0.2.1:2", "", ""),
-            not_open("http", "[::]:3", "", ""),
+            unauthenticated_error("stomp", "0.0.0.0:1", "", "add `users` to `a`, "),
+            unauthenticated_error("graphite", "192.0.2.1:2", "", ""),
+            unauthenticated_error("http", "[::]:3", "", ""),
         ];
 
-        check_agent(all, &expected.join("\n"));
-        check_agent(&format!("open: false, {all}"), &expected.join("\n"));
-        agent(&format!("open: true, {all}"));
-        agent("listen: { stomp: '[::1]:1', graphite: 127.1.2.3:2, http: '[::ffff:127.0.0.1]:3' }");
+        assert_agent_errors(all, &expected.join("\n"));
+        assert_agent_errors(&format!("open: false, {all}"), &expected.join("\n"));
+        parse_agent(&format!("open: true, {all}"));
+        parse_agent("listen: { stomp: '[::1]:1', graphite: 127.1.2.3:2, http: '[::ffff:127.0.0.1]:3' }");
     }
 
     #[test]
@@ -389,7 +416,7 @@ mod tests {
             )
         };
 
-        check(
+        assert_errors(
             &text(""),
             "line 4: consumers.c.listen.http: 0.0.0.0:1 is reachable from other hosts without authentication; listen \
              on 127.0.0.1, or set `open: true` for `c`",

@@ -1,41 +1,43 @@
 //! Parses the name templates for polled metrics and OpenTelemetry metrics.
 
-use super::value::{Parsed, wrong};
-use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate, OtlpNames};
-use crate::names::plain;
+use super::value::{ParseResult, invalid_text_error};
+use crate::model::{
+    LABELS_AS_WRITTEN_PLACEHOLDER, LABELS_PLACEHOLDER, NameTemplate, NameTemplatePart, OtlpNamingScheme,
+};
+use crate::names::escape_for_message;
 
 /// The naming convention of Munin-to-Graphite bridges.
-pub(crate) const MUNIN: &str = "servers.{host}.{category}.{plugin}.{field}";
+pub(crate) const DEFAULT_MUNIN_TEMPLATE: &str = "servers.{host}.{category}.{plugin}.{field}";
 
 /// Parses a template for the metrics of munin-nodes.
-pub(crate) fn munin(text: &str) -> Parsed<NameTemplate> {
-    parse(text, Some(&["category", "plugin", "field"]), &["plugin", "field"])
+pub(crate) fn parse_munin_template(text: &str) -> ParseResult<NameTemplate> {
+    parse_poll_template(text, Some(&["category", "plugin", "field"]), &["plugin", "field"])
 }
 
 /// Parses a template for exporter metrics. It may refer to any label.
-pub(crate) fn prometheus(text: &str) -> Parsed<NameTemplate> {
-    let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN}}}"));
-    let labels_placeholder = if is_as_written { LABELS_AS_WRITTEN } else { LABELS };
-    let template = parse(text, None, &["metric", labels_placeholder])?;
+pub(crate) fn parse_exporter_template(text: &str) -> ParseResult<NameTemplate> {
+    let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN_PLACEHOLDER}}}"));
+    let labels_placeholder = if is_as_written { LABELS_AS_WRITTEN_PLACEHOLDER } else { LABELS_PLACEHOLDER };
+    let template = parse_poll_template(text, None, &["metric", labels_placeholder])?;
 
-    if is_as_written && template.names(LABELS) {
-        let fix = format!("remove {{{LABELS}}} or {{{LABELS_AS_WRITTEN}}}");
-        return wrong(text, "includes the labels twice", fix);
+    if is_as_written && template.has_placeholder(LABELS_PLACEHOLDER) {
+        let fix = format!("remove {{{LABELS_PLACEHOLDER}}} or {{{LABELS_AS_WRITTEN_PLACEHOLDER}}}");
+        return invalid_text_error(text, "includes the labels twice", fix);
     }
     Ok(template)
 }
 
 /// Parses `otlp_names`. A template may refer to any attribute.
-pub(crate) fn otlp(text: &str) -> Parsed<OtlpNames> {
+pub(crate) fn parse_otlp_names(text: &str) -> ParseResult<OtlpNamingScheme> {
     match text {
-        "prometheus" => Ok(OtlpNames::Prometheus),
-        "unchanged" => Ok(OtlpNames::Unchanged),
+        "prometheus" => Ok(OtlpNamingScheme::Prometheus),
+        "unchanged" => Ok(OtlpNamingScheme::Unchanged),
         _ if text.contains("{name}") => {
-            let is_attribute = |name: &str| is_told(&name.replace(['.', '-'], "_"), None);
-            let parts = parts(text, is_attribute, &["name", "service.name"])?;
-            Ok(OtlpNames::Path(NameTemplate(parts)))
+            let is_attribute = |name: &str| is_target_placeholder(&name.replace(['.', '-'], "_"), None);
+            let parts = split_template(text, is_attribute, &["name", "service.name"])?;
+            Ok(OtlpNamingScheme::Path(NameTemplate(parts)))
         }
-        _ => wrong(
+        _ => invalid_text_error(
             text,
             "is not a valid naming scheme",
             "use `prometheus`, `unchanged`, or a template such as \"{service.name}.{host.name}.{name}\"",
@@ -44,7 +46,11 @@ pub(crate) fn otlp(text: &str) -> Parsed<OtlpNames> {
 }
 
 /// Splits a template into parts. Errors suggest the placeholders in `examples`.
-fn parts(text: &str, is_supplied: impl Fn(&str) -> bool, examples: &[&str]) -> Parsed<Vec<NamePart>> {
+fn split_template(
+    text: &str,
+    is_supplied: impl Fn(&str) -> bool,
+    examples: &[&str],
+) -> ParseResult<Vec<NameTemplatePart>> {
     let mut parts = Vec::new();
     let mut rest = text;
 
@@ -52,7 +58,7 @@ fn parts(text: &str, is_supplied: impl Fn(&str) -> bool, examples: &[&str]) -> P
         let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let literal_len = rest.bytes().take_while(|byte| is_literal(*byte)).count();
         if literal_len > 0 {
-            parts.push(NamePart::Text(rest[..literal_len].to_owned()));
+            parts.push(NameTemplatePart::Text(rest[..literal_len].to_owned()));
             rest = &rest[literal_len..];
             continue;
         }
@@ -63,7 +69,11 @@ fn parts(text: &str, is_supplied: impl Fn(&str) -> bool, examples: &[&str]) -> P
                 "use letters, digits, `.`, `-`, `_`, and any of {{host}}, {{short_host}}, {{reversed_host}}, \
                  {{{placeholders}}}"
             );
-            return wrong(text, format!("has an invalid character or placeholder at `{}`", plain(rest)), fix);
+            return invalid_text_error(
+                text,
+                format!("has an invalid character or placeholder at `{}`", escape_for_message(rest)),
+                fix,
+            );
         };
         parts.push(part);
         rest = after_placeholder;
@@ -73,13 +83,13 @@ fn parts(text: &str, is_supplied: impl Fn(&str) -> bool, examples: &[&str]) -> P
 }
 
 /// Splits the leading `{placeholder}` from `text`. `None` if there is none, or if it is unknown.
-fn split_placeholder(text: &str, is_supplied: impl Fn(&str) -> bool) -> Option<(NamePart, &str)> {
+fn split_placeholder(text: &str, is_supplied: impl Fn(&str) -> bool) -> Option<(NameTemplatePart, &str)> {
     let (name, rest) = text.strip_prefix('{')?.split_once('}')?;
     let part = match name {
-        "host" => NamePart::Host,
-        "short_host" => NamePart::ShortHost,
-        "reversed_host" => NamePart::ReversedHost,
-        _ if is_supplied(name) => NamePart::Told(name.to_owned()),
+        "host" => NameTemplatePart::Host,
+        "short_host" => NameTemplatePart::ShortHost,
+        "reversed_host" => NameTemplatePart::ReversedHost,
+        _ if is_supplied(name) => NameTemplatePart::Placeholder(name.to_owned()),
         _ => return None,
     };
     Some((part, rest))
@@ -87,27 +97,31 @@ fn split_placeholder(text: &str, is_supplied: impl Fn(&str) -> bool) -> Option<(
 
 /// Parses a poll template. To keep metric names unique, it must contain a host placeholder and the `required`
 /// placeholders.
-fn parse(text: &str, allowed_names: Option<&[&str]>, required: &[&str]) -> Parsed<NameTemplate> {
+fn parse_poll_template(
+    text: &str,
+    allowed_names: Option<&[&str]>,
+    required: &[&str],
+) -> ParseResult<NameTemplate> {
     let examples = allowed_names.unwrap_or(required);
-    let parts = parts(text, |name| is_told(name, allowed_names), examples)?;
-    let has_host = parts
-        .iter()
-        .any(|part| matches!(part, NamePart::Host | NamePart::ShortHost | NamePart::ReversedHost));
+    let parts = split_template(text, |name| is_target_placeholder(name, allowed_names), examples)?;
+    let has_host = parts.iter().any(|part| {
+        matches!(part, NameTemplatePart::Host | NameTemplatePart::ShortHost | NameTemplatePart::ReversedHost)
+    });
     let template = NameTemplate(parts);
 
     let problem = "would give several metrics the same name";
     if !has_host {
-        return wrong(text, problem, "add {host}");
+        return invalid_text_error(text, problem, "add {host}");
     }
-    if let Some(placeholder) = required.iter().find(|name| !template.names(name)) {
-        return wrong(text, problem, format!("add {{{placeholder}}}"));
+    if let Some(placeholder) = required.iter().find(|name| !template.has_placeholder(name)) {
+        return invalid_text_error(text, problem, format!("add {{{placeholder}}}"));
     }
 
     Ok(template)
 }
 
 /// Whether the poll target supplies this placeholder. `allowed_names` is `None` for labels, which may have any name.
-fn is_told(name: &str, allowed_names: Option<&[&str]>) -> bool {
+fn is_target_placeholder(name: &str, allowed_names: Option<&[&str]>) -> bool {
     match allowed_names {
         Some(allowed_names) => allowed_names.contains(&name),
         None => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'),
@@ -116,13 +130,13 @@ fn is_told(name: &str, allowed_names: Option<&[&str]>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     #[test]
     fn invalid_templates_are_errors() {
         let check = |kind: &str, template: &str, message: &str| {
             let expected = format!("line 4: agents.a.poll.name: `{template}` {message}");
-            check_agent(&format!("poll: {{ {kind}: w, name: '{template}' }}"), &expected);
+            assert_agent_errors(&format!("poll: {{ {kind}: w, name: '{template}' }}"), &expected);
         };
 
         check("munin", "{host}.{plugin}", "would give several metrics the same name; add {field}");
@@ -140,6 +154,6 @@ mod tests {
         check("munin", "m é", &unknown(" é"));
         check("munin", "m.{host", &unknown("{host"));
 
-        agent("poll: { prometheus: w, name: '{host}.{metric}.{cpu}.{labels}' }");
+        parse_agent("poll: { prometheus: w, name: '{host}.{metric}.{cpu}.{labels}' }");
     }
 }

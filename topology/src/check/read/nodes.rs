@@ -1,35 +1,39 @@
 //! Parses the keys common to agents and consumers.
 
 use super::addresses;
-use super::listeners::Listeners;
-use super::section::{Key, Section, Shape};
+use super::listeners::ListenerDrafts;
+use super::section::{ConfigSection, KeySpec, ValueShape};
 use super::tls::{self, NodeTls};
-use super::value::{Checked, Value};
-use crate::model::{Listen, Machine, TlsClient, TlsServer};
+use super::value::{CheckResult, ConfigValue};
+use crate::model::{ListenSettings, Machine, TlsClientSettings, TlsServerSettings};
 
-pub(crate) const OPEN: Key =
-    Key::new("open", Shape::Flag, "Allow unauthenticated listeners on non-loopback addresses.");
-pub(crate) const TLS: Key =
-    Key::new("tls", Shape::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
+pub(crate) const OPEN: KeySpec =
+    KeySpec::new("open", ValueShape::Flag, "Allow unauthenticated listeners on non-loopback addresses.");
+pub(crate) const TLS: KeySpec =
+    KeySpec::new("tls", ValueShape::Map(tls::NODE_KEYS), "The node certificate and trusted CAs.");
 
 /// The machine, the listeners and the certificates of an agent or a consumer.
 pub(crate) struct NodeDraft<'c> {
     pub(crate) name: &'c str,
-    pub(crate) host: Checked<Option<String>>,
-    pub(crate) listeners: Checked<Listeners<'c>>,
-    pub(crate) tls: Checked<NodeTls>,
+    pub(crate) host: CheckResult<Option<String>>,
+    pub(crate) listeners: CheckResult<ListenerDrafts<'c>>,
+    pub(crate) tls: CheckResult<NodeTls>,
 }
 
 impl<'c> NodeDraft<'c> {
     /// Parses the node, and checks that its `listeners` are protected and have a certificate where needed.
-    pub(crate) fn read(section: &Section<'c>, name: &'c str, listeners: Checked<Listeners<'c>>) -> Self {
-        let host = section.read("host", |value| value.parse(addresses::host));
-        let node = Self { name, host, listeners, tls: tls::node(section) };
+    pub(crate) fn read(
+        section: &ConfigSection<'c>,
+        name: &'c str,
+        listeners: CheckResult<ListenerDrafts<'c>>,
+    ) -> Self {
+        let host = section.read("host", |value| value.parse(addresses::parse_host));
+        let node = Self { name, host, listeners, tls: tls::read_node_tls(section) };
 
         if let Ok(listeners) = &node.listeners {
             // An invalid `open` skips the check, because its meaning is unknown.
-            if let Ok(None | Some(false)) = section.read("open", Value::flag) {
-                listeners.check_guards(section.has("users"), node.asks_for_certificates());
+            if let Ok(None | Some(false)) = section.read("open", ConfigValue::read_bool) {
+                listeners.check_authentication(section.has_key("users"), node.requests_client_certificates());
             }
             if let Ok(tls) = &node.tls {
                 listeners.check_tls(section, tls);
@@ -42,28 +46,28 @@ impl<'c> NodeDraft<'c> {
     /// `None` if `host` is invalid.
     pub(crate) fn machine(&self) -> Option<Machine> {
         let host = self.host.as_ref().ok()?;
-        Some(Machine::of(host.as_deref()))
+        Some(Machine::from_host(host.as_deref()))
     }
 
     /// Whether the TLS listeners request a client certificate. Returns `true` if `tls` is invalid.
-    pub(crate) fn asks_for_certificates(&self) -> bool {
+    pub(crate) fn requests_client_certificates(&self) -> bool {
         match &self.tls {
             Ok(tls) => tls.client_ca.is_some(),
             Err(_) => true,
         }
     }
 
-    pub(crate) fn listen(&self) -> Listen {
-        self.listeners.as_ref().map(Listeners::listen).unwrap_or_default()
+    pub(crate) fn listen_addresses(&self) -> ListenSettings {
+        self.listeners.as_ref().map(ListenerDrafts::to_model).unwrap_or_default()
     }
 
     /// The settings for the listeners. `None` if there is no certificate.
-    pub(crate) fn server_tls(&self) -> Option<TlsServer> {
+    pub(crate) fn server_tls(&self) -> Option<TlsServerSettings> {
         let NodeTls { client, client_ca } = self.tls.clone().ok()?;
-        Some(TlsServer { identity: client.identity?, client_ca })
+        Some(TlsServerSettings { identity: client.identity?, client_ca })
     }
 
-    pub(crate) fn client_tls(&self) -> Checked<TlsClient> {
+    pub(crate) fn client_tls(&self) -> CheckResult<TlsClientSettings> {
         self.tls.clone().map(|tls| tls.client)
     }
 }

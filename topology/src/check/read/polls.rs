@@ -3,51 +3,60 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::dials::Credentials;
-use super::section::{Key, Section, Shape, TEXTS};
-use super::value::{Checked, Value, every};
-use super::{addresses, measures, name_templates, tls};
-use crate::model::{Endpoint, Exporter, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
+use super::connections::CredentialSettings;
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
+use super::value::{CheckResult, ConfigValue, collect_all_results};
+use super::{addresses, name_templates, quantities, tls};
+use crate::model::{
+    Endpoint, HttpUrl, NameTemplate, PollSettings, PollTarget, PrometheusExporter, write_name_segment,
+};
 
-const KEYS: &[Key] = &[
-    Key::new("munin", TEXTS, "The munin-nodes to poll, such as web1 or web1:4949."),
-    Key::new("prometheus", TEXTS, "The exporters to scrape, such as web1:9100 or https://web1/metrics."),
-    Key::new("every", Shape::Text, "The poll interval. Default: 1m."),
-    Key::new(
+const KEYS: &[KeySpec] = &[
+    KeySpec::new("munin", TEXT_OR_LIST, "The munin-nodes to poll, such as web1 or web1:4949."),
+    KeySpec::new(
+        "prometheus",
+        TEXT_OR_LIST,
+        "The exporters to scrape, such as web1:9100 or https://web1/metrics.",
+    ),
+    KeySpec::new("every", ValueShape::Text, "The poll interval. Default: 1m."),
+    KeySpec::new(
         "name",
-        Shape::Text,
+        ValueShape::Text,
         "The metric name template. The default for munin is servers.{host}.{category}.{plugin}.{field}. Exporter \
          metrics use tags by default.",
     ),
-    Key::new(
+    KeySpec::new(
         "job",
-        Shape::Text,
+        ValueShape::Text,
         "The `job` label for the exporters. Setting it also enables stale markers, as in Prometheus.",
     ),
-    Key::new("rate", Shape::Flag, "Convert munin counters to per-second rates. Default: false."),
-    Key::new(
+    KeySpec::new("rate", ValueShape::Flag, "Convert munin counters to per-second rates. Default: false."),
+    KeySpec::new(
         "tls",
-        Shape::Map(tls::CLIENT_KEYS),
+        ValueShape::Map(tls::CLIENT_KEYS),
         "The trusted CAs and client certificate for https:// targets.",
     ),
-    Key::new("login", Shape::Text, "The login for the exporters."),
-    Key::new(
+    KeySpec::new("login", ValueShape::Text, "The login for the exporters."),
+    KeySpec::new(
         "passcode_file",
-        Shape::Text,
+        ValueShape::Text,
         "A file whose first line is the passcode. Without a login, it is a bearer token. It is read on every scrape.",
     ),
 ];
 
 /// A map or a list of maps.
-pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
+pub(crate) const SHAPE: ValueShape =
+    ValueShape::AnyOf(&[ValueShape::Map(KEYS), ValueShape::List(&ValueShape::Map(KEYS))]);
 
-const FIX: &str = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
-const EVERY: Duration = Duration::from_secs(60);
+const TARGET_FIX: &str = "use { munin: [HOST] } or { prometheus: [HOST:PORT] }, or a list of such maps";
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Parses one entry or a list of entries into one [`Poll`] per target.
-pub(crate) fn read(value: &Value<'_>) -> Checked<Vec<Poll>> {
-    let mut registry = Taken::default();
-    let entries = every(value.zero_or_more().iter().map(|item| entry(item, &mut registry)))?;
+/// Parses one entry or a list of entries into one [`PollSettings`] per target.
+pub(crate) fn read_polls(value: &ConfigValue<'_>) -> CheckResult<Vec<PollSettings>> {
+    let mut registry = PollTargetRegistry::default();
+    let entries = collect_all_results(
+        value.zero_or_more_items().iter().map(|item| read_poll_entry(item, &mut registry)),
+    )?;
     let mut polls = entries.concat();
 
     // Only exporters that share host and port need the path in their names.
@@ -56,7 +65,7 @@ pub(crate) fn read(value: &Value<'_>) -> Checked<Vec<Poll>> {
         *targets_per_endpoint.entry(poll.target.endpoint().clone()).or_default() += 1;
     }
     for poll in &mut polls {
-        if let PollTarget::Prometheus(Exporter { url, instance, .. }) = &mut poll.target
+        if let PollTarget::Prometheus(PrometheusExporter { url, instance, .. }) = &mut poll.target
             && targets_per_endpoint[&url.endpoint] == 1
         {
             *instance = url.endpoint.to_string();
@@ -68,95 +77,111 @@ pub(crate) fn read(value: &Value<'_>) -> Checked<Vec<Poll>> {
 
 /// The targets seen so far.
 #[derive(Default)]
-struct Taken {
-    programs: HashSet<String>,
+struct PollTargetRegistry {
+    targets: HashSet<String>,
     /// Exporter instances, keyed by their partially expanded name template.
-    names: HashMap<String, String>,
+    instances_by_template: HashMap<String, String>,
 }
 
-impl Taken {
+impl PollTargetRegistry {
     /// Adds a target, unless it is already polled or would produce the same metric names as another target.
-    fn register(&mut self, target: &PollTarget, value: &Value<'_>) -> Checked<()> {
+    fn register(&mut self, target: &PollTarget, value: &ConfigValue<'_>) -> CheckResult<()> {
         let name = target.to_string();
-        if self.programs.contains(&name) {
-            return Err(value.fault(format!("`{name}` is polled twice"), "remove one of them"));
+        if self.targets.contains(&name) {
+            return Err(value.report_error(format!("`{name}` is polled twice"), "remove one of them"));
         }
 
-        if let PollTarget::Prometheus(Exporter { url, instance, name: Some(template), .. }) = target {
-            let expanded_template = names(template, url, instance);
-            if let Some(other) = self.names.insert(expanded_template, instance.clone()) {
+        if let PollTarget::Prometheus(PrometheusExporter { url, instance, name: Some(template), .. }) = target
+        {
+            let expanded_template = expand_target_placeholders(template, url, instance);
+            if let Some(other) = self.instances_by_template.insert(expanded_template, instance.clone()) {
                 let message = format!("the metrics of `{other}` and `{instance}` would get the same names");
-                return Err(value.fault(message, "add {host}, {port} or {instance} to `name`"));
+                return Err(value.report_error(message, "add {host}, {port} or {instance} to `name`"));
             }
         }
 
-        self.programs.insert(name);
+        self.targets.insert(name);
         Ok(())
     }
 }
 
-fn entry(value: &Value<'_>, registry: &mut Taken) -> Checked<Vec<Poll>> {
-    let section = Section::open(value, KEYS)?;
-    let interval = section.read("every", |value| value.parse(measures::poll_interval))?.unwrap_or(EVERY);
+fn read_poll_entry(
+    value: &ConfigValue<'_>,
+    registry: &mut PollTargetRegistry,
+) -> CheckResult<Vec<PollSettings>> {
+    let section = ConfigSection::parse(value, KEYS)?;
+    let interval = section
+        .read("every", |value| value.parse(quantities::parse_poll_interval))?
+        .unwrap_or(DEFAULT_POLL_INTERVAL);
 
     let targets = match (section.get("munin"), section.get("prometheus")) {
-        (Some(nodes), None) => munin(&section, nodes)?,
-        (None, Some(urls)) => prometheus(&section, urls)?,
-        (None, None) => return Err(value.fault("has no target to poll", FIX)),
+        (Some(nodes), None) => read_munin_targets(&section, nodes)?,
+        (None, Some(urls)) => read_exporter_targets(&section, urls)?,
+        (None, None) => return Err(value.report_error("has no target to poll", TARGET_FIX)),
         (Some(_), Some(value)) => {
-            return Err(value.fault("cannot be combined with `munin`", "use a separate list entry for each"));
+            return Err(
+                value.report_error("cannot be combined with `munin`", "use a separate list entry for each")
+            );
         }
     };
 
     let mut polls = Vec::new();
     for (item, target) in targets {
         let registration = registry.register(&target, &item);
-        polls.push(registration.map(|()| Poll { every: interval, target }));
+        polls.push(registration.map(|()| PollSettings { every: interval, target }));
     }
-    every(polls)
+    collect_all_results(polls)
 }
 
-fn munin<'c>(section: &Section<'c>, nodes: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
+fn read_munin_targets<'c>(
+    section: &ConfigSection<'c>,
+    nodes: &ConfigValue<'c>,
+) -> CheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
     for key in ["job", "tls", "login", "passcode_file"] {
         if let Some(value) = section.get(key) {
-            return Err(value.fault("has no effect on munin-nodes", "remove the key"));
+            return Err(value.report_error("has no effect on munin-nodes", "remove the key"));
         }
     }
 
     let name = match section.get("name") {
-        Some(value) => value.parse(name_templates::munin)?,
-        None => section.at.checked(name_templates::munin(name_templates::MUNIN))?,
+        Some(value) => value.parse(name_templates::parse_munin_template)?,
+        None => section
+            .value
+            .report_if_error(name_templates::parse_munin_template(name_templates::DEFAULT_MUNIN_TEMPLATE))?,
     };
-    let rate = section.read("rate", Value::flag)?.unwrap_or(false);
+    let rate = section.read("rate", ConfigValue::read_bool)?.unwrap_or(false);
 
-    nodes.each("list the munin-nodes, such as [web1, web2]", |value| {
-        let node = value.parse(addresses::munin)?;
+    nodes.read_each("list the munin-nodes, such as [web1, web2]", |value| {
+        let node = value.parse(addresses::parse_munin_address)?;
         Ok((value.clone(), PollTarget::Munin { node, name: name.clone(), rate }))
     })
 }
 
-fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
+fn read_exporter_targets<'c>(
+    section: &ConfigSection<'c>,
+    urls: &ConfigValue<'c>,
+) -> CheckResult<Vec<(ConfigValue<'c>, PollTarget)>> {
     if let Some(value) = section.get("rate") {
-        return Err(
-            value.fault("has no effect on exporters", "remove the key, and use perSecond() in Graphite")
-        );
+        return Err(value
+            .report_error("has no effect on exporters", "remove the key, and use perSecond() in Graphite"));
     }
 
-    let name = section.read("name", |value| value.parse(name_templates::prometheus))?;
-    let job = section.read("job", Value::string)?;
+    let name = section.read("name", |value| value.parse(name_templates::parse_exporter_template))?;
+    let job = section.read("job", ConfigValue::read_string)?;
     if let Some(value) = section.get("job")
         && name.is_some()
     {
-        return Err(value.fault("cannot be combined with `name`", "remove one of them"));
+        return Err(value.report_error("cannot be combined with `name`", "remove one of them"));
     }
 
-    let tls = section.read("tls", tls::client)?;
-    let Credentials { login, passcode_file } = Credentials::read(section)?.for_http(section)?;
+    let tls = section.read("tls", tls::read_client_tls)?;
+    let CredentialSettings { login, passcode_file } =
+        CredentialSettings::read(section)?.validate_for_http(section)?;
 
-    let targets = urls.each("list the exporters, such as [web1:9100, web2:9100]", |value| {
-        let url = value.parse(addresses::exporter)?;
+    let targets = urls.read_each("list the exporters, such as [web1:9100, web2:9100]", |value| {
+        let url = value.parse(addresses::parse_exporter_url)?;
         let path = if url.path == "/metrics" { "" } else { &url.path };
-        let exporter = Exporter {
+        let exporter = PrometheusExporter {
             instance: format!("{}{path}", url.endpoint),
             url,
             job: job.clone(),
@@ -171,20 +196,20 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
     let has_tls_target = targets
         .iter()
         .any(|(_, target)| matches!(target, PollTarget::Prometheus(exporter) if exporter.url.is_tls));
-    if section.has("tls") && !has_tls_target {
+    if section.has_key("tls") && !has_tls_target {
         let fix = "prefix the hosts with https://, or remove the key";
-        return Err(section.fault("tls", "has no effect on http://", fix));
+        return Err(section.report_error("tls", "has no effect on http://", fix));
     }
 
     Ok(targets)
 }
 
 /// Expands an exporter's name template, leaving the per-metric placeholders in place.
-fn names(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
+fn expand_target_placeholders(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
     let mut output = String::new();
-    template.write(&url.endpoint.host, &mut output, |placeholder, output| match placeholder {
-        "port" => write_word(&url.endpoint.port.to_string(), output),
-        "instance" => write_word(instance, output),
+    template.write_name(&url.endpoint.host, &mut output, |placeholder, output| match placeholder {
+        "port" => write_name_segment(&url.endpoint.port.to_string(), output),
+        "instance" => write_name_segment(instance, output),
         label => output.push_str(&format!("{{{label}}}")),
     });
     output
@@ -194,10 +219,10 @@ fn names(template: &NameTemplate, url: &HttpUrl, instance: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     fn targets(poll: &str) -> Vec<String> {
-        agent(&format!("poll: {poll}")).poll.iter().map(|poll| poll.target.to_string()).collect()
+        parse_agent(&format!("poll: {poll}")).poll.iter().map(|poll| poll.target.to_string()).collect()
     }
 
     #[test]
@@ -208,9 +233,9 @@ mod tests {
             "[{ prometheus: ['web1:9100', 'https://web2/probe?x=1'], every: 15s }, { munin: a, every: 5m }]";
         assert_eq!(targets(urls), ["http://web1:9100/metrics", "https://web2:443/probe?x=1", "a:4949"]);
 
-        let every = |poll| agent(&format!("poll: {poll}")).poll[0].every;
+        let every = |poll| parse_agent(&format!("poll: {poll}")).poll[0].every;
         assert_eq!([every("{ munin: a }"), every(urls)], [60, 15].map(Duration::from_secs));
-        agent("listen: { http: 127.0.0.1:1 }, poll: { munin: w }");
+        parse_agent("listen: { http: 127.0.0.1:1 }, poll: { munin: w }");
     }
 
     #[test]
@@ -222,7 +247,7 @@ mod tests {
     #[test]
     fn invalid_polls_are_errors() {
         let check = |poll: &str, message: &str| {
-            check_agent(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{message}"));
+            assert_agent_errors(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{message}"));
         };
 
         check(
@@ -264,7 +289,7 @@ mod tests {
             "[1].prometheus: the metrics of `w.eu:80` and `w.us:80` would get the same names; add {host}, {port} or \
              {instance} to `name`",
         );
-        agent("poll: { prometheus: ['w:1', 'w:2'], name: '{host}_{port}.{metric}.{labels}' }");
+        parse_agent("poll: { prometheus: ['w:1', 'w:2'], name: '{host}_{port}.{metric}.{labels}' }");
         check(
             "{ prometheus: 'ftp://w' }",
             ".prometheus: ftp:// is not supported for exporters; use http:// or \

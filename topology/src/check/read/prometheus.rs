@@ -1,28 +1,34 @@
 //! Parses Prometheus remote write settings.
 
 use super::addresses;
-use super::dials::{Credentials, DialDraft, LOGIN, PASSCODE_FILE, TLS};
+use super::connections::{ConnectionDraft, CredentialSettings, LOGIN, PASSCODE_FILE, TLS};
 use super::proxies::{self, PROXY};
-use super::section::{Key, Shape, TEXTS};
-use super::value::{Checked, Parsed, Value, every, refused, wrong};
-use crate::model::{Database, HttpUrl, LabelPart, LabelTemplate, PrometheusUpstream};
-use crate::names::plain;
+use super::section::{KeySpec, TEXT_OR_LIST, ValueShape};
+use super::value::{
+    CheckResult, ConfigValue, ParseResult, collect_all_results, invalid_text_error, parse_error,
+};
+use crate::model::{Database, HttpUrl, LabelTemplate, LabelTemplateSegment, PrometheusUpstream};
+use crate::names::escape_for_message;
 
-pub(crate) const HEADERS: Key = Key::new(
+pub(crate) const HEADERS: KeySpec = KeySpec::new(
     "headers",
-    Shape::Names(&Shape::Scalar),
+    ValueShape::NameMap(&ValueShape::Scalar),
     "Extra headers for Prometheus remote write, such as { X-Scope-OrgID: acme }.",
 );
 
-pub(crate) const LABELS: Key = Key::new(
+pub(crate) const LABELS: KeySpec = KeySpec::new(
     "labels",
-    TEXTS,
+    TEXT_OR_LIST,
     "Templates that extract Prometheus labels from dotted names, such as servers.{host}.{name}. The first match wins.",
 );
 
 /// The keys of a remote write database in map form.
-pub(crate) const KEYS: &[Key] = &[
-    Key::required("url", Shape::Text, "The remote write endpoint: prometheus+https://HOST/api/v1/write."),
+pub(crate) const KEYS: &[KeySpec] = &[
+    KeySpec::required(
+        "url",
+        ValueShape::Text,
+        "The remote write endpoint: prometheus+https://HOST/api/v1/write.",
+    ),
     LOGIN,
     PASSCODE_FILE,
     TLS,
@@ -32,10 +38,10 @@ pub(crate) const KEYS: &[Key] = &[
 ];
 
 /// The default path, used by Prometheus and most compatible databases.
-const PATH: &str = "/api/v1/write";
+const DEFAULT_WRITE_PATH: &str = "/api/v1/write";
 
 /// Headers reserved by Packetboat, in lower case.
-const OURS: [&str; 8] = [
+const RESERVED_HEADERS: [&str; 8] = [
     "authorization",
     "connection",
     "content-encoding",
@@ -47,84 +53,105 @@ const OURS: [&str; 8] = [
 ];
 
 /// Parses a remote write URL. Returns `None` for other schemes.
-pub(crate) fn url(text: &str) -> Parsed<Option<HttpUrl>> {
+pub(crate) fn parse_remote_write_url(text: &str) -> ParseResult<Option<HttpUrl>> {
     match addresses::split_scheme(text)? {
-        Some(("prometheus+http", rest)) => addresses::http_url(false, rest, PATH).map(Some),
-        Some(("prometheus+https", rest)) => addresses::http_url(true, rest, PATH).map(Some),
+        Some(("prometheus+http", rest)) => {
+            addresses::parse_http_url(false, rest, DEFAULT_WRITE_PATH).map(Some)
+        }
+        Some(("prometheus+https", rest)) => {
+            addresses::parse_http_url(true, rest, DEFAULT_WRITE_PATH).map(Some)
+        }
         Some((scheme @ ("http" | "https" | "prometheus"), rest)) => {
             let scheme = if scheme == "http" { "prometheus+http" } else { "prometheus+https" };
-            let fix = format!("use {scheme}://{}", plain(rest));
-            refused("needs a Prometheus remote write scheme", fix)
+            let fix = format!("use {scheme}://{}", escape_for_message(rest));
+            parse_error("needs a Prometheus remote write scheme", fix)
         }
         _ => Ok(None),
     }
 }
 
 /// Parses the settings of the database at `url`. If `url` is `None`, only validates `headers` and `labels`.
-pub(crate) fn database(connection: &DialDraft<'_>, url: Option<HttpUrl>) -> Option<Database> {
+pub(crate) fn read_remote_write_database(
+    connection: &ConnectionDraft<'_>,
+    url: Option<HttpUrl>,
+) -> Option<Database> {
     let section = &connection.section;
-    let headers = section.value("headers", headers).unwrap_or_default();
+    let headers = section.read_if_valid("headers", read_http_headers).unwrap_or_default();
     let fix = "use a template such as servers.{host}.{name}, or a list of them";
-    let labels =
-        section.value("labels", |value| value.each(fix, |item| item.parse(template))).unwrap_or_default();
+    let labels = section
+        .read_if_valid("labels", |value| value.read_each(fix, |item| item.parse(parse_label_template)))
+        .unwrap_or_default();
 
     let url = url?;
-    let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
+    let proxy =
+        proxies::read_proxy(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
     let tls = connection.tls.clone().ok()?;
     let credentials = connection.credentials.clone().ok()?;
-    let Credentials { login, passcode_file } = credentials.for_http(section).ok()?;
+    let CredentialSettings { login, passcode_file } = credentials.validate_for_http(section).ok()?;
 
     if let Some(value) = section.get("tls")
         && !url.is_tls
     {
-        value.fault("has no effect on prometheus+http://", "use prometheus+https://, or remove the key");
+        value.report_error(
+            "has no effect on prometheus+http://",
+            "use prometheus+https://, or remove the key",
+        );
     }
 
     Some(Database::Prometheus(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy }))
 }
 
-fn headers(value: &Value<'_>) -> Checked<Vec<(String, String)>> {
-    let entries = value.map("use a map such as { X-Scope-OrgID: acme }")?;
-    every(entries.iter().map(|(name, header)| read_http_header(name, header)))
+fn read_http_headers(value: &ConfigValue<'_>) -> CheckResult<Vec<(String, String)>> {
+    let entries = value.read_map("use a map such as { X-Scope-OrgID: acme }")?;
+    collect_all_results(entries.iter().map(|(name, header)| read_http_header(name, header)))
 }
 
-fn read_http_header(name: &str, value: &Value<'_>) -> Checked<(String, String)> {
+fn read_http_header(name: &str, value: &ConfigValue<'_>) -> CheckResult<(String, String)> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if name.is_empty() || !name.bytes().all(is_allowed) {
-        return Err(value.wrong(name, "is not a valid header name", "use letters, digits, `-` and `_`"));
+        return Err(value.report_invalid_text(
+            name,
+            "is not a valid header name",
+            "use letters, digits, `-` and `_`",
+        ));
     }
 
-    if OURS.contains(&name.to_ascii_lowercase().as_str()) {
-        return Err(value.fault(format!("Packetboat sets the header `{name}` itself"), "remove it"));
+    if RESERVED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+        return Err(value.report_error(format!("Packetboat sets the header `{name}` itself"), "remove it"));
     }
 
     value.parse(|text| {
         if !text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-            return refused("is not a valid header value", "use ASCII characters");
+            return parse_error("is not a valid header value", "use ASCII characters");
         }
         Ok((name.to_owned(), text.to_owned()))
     })
 }
 
-fn template(text: &str) -> Parsed<LabelTemplate> {
+fn parse_label_template(text: &str) -> ParseResult<LabelTemplate> {
     let mut parts = Vec::new();
     for segment in text.split('.') {
         let Some(part) = parse_template_segment(segment) else {
             let fix = "use dot-separated words and labels, such as servers.{host}.{name}";
-            return wrong(text, "is not a valid template", fix);
+            return invalid_text_error(text, "is not a valid template", fix);
         };
         parts.push(part);
     }
 
     for (index, part) in parts.iter().enumerate() {
-        if matches!(part, LabelPart::Label(_)) && parts[..index].contains(part) {
-            return wrong(text, "uses a label twice", "use a different label for each segment");
+        if matches!(part, LabelTemplateSegment::Label(_)) && parts[..index].contains(part) {
+            return invalid_text_error(text, "uses a label twice", "use a different label for each segment");
         }
     }
 
-    let is_name = |part: &LabelPart| matches!(part, LabelPart::Label(label) if label == "name");
+    let is_name =
+        |part: &LabelTemplateSegment| matches!(part, LabelTemplateSegment::Label(label) if label == "name");
     let Some(name_index) = parts.iter().position(is_name) else {
-        return wrong(text, "has no {name}", "add {name} for the segments that form the metric name");
+        return invalid_text_error(
+            text,
+            "has no {name}",
+            "add {name} for the segments that form the metric name",
+        );
     };
 
     let after_name = parts.split_off(name_index + 1);
@@ -133,18 +160,18 @@ fn template(text: &str) -> Parsed<LabelTemplate> {
 }
 
 /// Parses a `{label}` or a literal word.
-fn parse_template_segment(segment: &str) -> Option<LabelPart> {
+fn parse_template_segment(segment: &str) -> Option<LabelTemplateSegment> {
     let label = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
     if let Some(label) = label
         && is_valid_label_name(label)
     {
-        return Some(LabelPart::Label(label.to_owned()));
+        return Some(LabelTemplateSegment::Label(label.to_owned()));
     }
 
     if segment.is_empty() || segment.contains(['{', '}', ';', ' ']) {
         return None;
     }
-    Some(LabelPart::Text(segment.to_owned()))
+    Some(LabelTemplateSegment::Text(segment.to_owned()))
 }
 
 fn is_valid_label_name(name: &str) -> bool {
@@ -158,10 +185,10 @@ fn is_valid_label_name(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::model::{Database, Upstream};
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     fn upstream(settings: &str) -> PrometheusUpstream {
-        let forward = agent(&format!("forward: {{ name: p, {settings} }}")).forward.remove(0);
+        let forward = parse_agent(&format!("forward: {{ name: p, {settings} }}")).forward.remove(0);
         assert!(!forward.pacing.fresh_first, "remote write needs strict order");
         let Upstream::Database(Database::Prometheus(upstream)) = forward.upstream else { panic!() };
         upstream
@@ -187,7 +214,7 @@ mod tests {
     #[test]
     fn invalid_settings_of_remote_write_are_errors() {
         let check = |settings: &str, message: &str| {
-            check_agent(
+            assert_agent_errors(
                 &format!("forward: {{ name: p, {settings} }}"),
                 &format!("line 4: agents.a.forward.{message}"),
             );
@@ -228,8 +255,8 @@ mod tests {
     #[test]
     fn a_template_extracts_labels_from_a_name() {
         let read = |text: &str, name: &str| {
-            let template = template(text).unwrap_or_else(|error| panic!("{}", error.message));
-            template.read(name).map(|series| format!("{} {:?}", series.name, series.labels))
+            let template = parse_label_template(text).unwrap_or_else(|error| panic!("{}", error.message));
+            template.extract_series(name).map(|series| format!("{} {:?}", series.name, series.labels))
         };
 
         let host = "servers.{host}.{name}.{field}";

@@ -1,20 +1,20 @@
 //! Parses the proxy settings of a link, a `collect` entry or a consumer.
 
 use super::addresses;
-use super::dials::{Credentials, PASSCODE_FILE, given_without};
-use super::section::{Key, Section, Shape};
-use super::value::{Checked, Parsed, Value, refused, wrong};
+use super::connections::{CredentialSettings, PASSCODE_FILE, report_missing_companion_key};
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::value::{CheckResult, ConfigValue, ParseResult, invalid_text_error, parse_error};
 use crate::model::{Endpoint, Proxy, ProxyKind, ProxyLogin, is_loopback};
 
-pub(crate) const PROXY: Key = Key::new(
+pub(crate) const PROXY: KeySpec = KeySpec::new(
     "proxy",
-    Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)]),
+    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::Map(KEYS)]),
     "The proxy to connect through: http://HOST:PORT, socks5://HOST:PORT, or a map with a `url` and a login.",
 );
 
-const KEYS: &[Key] = &[
-    Key::required("url", Shape::Text, "The proxy URL: http://HOST:PORT or socks5://HOST:PORT."),
-    Key::new("login", Shape::Text, "The proxy login."),
+const KEYS: &[KeySpec] = &[
+    KeySpec::required("url", ValueShape::Text, "The proxy URL: http://HOST:PORT or socks5://HOST:PORT."),
+    KeySpec::new("login", ValueShape::Text, "The proxy login."),
     PASSCODE_FILE,
 ];
 
@@ -27,16 +27,16 @@ const MAX_SOCKS5_LOGIN_BYTES: usize = 255;
 const NO_PORT: u16 = 0;
 
 /// Reads the `proxy` of `section`, through which the node connects to `remotes`.
-pub(crate) fn read(section: &Section<'_>, remotes: &[Endpoint]) -> Checked<Option<Proxy>> {
+pub(crate) fn read_proxy(section: &ConfigSection<'_>, remotes: &[Endpoint]) -> CheckResult<Option<Proxy>> {
     let Some(value) = section.get("proxy") else { return Ok(None) };
-    let proxy = proxy(value)?;
+    let proxy = read_proxy_settings(value)?;
 
     for remote in remotes {
         if is_loopback(&remote.host) && !is_loopback(&proxy.endpoint.host) {
             let message =
                 format!("would connect to {remote} on the proxy's host instead of this node's host");
             let fix = "use a next-hop address that the proxy can reach, or remove the key";
-            return Err(value.fault(message, fix));
+            return Err(value.report_error(message, fix));
         }
     }
 
@@ -46,48 +46,48 @@ pub(crate) fn read(section: &Section<'_>, remotes: &[Endpoint]) -> Checked<Optio
 /// Rejects a proxy in front of Graphite, because it would make both `confirm` modes unreliable. squid and tinyproxy
 /// respond to a half-close themselves, and dante turns a reset into a FIN. The proxy's kernel also acknowledges bytes
 /// that Graphite never receives.
-pub(crate) fn refuse_for_graphite(section: &Section<'_>) {
+pub(crate) fn reject_graphite_proxy(section: &ConfigSection<'_>) {
     if let Some(value) = section.get("proxy") {
-        value.fault(
+        value.report_error(
             "would confirm metrics that Graphite has not read",
             "run an agent next to Graphite, and forward to that agent through the proxy",
         );
     }
 }
 
-fn proxy(value: &Value<'_>) -> Checked<Proxy> {
-    let section = Section::open_or_short(value, KEYS)?;
-    let proxy = section.need("url", URL_FIX, |value| value.parse(url));
-    let Credentials { login, passcode_file } = Credentials::read(&section)?;
+fn read_proxy_settings(value: &ConfigValue<'_>) -> CheckResult<Proxy> {
+    let section = ConfigSection::parse_with_shorthand(value, KEYS)?;
+    let proxy = section.read_required("url", URL_FIX, |value| value.parse(parse_proxy_url));
+    let CredentialSettings { login, passcode_file } = CredentialSettings::read(&section)?;
 
     let Some(login) = login else {
         if passcode_file.is_some() {
-            return Err(given_without(&section, "passcode_file", "login"));
+            return Err(report_missing_companion_key(&section, "passcode_file", "login"));
         }
         return proxy;
     };
 
     let proxy = proxy?;
     let Some(passcode_file) = passcode_file else {
-        return Err(given_without(&section, "login", "passcode_file"));
+        return Err(report_missing_companion_key(&section, "login", "passcode_file"));
     };
 
     match proxy.kind {
         ProxyKind::Http if login.contains(':') => {
             let message = "contains a colon, which HTTP Basic authentication does not allow";
-            Err(section.fault("login", message, "specify only the user name"))
+            Err(section.report_error("login", message, "specify only the user name"))
         }
         ProxyKind::Socks5 if login.len() > MAX_SOCKS5_LOGIN_BYTES => {
-            Err(section.fault("login", "exceeds the SOCKS5 limit of 255 bytes", "use a shorter login"))
+            Err(section.report_error("login", "exceeds the SOCKS5 limit of 255 bytes", "use a shorter login"))
         }
         _ => Ok(Proxy { login: Some(ProxyLogin { login, passcode_file }), ..proxy }),
     }
 }
 
-fn url(text: &str) -> Parsed<Proxy> {
+fn parse_proxy_url(text: &str) -> ParseResult<Proxy> {
     // Check this first: a passcode in a URL may contain any character, and other errors would quote it.
     if text.contains('@') {
-        return refused(
+        return parse_error(
             "credentials in a URL would leak into logs and process lists",
             "use a map with `url`, `login` and `passcode_file`",
         );
@@ -99,16 +99,16 @@ fn url(text: &str) -> Parsed<Proxy> {
         Some(("socks5" | "socks5h", rest)) => (ProxyKind::Socks5, rest),
         Some(("https", _)) => {
             let fix = "use http://HOST:PORT; the link's TLS is tunnelled through the proxy";
-            return refused("TLS to the proxy itself is not supported", fix);
+            return parse_error("TLS to the proxy itself is not supported", fix);
         }
-        _ => return wrong(text, "is not a valid proxy URL", URL_FIX),
+        _ => return invalid_text_error(text, "is not a valid proxy URL", URL_FIX),
     };
 
     // Require a port, because tools disagree on the default.
     let address = rest.strip_suffix('/').unwrap_or(rest);
-    let endpoint = addresses::endpoint(address, NO_PORT)?;
+    let endpoint = addresses::parse_endpoint(address, NO_PORT)?;
     if endpoint.port == NO_PORT {
-        return wrong(
+        return invalid_text_error(
             text,
             "has no port",
             "add one (usually 3128 for squid, 8888 for tinyproxy, 1080 for SOCKS5)",
@@ -122,11 +122,11 @@ fn url(text: &str) -> Parsed<Proxy> {
 mod tests {
     use crate::Topology;
     use crate::model::Proxy;
-    use crate::tests::{agent, check_agent};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     fn proxies(settings: &str) -> Vec<Option<String>> {
-        agent(settings)
-            .dials()
+        parse_agent(settings)
+            .outbound_connections()
             .iter()
             .map(|connection| connection.server.proxy().map(Proxy::to_string))
             .collect()
@@ -142,7 +142,7 @@ mod tests {
 
         let collect =
             "collect: { from: eu, proxy: { url: 'socks5://p:1', login: 'a:b', passcode_file: /p } }";
-        let login = agent(collect).collect.remove(0).upstream.proxy.unwrap().login.unwrap();
+        let login = parse_agent(collect).collect.remove(0).upstream.proxy.unwrap().login.unwrap();
         assert_eq!((&*login.login, login.passcode_file), ("a:b", "/p".into()));
     }
 
@@ -153,7 +153,8 @@ mod tests {
   g: { from: eu, proxy: 'http://in:1', graphite: g }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
 
-        let connections: Vec<_> = mesh.consumers.iter().flat_map(|consumer| consumer.dials()).collect();
+        let connections: Vec<_> =
+            mesh.consumers.iter().flat_map(|consumer| consumer.outbound_connections()).collect();
         let hosts: Vec<_> =
             connections.iter().map(|connection| Some(&*connection.server.proxy()?.endpoint.host)).collect();
         assert_eq!(hosts, [Some("in"), Some("out"), Some("in"), None]);
@@ -164,7 +165,7 @@ mod tests {
         for target in
             ["to: 'graphite://g'", "to: 'graphite://g', confirm: kernel", "graphite: { ring: [a:1, b:1] }"]
         {
-            check_agent(
+            assert_agent_errors(
                 &format!("forward: {{ name: g, {target}, proxy: 'socks5://p:1080' }}"),
                 "line 4: agents.a.forward.proxy: would confirm metrics that Graphite has not read; run an agent next \
                  to Graphite, and forward to that agent through the proxy",
@@ -205,7 +206,7 @@ mod tests {
             ),
             (&long_login, ".login: exceeds the SOCKS5 limit of 255 bytes; use a shorter login"),
         ] {
-            check_agent(
+            assert_agent_errors(
                 &format!("forward: {{ to: eu, proxy: {proxy} }}"),
                 &format!("line 4: agents.a.forward.proxy{expected}"),
             );
@@ -217,7 +218,7 @@ mod tests {
         let link =
             |proxy| format!("forward: {{ name: db, to: 'prometheus+http://localhost:9', proxy: '{proxy}' }}");
         assert_eq!(proxies(&link("socks5://127.0.0.1:1")).len(), 1);
-        check_agent(
+        assert_agent_errors(
             &link("http://p:1"),
             "line 4: agents.a.forward.proxy: would connect to localhost:9 on the proxy's host instead of this node's \
              host; use a next-hop address that the proxy can reach, or remove the key",

@@ -1,23 +1,23 @@
 //! Declares the keys allowed in a map, and parses such maps. The parser rejects undeclared keys, and the JSON Schema is
 //! generated from the same declarations.
 
-use super::value::{Checked, Reported, Value};
-use crate::names::{closest, plain};
-use crate::yaml::Node;
+use super::value::{CheckResult, ConfigValue, ReportedError};
+use crate::names::{closest_match, escape_for_message};
+use crate::yaml::YamlNode;
 
 /// A key allowed in a map.
 #[derive(Clone, Copy)]
-pub(crate) struct Key {
+pub(crate) struct KeySpec {
     pub(crate) name: &'static str,
-    pub(crate) shape: Shape,
+    pub(crate) shape: ValueShape,
     /// The schema description, which editors display.
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) is_required: bool,
 }
 
 /// The type of a value. A value of the right type may still be invalid.
 #[derive(Clone, Copy)]
-pub(crate) enum Shape {
+pub(crate) enum ValueShape {
     Text,
     /// A string, number or boolean, all treated as strings.
     Scalar,
@@ -27,59 +27,60 @@ pub(crate) enum Shape {
     /// An integer from 1 to this maximum.
     Count(usize),
     /// One of these words.
-    Choice(&'static dyn Words),
+    Choice(&'static dyn KeywordTable),
     /// A map with these keys.
-    Map(&'static [Key]),
+    Map(&'static [KeySpec]),
     /// A map from names to values.
-    Names(&'static Shape),
-    List(&'static Shape),
-    AnyOf(&'static [Shape]),
+    NameMap(&'static ValueShape),
+    List(&'static ValueShape),
+    AnyOf(&'static [ValueShape]),
 }
 
-impl Shape {
+impl ValueShape {
     /// Applies `select` to this shape or to its alternatives, and returns the first result.
-    pub(crate) fn find<T>(self, select: &impl Fn(Shape) -> Option<T>) -> Option<T> {
+    pub(crate) fn find_map<T>(self, select: &impl Fn(ValueShape) -> Option<T>) -> Option<T> {
         match self {
-            Shape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find(select)),
+            ValueShape::AnyOf(shapes) => shapes.iter().find_map(|shape| shape.find_map(select)),
             shape => select(shape),
         }
     }
 
     /// The shape of a list item.
-    pub(crate) fn item(self) -> Option<Shape> {
-        self.find(&|shape| match shape {
-            Shape::List(item_shape) => Some(*item_shape),
+    pub(crate) fn item_shape(self) -> Option<ValueShape> {
+        self.find_map(&|shape| match shape {
+            ValueShape::List(item_shape) => Some(*item_shape),
             _ => None,
         })
     }
 
     /// The shape of each value in a map whose keys the user chooses.
-    pub(crate) fn named(self) -> Option<Shape> {
-        self.find(&|shape| match shape {
-            Shape::Names(value_shape) => Some(*value_shape),
+    pub(crate) fn map_value_shape(self) -> Option<ValueShape> {
+        self.find_map(&|shape| match shape {
+            ValueShape::NameMap(value_shape) => Some(*value_shape),
             _ => None,
         })
     }
 
     /// The declaration of a key in a map.
-    pub(crate) fn key(self, name: &str) -> Option<&'static Key> {
-        self.find(&|shape| match shape {
-            Shape::Map(keys) => keys.iter().find(|key| key.name == name),
+    pub(crate) fn find_key(self, name: &str) -> Option<&'static KeySpec> {
+        self.find_map(&|shape| match shape {
+            ValueShape::Map(keys) => keys.iter().find(|key| key.name == name),
             _ => None,
         })
     }
 }
 
 /// A string or a list of strings.
-pub(crate) const TEXTS: Shape = Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text)]);
+pub(crate) const TEXT_OR_LIST: ValueShape =
+    ValueShape::AnyOf(&[ValueShape::Text, ValueShape::List(&ValueShape::Text)]);
 
-/// A table of keywords and their values, as passed to [`Value::choice`].
-pub(crate) trait Words {
-    fn words(&self) -> Vec<&'static str>;
+/// A table of keywords and their values, as passed to [`ConfigValue::read_choice`].
+pub(crate) trait KeywordTable {
+    fn keywords(&self) -> Vec<&'static str>;
 }
 
-impl<T, const N: usize> Words for [(&'static str, T); N] {
-    fn words(&self) -> Vec<&'static str> {
+impl<T, const N: usize> KeywordTable for [(&'static str, T); N] {
+    fn keywords(&self) -> Vec<&'static str> {
         self.iter().map(|(word, _)| *word).collect()
     }
 }
@@ -90,9 +91,9 @@ impl<T, const N: usize> Words for [(&'static str, T); N] {
 /// value leaves the field unchanged. The calling module parses the keys without `=>` itself.
 macro_rules! keys {
     ($model:ty: $($key:expr $(=> $($field:ident).+ = $reader:expr)?,)*) => {
-        pub(crate) const KEYS: &[Key] = &[$($key),*];
+        pub(crate) const KEYS: &[KeySpec] = &[$($key),*];
 
-        fn read_independent_keys(model: &mut $model, section: &Section<'_>) -> Checked<()> {
+        fn read_independent_keys(model: &mut $model, section: &ConfigSection<'_>) -> CheckResult<()> {
             let mut result = Ok(());
             $($(
                 match section.read(const { $key.name }, $reader) {
@@ -107,145 +108,161 @@ macro_rules! keys {
 }
 pub(crate) use keys;
 
-impl Key {
-    pub(crate) const fn new(name: &'static str, shape: Shape, description: &'static str) -> Key {
-        Key { name, shape, about: description, is_required: false }
+impl KeySpec {
+    pub(crate) const fn new(name: &'static str, shape: ValueShape, description: &'static str) -> KeySpec {
+        KeySpec { name, shape, description, is_required: false }
     }
 
-    pub(crate) const fn required(name: &'static str, shape: Shape, description: &'static str) -> Key {
-        Key { name, shape, about: description, is_required: true }
+    pub(crate) const fn required(
+        name: &'static str,
+        shape: ValueShape,
+        description: &'static str,
+    ) -> KeySpec {
+        KeySpec { name, shape, description, is_required: true }
     }
 }
 
 /// Keys that users are likely to try for an inline secret.
-const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
+const INLINE_SECRET_KEYS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
 
 /// A map with known keys. Unknown and duplicate keys have already been reported.
 #[derive(Clone)]
-pub(crate) struct Section<'c> {
+pub(crate) struct ConfigSection<'c> {
     /// The map itself.
-    pub(crate) at: Value<'c>,
-    entries: Vec<(&'c str, Value<'c>)>,
+    pub(crate) value: ConfigValue<'c>,
+    entries: Vec<(&'c str, ConfigValue<'c>)>,
 }
 
-impl<'c> Section<'c> {
+impl<'c> ConfigSection<'c> {
     /// Parses the map in `value`, which may contain only `keys`.
-    pub(crate) fn open(value: &Value<'c>, keys: &[Key]) -> Checked<Section<'c>> {
+    pub(crate) fn parse(value: &ConfigValue<'c>, keys: &[KeySpec]) -> CheckResult<ConfigSection<'c>> {
         let valid_keys: Vec<&str> = keys.iter().map(|key| key.name).collect();
         let fix = format!("use a map with keys like `{}`", valid_keys.join("`, `"));
 
         let mut entries = Vec::new();
-        for (key, entry) in value.map(&fix)? {
+        for (key, entry) in value.read_map(&fix)? {
             if valid_keys.contains(&key) {
                 entries.push((key, entry));
             } else if !entry.is_extension() {
-                unknown(key, &entry, &valid_keys);
+                report_unknown_key(key, &entry, &valid_keys);
             }
         }
 
-        Ok(Section { at: value.clone(), entries })
+        Ok(ConfigSection { value: value.clone(), entries })
     }
 
-    /// Like [`Section::open`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `keys`.
-    pub(crate) fn open_or_short(value: &Value<'c>, keys: &[Key]) -> Checked<Section<'c>> {
+    /// Like [`ConfigSection::parse`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `keys`.
+    pub(crate) fn parse_with_shorthand(
+        value: &ConfigValue<'c>,
+        keys: &[KeySpec],
+    ) -> CheckResult<ConfigSection<'c>> {
         match value.node() {
-            Node::Map(_) => Section::open(value, keys),
-            _ => Ok(Section { at: value.clone(), entries: vec![(keys[0].name, value.clone())] }),
+            YamlNode::Map(_) => ConfigSection::parse(value, keys),
+            _ => Ok(ConfigSection { value: value.clone(), entries: vec![(keys[0].name, value.clone())] }),
         }
     }
 
     /// Parses the map under `key`. A missing map is treated as empty, and its errors are reported at the parent.
-    pub(crate) fn inner(&self, key: &str, inner_keys: &[Key]) -> Checked<Section<'c>> {
+    pub(crate) fn subsection(&self, key: &str, inner_keys: &[KeySpec]) -> CheckResult<ConfigSection<'c>> {
         match self.get(key) {
-            Some(value) => Section::open(value, inner_keys),
-            None => Ok(Section { at: self.at.clone(), entries: Vec::new() }),
+            Some(value) => ConfigSection::parse(value, inner_keys),
+            None => Ok(ConfigSection { value: self.value.clone(), entries: Vec::new() }),
         }
     }
 
-    pub(crate) fn has(&self, key: &str) -> bool {
+    pub(crate) fn has_key(&self, key: &str) -> bool {
         self.get(key).is_some()
     }
 
     /// Reports an error for a key, which need not be present.
-    pub(crate) fn fault(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        self.at.fault_at(key, message, fix)
+    pub(crate) fn report_error(
+        &self,
+        key: &str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ReportedError {
+        self.value.report_key_error(key, message, fix)
     }
 
     /// Reports each of `keys` that is present as having no effect on `target`.
-    pub(crate) fn refuse(&self, keys: &[&str], target: &str) {
+    pub(crate) fn reject_keys(&self, keys: &[&str], target: &str) {
         for value in keys.iter().filter_map(|key| self.get(key)) {
-            value.fault(format!("has no effect on {target}"), "remove the key");
+            value.report_error(format!("has no effect on {target}"), "remove the key");
         }
     }
 
     /// The value of a key, or the first value of a duplicate key.
-    pub(crate) fn get(&self, key: &str) -> Option<&Value<'c>> {
-        self.all(key).next()
+    pub(crate) fn get(&self, key: &str) -> Option<&ConfigValue<'c>> {
+        self.get_all(key).next()
     }
 
     /// All values of a key.
-    pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &Value<'c>> {
+    pub(crate) fn get_all(&self, key: &str) -> impl Iterator<Item = &ConfigValue<'c>> {
         self.entries.iter().filter(move |(entry_key, _)| *entry_key == key).map(|(_, value)| value)
     }
 
     /// The items of the list under `key`. A single value counts as one item, and a missing key as none.
-    pub(crate) fn list_items(&self, key: &str) -> Vec<Value<'c>> {
-        self.get(key).map(Value::zero_or_more).unwrap_or_default()
+    pub(crate) fn list_items(&self, key: &str) -> Vec<ConfigValue<'c>> {
+        self.get(key).map(ConfigValue::zero_or_more_items).unwrap_or_default()
     }
 
     /// Parses the value of a key with `reader`, if the key is present.
     pub(crate) fn read<T>(
         &self,
         key: &str,
-        reader: impl FnOnce(&Value<'c>) -> Checked<T>,
-    ) -> Checked<Option<T>> {
+        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
+    ) -> CheckResult<Option<T>> {
         self.get(key).map(reader).transpose()
     }
 
-    /// Like [`Section::read`], for a value that no other check depends on. An invalid value is treated as missing. Its
+    /// Like [`ConfigSection::read`], for a value that no other check depends on. An invalid value is treated as missing. Its
     /// error has been recorded, so the substituted default never reaches a running node.
-    pub(crate) fn value<T>(&self, key: &str, reader: impl FnOnce(&Value<'c>) -> Checked<T>) -> Option<T> {
+    pub(crate) fn read_if_valid<T>(
+        &self,
+        key: &str,
+        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
+    ) -> Option<T> {
         reader(self.get(key)?).ok()
     }
 
-    /// Like [`Section::read`], for a required key. `fix` is the remedy for a missing key.
-    pub(crate) fn need<T>(
+    /// Like [`ConfigSection::read`], for a required key. `fix` is the remedy for a missing key.
+    pub(crate) fn read_required<T>(
         &self,
         key: &str,
         fix: &str,
-        reader: impl FnOnce(&Value<'c>) -> Checked<T>,
-    ) -> Checked<T> {
+        reader: impl FnOnce(&ConfigValue<'c>) -> CheckResult<T>,
+    ) -> CheckResult<T> {
         match self.get(key) {
             Some(value) => reader(value),
-            None => Err(self.fault(key, "is missing", fix)),
+            None => Err(self.report_error(key, "is missing", fix)),
         }
     }
 }
 
-fn unknown(key: &str, value: &Value<'_>, valid_keys: &[&str]) -> Reported {
-    if SECRETS.contains(&key) {
+fn report_unknown_key(key: &str, value: &ConfigValue<'_>, valid_keys: &[&str]) -> ReportedError {
+    if INLINE_SECRET_KEYS.contains(&key) {
         let fix = if valid_keys.contains(&"passcode_hash") {
             "create a hash with `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`"
         } else {
             "put the secret in a file that only packetboat can read, and set `passcode_file`"
         };
-        return value.fault("secrets are not allowed in the topology", fix);
+        return value.report_error("secrets are not allowed in the topology", fix);
     }
 
-    let fix = match closest(key, valid_keys.iter().copied()) {
+    let fix = match closest_match(key, valid_keys.iter().copied()) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None => format!("valid keys are `{}`", valid_keys.join("`, `")),
     };
-    value.fault(format!("unknown key `{}`", plain(key)), fix)
+    value.report_error(format!("unknown key `{}`", escape_for_message(key)), fix)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{check, check_agent};
+    use crate::tests::{assert_agent_errors, assert_errors};
 
     #[test]
     fn the_error_for_an_unknown_key_suggests_a_similar_one() {
-        check_agent(
+        assert_agent_errors(
             "forwrad: { to: eu }",
             "line 4: agents.a.forwrad: unknown key `forwrad`; did you mean `forward`?",
         );
@@ -253,7 +270,7 @@ mod tests {
 
     #[test]
     fn without_a_similar_key_the_error_lists_all_keys() {
-        check(
+        assert_errors(
             "mesh: m\nxyz: 1\nagents: { a: {} }",
             "line 2: xyz: unknown key `xyz`; valid keys are `mesh`, `queue`, `queues`, `self_metrics`, `brokers`, \
              `agents`, `consumers`",
@@ -262,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_error_for_a_repeated_key_names_both_lines() {
-        check(
+        assert_errors(
             "mesh: m\nagents:\n  a:\n    region: x\n    host: b\n    region: y\n",
             "line 6: agents.a.region: is already defined on line 4; remove the duplicate",
         );
@@ -270,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_secret_in_the_topology_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             "forward: { to: eu, login: x, password: geheim }",
             "line 4: agents.a.forward.password: secrets are not allowed in the topology; put the secret in a file \
              that only packetboat can read, and set `passcode_file`",

@@ -2,100 +2,107 @@
 
 use std::path::Path;
 
-use super::measures;
-use super::section::{Key, Section, Shape, keys};
-use super::value::{Checked, Value};
-use crate::model::{Hold, SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
-use crate::yaml::Node;
+use super::quantities;
+use super::section::{ConfigSection, KeySpec, ValueShape, keys};
+use super::value::{CheckResult, ConfigValue};
+use crate::model::{DEFAULT_SPOOL_BYTES, HoldRetention, OverflowPolicy, SpoolSettings};
+use crate::yaml::YamlNode;
 
 keys! { SpoolSettings:
-    Key::new("dir", Shape::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
+    KeySpec::new("dir", ValueShape::Text, "The spool directory. Default: /var/lib/packetboat/NAME."),
     MAX_SIZE,
-    WHEN_FULL => when_full = when_full,
-    Key::new(
+    WHEN_FULL => when_full = read_overflow_policy,
+    KeySpec::new(
         "commit_interval",
-        Shape::Text,
+        ValueShape::Text,
         "The maximum time that metrics wait for a group commit, such as 20ms.",
-    ) => commit_interval = |value| value.parse(measures::interval),
+    ) => commit_interval = |value| value.parse(quantities::parse_commit_interval),
 }
 
-pub(crate) const HOLD: Key = Key::new(
+pub(crate) const HOLD: KeySpec = KeySpec::new(
     "hold",
-    Shape::AnyOf(&[Shape::Map(HOLD_KEYS), Shape::Switch]),
+    ValueShape::AnyOf(&[ValueShape::Map(HOLD_KEYS), ValueShape::Switch]),
     "Retain delivered metrics for replay, or `off`. Default: 6h with `acks: end-to-end`, otherwise off.",
 );
 
-const HOLD_KEYS: &[Key] = &[
-    Key::required(
+const HOLD_KEYS: &[KeySpec] = &[
+    KeySpec::required(
         "for",
-        Shape::Text,
+        ValueShape::Text,
         "How long to keep metrics that the next hop has confirmed, such as 24h.",
     ),
     MAX_SIZE,
 ];
 
-pub(crate) const MAX_SIZE: Key = Key::new("max_size", Shape::Text, "The size limit on disk, such as 20GiB.");
+pub(crate) const MAX_SIZE: KeySpec =
+    KeySpec::new("max_size", ValueShape::Text, "The size limit on disk, such as 20GiB.");
 
-pub(crate) const WHEN_FULL: Key = Key::new(
+pub(crate) const WHEN_FULL: KeySpec = KeySpec::new(
     "when_full",
-    Shape::Choice(&POLICIES),
+    ValueShape::Choice(&OVERFLOW_POLICIES),
     "At the limit, apply backpressure (`refuse`) or drop the oldest metrics (`drop_oldest`).",
 );
-const POLICIES: [(&str, WhenFull); 2] = [("refuse", WhenFull::Refuse), ("drop_oldest", WhenFull::DropOldest)];
+const OVERFLOW_POLICIES: [(&str, OverflowPolicy); 2] =
+    [("refuse", OverflowPolicy::Refuse), ("drop_oldest", OverflowPolicy::DropOldest)];
 
 /// The parent of the default spool directories, which are named after their agents.
-const HOME: &str = "/var/lib/packetboat";
+const DEFAULT_SPOOL_ROOT: &str = "/var/lib/packetboat";
 
 /// The settings of a spool, and the value that names its directory.
-pub(crate) struct Spool<'c> {
+pub(crate) struct SpoolDraft<'c> {
     pub(crate) settings: SpoolSettings,
-    pub(crate) dir_at: Value<'c>,
+    pub(crate) dir_value: ConfigValue<'c>,
 }
 
-impl<'c> Spool<'c> {
+impl<'c> SpoolDraft<'c> {
     /// Parses the `spool` of the node `name`. An invalid value fails the result only if it is the directory or the
     /// size, which other checks depend on.
-    pub(crate) fn read(node: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
-        let section = node.inner("spool", KEYS)?;
-        let dir = section.read("dir", Value::file);
-        let max_size = section.read("max_size", |value| value.parse(measures::size));
+    pub(crate) fn read(node: &ConfigSection<'c>, name: &str) -> CheckResult<SpoolDraft<'c>> {
+        let section = node.subsection("spool", KEYS)?;
+        let dir = section.read("dir", ConfigValue::read_absolute_path);
+        let max_size = section.read("max_size", |value| value.parse(quantities::parse_size));
 
         let mut settings = SpoolSettings::default();
         _ = read_independent_keys(&mut settings, &section);
-        settings.dir = dir?.unwrap_or_else(|| Path::new(HOME).join(name));
+        settings.dir = dir?.unwrap_or_else(|| Path::new(DEFAULT_SPOOL_ROOT).join(name));
         settings.max_size_bytes = max_size?;
 
-        let dir_value = section.get("dir").unwrap_or(&section.at).clone();
-        Ok(Spool { settings, dir_at: dir_value })
+        let dir_value = section.get("dir").unwrap_or(&section.value).clone();
+        Ok(SpoolDraft { settings, dir_value })
     }
 }
 
-pub(crate) fn when_full(value: &Value<'_>) -> Checked<WhenFull> {
-    value.choice(&POLICIES)
+pub(crate) fn read_overflow_policy(value: &ConfigValue<'_>) -> CheckResult<OverflowPolicy> {
+    value.read_choice(&OVERFLOW_POLICIES)
 }
 
 /// Parses the `max_size` of a link or of its `hold`. The batches are stored in the `spool`, so this cannot exceed the
 /// spool limit.
-fn share(section: &Section<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<u64>> {
-    let Some(bytes) = section.read("max_size", |value| value.parse(measures::size))? else { return Ok(None) };
+fn read_max_size_within_spool(
+    section: &ConfigSection<'_>,
+    spool: Option<&SpoolSettings>,
+) -> CheckResult<Option<u64>> {
+    let Some(bytes) = section.read("max_size", |value| value.parse(quantities::parse_size))? else {
+        return Ok(None);
+    };
 
     if let Some(spool) = spool
-        && bytes > spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT)
+        && bytes > spool.max_size_bytes.unwrap_or(DEFAULT_SPOOL_BYTES)
     {
         let message = "exceeds the spool limit and can never be reached";
-        return Err(section.fault("max_size", message, "lower it, or raise the spool's `max_size`"));
+        return Err(section.report_error("max_size", message, "lower it, or raise the spool's `max_size`"));
     }
     Ok(Some(bytes))
 }
 
 /// Parses a link's size limit and overflow policy. A full link always drops its oldest batches, because it must not
 /// block other links.
-pub(crate) fn link_limit(
-    section: &Section<'_>,
+pub(crate) fn read_link_limit(
+    section: &ConfigSection<'_>,
     spool: Option<&SpoolSettings>,
-) -> Checked<(Option<u64>, WhenFull)> {
-    let max_size = share(section, spool);
-    let when_full = section.read("when_full", when_full)?;
+) -> CheckResult<(Option<u64>, OverflowPolicy)> {
+    let max_size = read_max_size_within_spool(section, spool);
+    let when_full = section.read("when_full", read_overflow_policy)?;
 
     match (max_size?, when_full) {
         (None, None) => {
@@ -104,29 +111,32 @@ pub(crate) fn link_limit(
         }
         (None, Some(_)) => {
             let fix = "add `max_size` to the link, or move `when_full` to `spool`";
-            Err(section.fault("when_full", "has no effect without a `max_size`", fix))
+            Err(section.report_error("when_full", "has no effect without a `max_size`", fix))
         }
-        (Some(_), Some(WhenFull::Refuse)) => {
+        (Some(_), Some(OverflowPolicy::Refuse)) => {
             let fix = "use `drop_oldest`, or set `when_full: refuse` under `spool`";
-            Err(section.fault("when_full", "would let one full link block the others", fix))
+            Err(section.report_error("when_full", "would let one full link block the others", fix))
         }
-        (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
+        (Some(bytes), _) => Ok((Some(bytes), OverflowPolicy::DropOldest)),
     }
 }
 
 /// Parses how long a link retains batches that the next hop has confirmed.
-pub(crate) fn hold(value: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<Hold>> {
+pub(crate) fn read_hold(
+    value: &ConfigValue<'_>,
+    spool: Option<&SpoolSettings>,
+) -> CheckResult<Option<HoldRetention>> {
     match value.node() {
-        Node::Flag(true) => return Ok(Some(Hold::DEFAULT)),
-        Node::Flag(false) => return Ok(None),
+        YamlNode::Bool(true) => return Ok(Some(HoldRetention::DEFAULT)),
+        YamlNode::Bool(false) => return Ok(None),
         _ => {}
     }
 
-    let section = Section::open(value, HOLD_KEYS)?;
+    let section = ConfigSection::parse(value, HOLD_KEYS)?;
     let fix = "specify how long to keep confirmed metrics, such as 24h";
-    let time = section.need("for", fix, |value| value.parse(measures::age));
-    let max_size = share(&section, spool);
-    Ok(Some(Hold { time: time?, max_size_bytes: max_size? }))
+    let time = section.read_required("for", fix, |value| value.parse(quantities::parse_max_age));
+    let max_size = read_max_size_within_spool(&section, spool);
+    Ok(Some(HoldRetention { time: time?, max_size_bytes: max_size? }))
 }
 
 #[cfg(test)]
@@ -134,19 +144,20 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use crate::model::{Hold, SpoolSettings, WhenFull};
-    use crate::tests::{agent, check_agent};
+    use crate::model::{HoldRetention, OverflowPolicy, SpoolSettings};
+    use crate::tests::{assert_agent_errors, parse_agent};
 
     #[test]
     fn the_settings_of_a_spool_are_read() {
-        let spool =
-            agent("spool: { dir: /srv/s, max_size: 2GiB, when_full: drop_oldest, commit_interval: 5ms }")
-                .spool;
+        let spool = parse_agent(
+            "spool: { dir: /srv/s, max_size: 2GiB, when_full: drop_oldest, commit_interval: 5ms }",
+        )
+        .spool;
 
         let expected = SpoolSettings {
             dir: Path::new("/srv/s").to_owned(),
             max_size_bytes: Some(2 << 30),
-            when_full: WhenFull::DropOldest,
+            when_full: OverflowPolicy::DropOldest,
             commit_interval: Some(Duration::from_millis(5)),
         };
         assert_eq!(spool, expected);
@@ -154,7 +165,7 @@ mod tests {
 
     #[test]
     fn sizes_and_durations_have_units() {
-        check_agent(
+        assert_agent_errors(
             "spool: { max_size: 20, commit_interval: 20 }",
             "line 4: agents.a.spool.max_size: `20` is a size without a unit; use an integer followed by KiB, MiB, GiB \
              or TiB (kB, MB, GB, TB), such as 4GiB\n\
@@ -165,22 +176,23 @@ mod tests {
 
     #[test]
     fn a_link_may_hold_what_was_confirmed() {
-        let hold = |extra_keys| agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).hold;
+        let hold =
+            |extra_keys| parse_agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).hold;
         let day = Duration::from_secs(24 * 3600);
 
         assert_eq!(hold(""), None);
-        assert_eq!([hold(", hold: off"), hold(", hold: on")], [None, Some(Hold::DEFAULT)]);
-        assert_eq!(hold(", hold: { for: 24h }"), Some(Hold { time: day, max_size_bytes: None }));
+        assert_eq!([hold(", hold: off"), hold(", hold: on")], [None, Some(HoldRetention::DEFAULT)]);
+        assert_eq!(hold(", hold: { for: 24h }"), Some(HoldRetention { time: day, max_size_bytes: None }));
         assert_eq!(
             hold(", hold: { for: 24h, max_size: 1GiB }"),
-            Some(Hold { time: day, max_size_bytes: Some(1 << 30) })
+            Some(HoldRetention { time: day, max_size_bytes: Some(1 << 30) })
         );
     }
 
     #[test]
     fn a_hold_has_a_time_and_fits_into_the_spool() {
         let check = |hold, message| {
-            check_agent(
+            assert_agent_errors(
                 &format!("forward: {{ to: eu, hold: {hold} }}"),
                 &format!("line 4: agents.a.forward.hold{message}"),
             );

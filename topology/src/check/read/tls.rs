@@ -2,22 +2,22 @@
 
 use std::path::PathBuf;
 
-use super::section::{Key, Section, Shape};
-use super::value::{Checked, Value};
-use crate::model::{TlsClient, TlsIdentity};
+use super::section::{ConfigSection, KeySpec, ValueShape};
+use super::value::{CheckResult, ConfigValue};
+use crate::model::{TlsClientSettings, TlsIdentity};
 
-const CA: Key = Key::new("ca", Shape::Text, "PEM file of trusted CAs. Default: the system CAs.");
-const CERT: Key = Key::new("cert", Shape::Text, "PEM file of the certificate and its chain.");
-const KEY: Key = Key::new("key", Shape::Text, "PEM file of the private key for `cert`.");
+const CA: KeySpec = KeySpec::new("ca", ValueShape::Text, "PEM file of trusted CAs. Default: the system CAs.");
+const CERT: KeySpec = KeySpec::new("cert", ValueShape::Text, "PEM file of the certificate and its chain.");
+const KEY: KeySpec = KeySpec::new("key", ValueShape::Text, "PEM file of the private key for `cert`.");
 
-pub(crate) const CLIENT_KEYS: &[Key] = &[CA, CERT, KEY];
-pub(crate) const NODE_KEYS: &[Key] = &[
+pub(crate) const CLIENT_KEYS: &[KeySpec] = &[CA, CERT, KEY];
+pub(crate) const NODE_KEYS: &[KeySpec] = &[
     CA,
     CERT,
     KEY,
-    Key::new(
+    KeySpec::new(
         "client_ca",
-        Shape::Text,
+        ValueShape::Text,
         "PEM file of the CAs that sign client certificates. Setting it enables mTLS.",
     ),
 ];
@@ -25,42 +25,42 @@ pub(crate) const NODE_KEYS: &[Key] = &[
 /// A node's TLS settings, for both outbound connections and listeners.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NodeTls {
-    pub(crate) client: TlsClient,
+    pub(crate) client: TlsClientSettings,
     pub(crate) client_ca: Option<PathBuf>,
 }
 
 /// Reads the `tls` of a broker or a link, which has no listener.
-pub(crate) fn client(value: &Value<'_>) -> Checked<TlsClient> {
-    read(&Section::open(value, CLIENT_KEYS)?)
+pub(crate) fn read_client_tls(value: &ConfigValue<'_>) -> CheckResult<TlsClientSettings> {
+    read_ca_and_identity(&ConfigSection::parse(value, CLIENT_KEYS)?)
 }
 
 /// Reads the `tls` in the section of a node, which may have listeners.
-pub(crate) fn node(node: &Section<'_>) -> Checked<NodeTls> {
-    let section = node.inner("tls", NODE_KEYS)?;
-    let client = read(&section);
-    let client_ca = section.read("client_ca", Value::file);
+pub(crate) fn read_node_tls(node: &ConfigSection<'_>) -> CheckResult<NodeTls> {
+    let section = node.subsection("tls", NODE_KEYS)?;
+    let client = read_ca_and_identity(&section);
+    let client_ca = section.read("client_ca", ConfigValue::read_absolute_path);
     Ok(NodeTls { client: client?, client_ca: client_ca? })
 }
 
-fn read(section: &Section<'_>) -> Checked<TlsClient> {
-    let ca = section.read("ca", Value::file);
-    let cert = section.read("cert", Value::file);
-    let key = section.read("key", Value::file);
+fn read_ca_and_identity(section: &ConfigSection<'_>) -> CheckResult<TlsClientSettings> {
+    let ca = section.read("ca", ConfigValue::read_absolute_path);
+    let cert = section.read("cert", ConfigValue::read_absolute_path);
+    let key = section.read("key", ConfigValue::read_absolute_path);
 
     let identity = match (cert?, key?) {
         (Some(cert), Some(key)) => Some(TlsIdentity { cert, key }),
         (None, None) => None,
         (Some(_), None) => {
             let fix = "specify the certificate's private key file";
-            return Err(section.fault("key", "is required with `cert`", fix));
+            return Err(section.report_error("key", "is required with `cert`", fix));
         }
         (None, Some(_)) => {
             let fix = "specify the matching certificate file";
-            return Err(section.fault("cert", "is required with `key`", fix));
+            return Err(section.report_error("cert", "is required with `key`", fix));
         }
     };
 
-    Ok(TlsClient { ca: ca?, identity })
+    Ok(TlsClientSettings { ca: ca?, identity })
 }
 
 #[cfg(test)]
@@ -68,9 +68,9 @@ mod tests {
     use std::path::Path;
 
     use crate::Topology;
-    use crate::model::Protocol::Stomp;
+    use crate::model::ListenProtocol::Stomp;
     use crate::model::Upstream;
-    use crate::tests::{agent, check, check_agent};
+    use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
     #[test]
     fn a_broker_is_reached_over_tls() {
@@ -103,15 +103,15 @@ agents: { a: { forward: { to: eu } } }";
             )
         };
 
-        check(
+        assert_errors(
             &text("cert: /c"),
             "line 3: brokers.eu.tls.key: is required with `cert`; specify the certificate's private key file",
         );
-        check(
+        assert_errors(
             &text("key: /k"),
             "line 3: brokers.eu.tls.cert: is required with `key`; specify the matching certificate file",
         );
-        check(
+        assert_errors(
             &text("ca: ca.pem"),
             "line 3: brokers.eu.tls.ca: `ca.pem` is a relative path; use an absolute path (`~` and `$` are not \
              expanded)",
@@ -120,17 +120,17 @@ agents: { a: { forward: { to: eu } } }";
 
     #[test]
     fn tls_without_the_scheme_is_an_error() {
-        check(
+        assert_errors(
             "mesh: m\nbrokers: { eu: { urls: [stomp://mq], tls: { ca: /x } } }\nagents: { a: {} }",
             "line 2: brokers.eu.tls: has no effect on stomp:// URLs, which are not encrypted; use stomp+tls:// in \
              `urls`, or remove the key",
         );
-        check(
+        assert_errors(
             "mesh: m\nbrokers: { eu: { urls: [stomp://mq, stomp+tls://mq] } }\nagents: { a: {} }",
             "line 2: brokers.eu.urls: mixes stomp:// and stomp+tls://, so a failover could disable encryption; use \
              stomp+tls:// for all URLs",
         );
-        check_agent(
+        assert_agent_errors(
             "forward: { to: eu, tls: { ca: /x } }",
             "line 4: agents.a.forward.tls: has no effect on `eu`, which does not use TLS; use stomp+tls:// in its \
              `urls`, or remove the key",
@@ -139,21 +139,24 @@ agents: { a: { forward: { to: eu } } }";
 
     #[test]
     fn a_tls_listener_has_a_certificate() {
-        let tls_agent = agent(
+        let tls_agent = parse_agent(
             "listen: { stomp+tls: 127.0.0.1:1, https: 127.0.0.1:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
         );
         assert_eq!(tls_agent.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
         assert_eq!(
-            (tls_agent.listen.plain(Stomp), tls_agent.listen.tls(Stomp).map(|addr| addr.port())),
+            (
+                tls_agent.listen.plain_address(Stomp),
+                tls_agent.listen.tls_address(Stomp).map(|addr| addr.port())
+            ),
             (None, Some(1))
         );
 
-        check_agent(
+        assert_agent_errors(
             "listen: { stomp+tls: 127.0.0.1:1 }",
             "line 4: agents.a.listen.stomp+tls: requires a certificate; add `tls: { cert: /etc/packetboat/a.pem, key: \
              /etc/packetboat/a.key }` to `a`",
         );
-        check_agent(
+        assert_agent_errors(
             "tls: { cert: /c, key: /k, client_ca: /ca }",
             "line 4: agents.a.tls.client_ca: has no effect without a TLS listener; add `stomp+tls` to `listen`, or \
              remove the key",

@@ -1,34 +1,38 @@
 //! Parses the users of an agent's STOMP listeners, and their permissions.
 
 use super::queues;
-use super::section::{Key, Section, Shape, TEXTS};
-use super::value::{Checked, Value, every};
-use crate::groups::repeats;
-use crate::model::{PASSCODE_COSTS_MAX, PasscodeHash, Queue, User};
-use crate::yaml::Node;
+use super::section::{ConfigSection, KeySpec, TEXT_OR_LIST, ValueShape};
+use super::value::{CheckResult, ConfigValue, collect_all_results};
+use crate::groups::find_duplicates;
+use crate::model::{MAX_PASSCODE_COSTS, PasscodeHash, Queue, User};
+use crate::yaml::YamlNode;
 
-pub(crate) const KEYS: &[Key] = &[
-    Key::new("passcode_hash", Shape::Text, "The hash that `packetboat passcode` prints."),
-    Key::new("passcode_hash_file", Shape::Text, "A file whose first line is the hash."),
-    Key::new("certificate", Shape::Text, "A name in the client's certificate, instead of a passcode."),
-    Key::new("send", TEXTS, "The queues that the user may send to. Default: none."),
-    Key::new("prefixes", TEXTS, "The allowed metric name prefixes. Default: any."),
-    Key::new("subscribe", TEXTS, "The queues that the user may subscribe to. Default: none."),
-    Key::new(
+pub(crate) const KEYS: &[KeySpec] = &[
+    KeySpec::new("passcode_hash", ValueShape::Text, "The hash that `packetboat passcode` prints."),
+    KeySpec::new("passcode_hash_file", ValueShape::Text, "A file whose first line is the hash."),
+    KeySpec::new(
+        "certificate",
+        ValueShape::Text,
+        "A name in the client's certificate, instead of a passcode.",
+    ),
+    KeySpec::new("send", TEXT_OR_LIST, "The queues that the user may send to. Default: none."),
+    KeySpec::new("prefixes", TEXT_OR_LIST, "The allowed metric name prefixes. Default: any."),
+    KeySpec::new("subscribe", TEXT_OR_LIST, "The queues that the user may subscribe to. Default: none."),
+    KeySpec::new(
         "role",
-        Shape::Choice(&ROLES),
+        ValueShape::Choice(&ROLES),
         "`node`: an agent or consumer in this file logs in as this user.",
     ),
-    Key::new("node", Shape::Text, "The node name, if it differs from the login."),
+    KeySpec::new("node", ValueShape::Text, "The node name, if it differs from the login."),
 ];
 
 const ROLES: [(&str, ()); 1] = [("node", ())];
-const FIX: &str = "use a map from logins to permissions, or remove the key";
+const USERS_FIX: &str = "use a map from logins to permissions, or remove the key";
 
 /// Minimum lengths in base64. The salt needs 8 bytes, the least that argon2 accepts. The hash needs 16 bytes,
 /// because a shorter one could match by chance.
-const SALT_CHARS_MIN: usize = 11;
-const HASH_CHARS_MIN: usize = 22;
+const MIN_SALT_CHARS: usize = 11;
+const MIN_HASH_CHARS: usize = 22;
 const HASH_FIX: &str = "create one with `packetboat passcode`";
 
 /// argon2 requires this much memory per lane.
@@ -36,55 +40,62 @@ const MIN_MEMORY_KIB_PER_LANE: u32 = 8;
 
 /// A user whose node is not checked yet.
 pub(crate) struct UserDraft<'c> {
-    pub(crate) certificate: Option<Value<'c>>,
+    pub(crate) certificate: Option<ConfigValue<'c>>,
     /// The node that logs in as this user, and the YAML value that declares it.
-    pub(crate) node: Option<(String, Value<'c>)>,
-    pub(crate) user: Checked<User>,
+    pub(crate) node: Option<(String, ConfigValue<'c>)>,
+    pub(crate) user: CheckResult<User>,
 }
 
 /// The users of an agent.
-pub(crate) fn read<'c>(value: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraft<'c>>> {
-    let entries = value.map(FIX)?;
+pub(crate) fn read_users<'c>(value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<Vec<UserDraft<'c>>> {
+    let entries = value.read_map(USERS_FIX)?;
     if entries.is_empty() {
         // In the model, an empty user list gives every client full access.
-        return Err(value.fault("defines no users", FIX));
+        return Err(value.report_error("defines no users", USERS_FIX));
     }
 
-    let users = every(entries.iter().map(|(login, value)| user(login, value, queues)))?;
+    let users = collect_all_results(entries.iter().map(|(login, value)| read_user(login, value, queues)))?;
 
     let certificates = users.iter().filter_map(|user| {
         let certificate = user.certificate.as_ref()?;
-        let name = certificate.text().ok()?;
+        let name = certificate.read_str().ok()?;
         Some((name, certificate))
     });
-    for (duplicate, first) in repeats(certificates) {
-        duplicate.repeats(first);
+    for (duplicate, first) in find_duplicates(certificates) {
+        duplicate.report_duplicate(first);
     }
 
     Ok(users)
 }
 
-fn user<'c>(login: &'c str, value: &Value<'c>, queues: &[Queue]) -> Checked<UserDraft<'c>> {
+fn read_user<'c>(login: &'c str, value: &ConfigValue<'c>, queues: &[Queue]) -> CheckResult<UserDraft<'c>> {
     if login.trim().is_empty() || login.contains(char::is_control) {
-        return Err(value.wrong(login, "is not a valid login", "use a single line of plain text"));
+        return Err(value.report_invalid_text(
+            login,
+            "is not a valid login",
+            "use a single line of plain text",
+        ));
     }
 
-    let section = Section::open(value, KEYS)?;
-    let passcode = passcode(&section);
-    let certificate = section.read("certificate", Value::string);
+    let section = ConfigSection::parse(value, KEYS)?;
+    let passcode = read_passcode_hash(&section);
+    let certificate = section.read("certificate", ConfigValue::read_string);
     let send = section.read("send", |value| read_permitted_queues(value, queues));
-    let prefixes = section.read("prefixes", |value| value.each("use a list such as [dmz.web.]", prefix));
+    let prefixes = section
+        .read("prefixes", |value| value.read_each("use a list such as [dmz.web.]", read_metric_prefix));
     let subscribe = section.read("subscribe", |value| read_permitted_queues(value, queues));
-    let node = node(&section, login);
+    let node = read_node_role(&section, login);
 
     if matches!((&passcode, &certificate), (Ok(None), Ok(None))) {
         let fix = "add a `passcode_hash` (see `packetboat passcode`) or a `certificate`";
-        return Err(value.fault("has no credentials", fix));
+        return Err(value.report_error("has no credentials", fix));
     }
     if let Some(value) = section.get("prefixes")
         && send == Ok(None)
     {
-        return Err(value.fault("has no effect without `send`", "add the queues that it may `send` to"));
+        return Err(
+            value.report_error("has no effect without `send`", "add the queues that it may `send` to")
+        );
     }
 
     // An invalid user still gets a draft, so that its node and certificate are checked.
@@ -105,16 +116,16 @@ fn user<'c>(login: &'c str, value: &Value<'c>, queues: &[Queue]) -> Checked<User
     Ok(UserDraft { certificate: section.get("certificate").cloned(), node, user })
 }
 
-fn read_permitted_queues(value: &Value<'_>, queues: &[Queue]) -> Checked<Vec<String>> {
-    value.each("use a queue, or a list of them", |item| queues::known(item, queues))
+fn read_permitted_queues(value: &ConfigValue<'_>, queues: &[Queue]) -> CheckResult<Vec<String>> {
+    value.read_each("use a queue, or a list of them", |item| queues::read_declared_queue_name(item, queues))
 }
 
-fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
-    let text = section.read("passcode_hash", hash);
-    let file = section.read("passcode_hash_file", Value::file);
+fn read_passcode_hash(section: &ConfigSection<'_>) -> CheckResult<Option<PasscodeHash>> {
+    let text = section.read("passcode_hash", read_inline_hash);
+    let file = section.read("passcode_hash_file", ConfigValue::read_absolute_path);
 
     match (text?, file?) {
-        (Some(_), Some(_)) => Err(section.fault(
+        (Some(_), Some(_)) => Err(section.report_error(
             "passcode_hash_file",
             "cannot be combined with `passcode_hash`",
             "remove one of them",
@@ -125,22 +136,21 @@ fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
 }
 
 /// Parses a hash. Errors never quote the value, because it may be a plaintext passcode.
-fn hash(value: &Value<'_>) -> Checked<String> {
+fn read_inline_hash(value: &ConfigValue<'_>) -> CheckResult<String> {
     let text = match value.node() {
-        Node::Text(text) if text.starts_with("$argon2id$") => text,
+        YamlNode::Text(text) if text.starts_with("$argon2id$") => text,
         _ => {
-            return Err(value.fault("must be an argon2id hash, not a plaintext passcode", HASH_FIX));
+            return Err(value.report_error("must be an argon2id hash, not a plaintext passcode", HASH_FIX));
         }
     };
-    let Some(costs) = costs_of(text) else {
-        return Err(value.fault("is a truncated or malformed argon2 hash", HASH_FIX));
+    let Some(costs) = parse_argon2_costs(text) else {
+        return Err(value.report_error("is a truncated or malformed argon2 hash", HASH_FIX));
     };
 
-    for ((parameter, cost), max_cost) in ["m", "t", "p"].into_iter().zip(costs).zip(PASSCODE_COSTS_MAX) {
+    for ((parameter, cost), max_cost) in ["m", "t", "p"].into_iter().zip(costs).zip(MAX_PASSCODE_COSTS) {
         if cost > max_cost {
-            return Err(
-                value.fault(format!("uses {parameter}={cost}, but the maximum is {max_cost}"), HASH_FIX)
-            );
+            return Err(value
+                .report_error(format!("uses {parameter}={cost}, but the maximum is {max_cost}"), HASH_FIX));
         }
     }
 
@@ -149,11 +159,11 @@ fn hash(value: &Value<'_>) -> Checked<String> {
 
 /// The cost parameters of a hash: memory in KiB, passes and lanes. `None` unless the input is a complete hash in the
 /// PHC string format, `$argon2id$v=19$m=..,t=..,p=..$SALT$HASH`.
-fn costs_of(text: &str) -> Option<[u32; 3]> {
+fn parse_argon2_costs(text: &str) -> Option<[u32; 3]> {
     let fields: Vec<_> = text.split('$').collect();
     let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = fields[..] else { return None };
 
-    let is_complete = salt.len() >= SALT_CHARS_MIN && hash.len() >= HASH_CHARS_MIN;
+    let is_complete = salt.len() >= MIN_SALT_CHARS && hash.len() >= MIN_HASH_CHARS;
     if !is_complete || !is_base64(salt) || !is_base64(hash) {
         return None;
     }
@@ -176,23 +186,28 @@ fn is_base64(text: &str) -> bool {
 }
 
 /// The node that logs in as this user, and the value that declares it. `None` without `role: node`.
-fn node<'c>(section: &Section<'c>, login: &str) -> Checked<Option<(String, Value<'c>)>> {
+fn read_node_role<'c>(
+    section: &ConfigSection<'c>,
+    login: &str,
+) -> CheckResult<Option<(String, ConfigValue<'c>)>> {
     // `node` is the only role, so only its presence matters after validation.
-    section.read("role", |value| value.choice(&ROLES))?;
+    section.read("role", |value| value.read_choice(&ROLES))?;
 
     match (section.get("role"), section.get("node")) {
         (None, None) => Ok(None),
-        (None, Some(node)) => Err(node.fault("has no effect without `role: node`", "add `role: node`")),
+        (None, Some(node)) => {
+            Err(node.report_error("has no effect without `role: node`", "add `role: node`"))
+        }
         (Some(role), None) => Ok(Some((login.to_owned(), role.clone()))),
-        (Some(_), Some(node)) => Ok(Some((node.name()?, node.clone()))),
+        (Some(_), Some(node)) => Ok(Some((node.read_name()?, node.clone()))),
     }
 }
 
-fn prefix(value: &Value<'_>) -> Checked<String> {
-    let text = value.string()?;
+fn read_metric_prefix(value: &ConfigValue<'_>) -> CheckResult<String> {
+    let text = value.read_string()?;
     if text.contains(char::is_whitespace) || text.contains('*') {
         let fix = "use a prefix such as `dmz.web.`, without whitespace or wildcards";
-        return Err(value.wrong(&text, "is not a valid metric name prefix", fix));
+        return Err(value.report_invalid_text(&text, "is not a valid metric name prefix", fix));
     }
     Ok(text)
 }
@@ -201,13 +216,13 @@ fn prefix(value: &Value<'_>) -> Checked<String> {
 mod tests {
     use crate::Topology;
     use crate::model::PasscodeHash;
-    use crate::tests::{agent, check, check_agent};
+    use crate::tests::{assert_agent_errors, assert_errors, parse_agent};
 
     const HASH: &str = "'$argon2id$v=19$m=19456,t=2,p=1$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA'";
 
     #[test]
     fn the_settings_of_a_user_are_read() {
-        let users = agent(&format!(
+        let users = parse_agent(&format!(
             "users: {{ web: {{ passcode_hash: {HASH}, send: /queue/graphite, prefixes: [web., app.] }}, \
              ops: {{ passcode_hash_file: /etc/ops, subscribe: [/queue/graphite] }} }}"
         ))
@@ -223,21 +238,21 @@ mod tests {
 
     #[test]
     fn a_hash_is_not_shown() {
-        let user = agent(&format!("users: {{ web: {{ passcode_hash: {HASH} }} }}")).users.remove(0);
+        let user = parse_agent(&format!("users: {{ web: {{ passcode_hash: {HASH} }} }}")).users.remove(0);
         assert!(format!("{user:?}").contains("passcode: Some(Text(..))"), "{user:?}");
 
-        let user = agent("users: { web: { passcode_hash_file: /etc/web } }").users.remove(0);
+        let user = parse_agent("users: { web: { passcode_hash_file: /etc/web } }").users.remove(0);
         assert_eq!(user.passcode, Some(PasscodeHash::File("/etc/web".into())));
     }
 
     #[test]
     fn two_hashes_for_one_user_are_an_error() {
-        check_agent(
+        assert_agent_errors(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, passcode_hash_file: /x }} }}"),
             "line 4: agents.a.users.web.passcode_hash_file: cannot be combined with `passcode_hash`; remove one of \
              them",
         );
-        check_agent(
+        assert_agent_errors(
             "users: { web: { passcode_hash_file: web.hash } }",
             "line 4: agents.a.users.web.passcode_hash_file: `web.hash` is a relative path; use an absolute path (`~` \
              and `$` are not expanded)",
@@ -248,22 +263,22 @@ mod tests {
     #[test]
     fn empty_users_are_an_error() {
         let message = "defines no users; use a map from logins to permissions, or remove the key";
-        check_agent("open: true, users: {}", &format!("line 4: agents.a.users: {message}"));
-        check_agent("users:", &format!("line 4: agents.a.users: {message}"));
-        check_agent(
+        assert_agent_errors("open: true, users: {}", &format!("line 4: agents.a.users: {message}"));
+        assert_agent_errors("users:", &format!("line 4: agents.a.users: {message}"));
+        assert_agent_errors(
             "users: [web]",
             "line 4: agents.a.users: is a list, but must be a map; use a map from logins to permissions, or remove \
              the key",
         );
-        check_agent(
+        assert_agent_errors(
             "users: { \"a\\nb\": {} }",
             "line 4: agents.a.users.a\\u{a}b: `a\\u{a}b` is not a valid login; use a single line of plain text",
         );
     }
 
     #[test]
-    fn users_want_a_stomp_listener() {
-        check_agent(
+    fn users_require_a_stomp_listener() {
+        assert_agent_errors(
             &format!(
                 "listen: {{ graphite: 127.0.0.1:1 }}, serve: true, users: {{ web: {{ passcode_hash: {HASH} }} }}"
             ),
@@ -274,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_user_without_credentials_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             "users: { web: { send: /queue/graphite } }",
             "line 4: agents.a.users.web: has no credentials; add a `passcode_hash` (see `packetboat passcode`) or a \
              `certificate`",
@@ -283,19 +298,19 @@ mod tests {
 
     #[test]
     fn a_passcode_is_never_repeated() {
-        check_agent(
+        assert_agent_errors(
             "users: { web: { passcode_hash: geheim } }",
             "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create one \
              with `packetboat passcode`",
         );
-        check_agent(
+        assert_agent_errors(
             "users: { web: { passcode_hash: 123456 } }",
             "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create one \
              with `packetboat passcode`",
         );
 
         for value in ["true", "[geheim]", "~", r#""ge\nheim""#] {
-            check_agent(
+            assert_agent_errors(
                 &format!("users: {{ web: {{ passcode_hash: {value} }} }}"),
                 "line 4: agents.a.users.web.passcode_hash: must be an argon2id hash, not a plaintext passcode; create \
                  one with `packetboat passcode`",
@@ -313,19 +328,19 @@ mod tests {
             "m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g",
         ];
         for rest in fields {
-            check_agent(
+            assert_agent_errors(
                 &format!("users: {{ web: {{ passcode_hash: '$argon2id$v=19${rest}' }} }}"),
                 "line 4: agents.a.users.web.passcode_hash: is a truncated or malformed argon2 hash; create one with \
                  `packetboat passcode`",
             );
         }
 
-        check_agent(
+        assert_agent_errors(
             "users: { web: { passcode_hash: '$argon2id$v=19$m=1048576,t=3,p=4$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA' } }",
             "line 4: agents.a.users.web.passcode_hash: uses m=1048576, but the maximum is 65536; create one with \
              `packetboat passcode`",
         );
-        check_agent(
+        assert_agent_errors(
             "users: { web: { passcode: geheim } }",
             "line 4: agents.a.users.web.passcode: secrets are not allowed in the topology; create a hash with \
              `packetboat passcode`, and set `passcode_hash` or `passcode_hash_file`\n\
@@ -336,16 +351,16 @@ mod tests {
 
     #[test]
     fn permissions_for_unknown_queues_are_errors() {
-        check_agent(
+        assert_agent_errors(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, send: /queue/x }} }}"),
             "line 4: agents.a.users.web.send: `/queue/x` is not a declared queue; use one of `/queue/graphite`, or \
              add it to `queues`",
         );
-        check_agent(
+        assert_agent_errors(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, prefixes: web }} }}"),
             "line 4: agents.a.users.web.prefixes: has no effect without `send`; add the queues that it may `send` to",
         );
-        check_agent(
+        assert_agent_errors(
             &format!(
                 "users: {{ web: {{ passcode_hash: {HASH}, send: /queue/graphite, prefixes: 'web.*' }} }}"
             ),
@@ -356,12 +371,12 @@ mod tests {
 
     #[test]
     fn a_node_user_that_no_node_uses_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, role: node }} }}"),
             "line 4: agents.a.users.web.role: no node `web` connects to `a` through `forward`, `collect` or `from`; \
              set `node` to the connecting node, or remove the role",
         );
-        check_agent(
+        assert_agent_errors(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, node: b }} }}"),
             "line 4: agents.a.users.web.node: has no effect without `role: node`; add `role: node`",
         );
@@ -394,7 +409,7 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
 
         let others = [user("c", "role: node"), user("e", "role: node")].join(", ");
         for (node, key) in [("d", "node"), ("eu", "node"), ("nobody", "node")] {
-            check(
+            assert_errors(
                 &text(&[user("b", &format!("role: node, node: {node}")), others.clone()].join(", ")),
                 &format!(
                     "line 4: agents.a.users.b.{key}: no node `{node}` connects to `a` through `forward`, `collect` or \
@@ -403,7 +418,7 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
             );
         }
 
-        check(
+        assert_errors(
             &text(&[user("b", "role: admin"), others].join(", ")),
             "line 4: agents.a.users.b.role: `admin` is not a valid value; use `node`",
         );
@@ -412,10 +427,10 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
     #[test]
     fn one_certificate_for_two_users_is_an_error() {
         let tls = "listen: { stomp+tls: 127.0.0.1:1 }, tls: { cert: /c, key: /k, client_ca: /ca }";
-        let tls_agent = agent(&format!("{tls}, users: {{ web: {{ certificate: web.example.net }} }}"));
+        let tls_agent = parse_agent(&format!("{tls}, users: {{ web: {{ certificate: web.example.net }} }}"));
         assert_eq!(tls_agent.users[0].certificate.as_deref(), Some("web.example.net"));
 
-        check_agent(
+        assert_agent_errors(
             &format!("{tls}, users: {{ web: {{ certificate: w }}, app: {{ certificate: w }} }}"),
             "line 4: agents.a.users.app.certificate: is already defined on line 4; remove the duplicate",
         );
@@ -431,10 +446,10 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
         };
 
         for key in ["stomp+tls", "post+tls", "remote_write+tls"] {
-            assert_eq!(agent(&settings(key)).users[0].certificate.as_deref(), Some("web.example.net"));
+            assert_eq!(parse_agent(&settings(key)).users[0].certificate.as_deref(), Some("web.example.net"));
         }
 
-        check_agent(
+        assert_agent_errors(
             &settings("post: 127.0.0.1:2, graphite+tls"),
             "line 4: agents.a.users.web.certificate: no listener requests a client certificate; add `stomp+tls` to \
              `listen`, and `client_ca` to the agent's `tls`",
@@ -442,8 +457,8 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
     }
 
     #[test]
-    fn a_certificate_without_a_listener_that_asks_for_it_is_an_error() {
-        check_agent(
+    fn a_certificate_that_no_listener_requests_is_an_error() {
+        assert_agent_errors(
             "users: { web: { certificate: web.example.net } }",
             "line 4: agents.a.users.web.certificate: no listener requests a client certificate; add `stomp+tls` to \
              `listen`, and `client_ca` to the agent's `tls`",

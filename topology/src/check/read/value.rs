@@ -6,73 +6,80 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
-use crate::fault::Fault;
-use crate::groups::repeats;
-use crate::names::{NAME_RULE, is_name, plain};
-use crate::yaml::{Node, Placed, entry_path, is_extension, item_path};
+use crate::diagnostic::Diagnostic;
+use crate::groups::find_duplicates;
+use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
+use crate::yaml::{LocatedYamlNode, YamlNode, entry_path, is_extension_path, item_path};
 
-const NOT_A_SWITCH: &str = "set a value or remove the key, and quote the word only if it is the value";
+const UNEXPECTED_BOOLEAN_FIX: &str =
+    "set a value or remove the key, and quote the word only if it is the value";
 
 /// The errors found so far.
 #[derive(Default)]
-pub(crate) struct FaultList(RefCell<Vec<Fault>>);
+pub(crate) struct ErrorCollector(RefCell<Vec<Diagnostic>>);
 
-/// Proof that an error has been recorded. Only [`FaultList::write`] creates one, so a caller that receives it has
+/// Proof that an error has been recorded. Only [`ErrorCollector::record`] creates one, so a caller that receives it has
 /// nothing more to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reported(());
+pub(crate) struct ReportedError(());
 
 /// A validated value, or proof that its error has been recorded.
-pub(crate) type Checked<T> = Result<T, Reported>;
+pub(crate) type CheckResult<T> = Result<T, ReportedError>;
 
 /// An error without a location. String parsers return it, and the caller adds the location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FaultText {
+pub(crate) struct ParseValueError {
     pub(crate) message: String,
     pub(crate) fix: String,
 }
 
 /// Collects all values if all are valid. Does not short-circuit, because that would hide later errors.
-pub(crate) fn every<T>(results: impl IntoIterator<Item = Checked<T>>) -> Checked<Vec<T>> {
+pub(crate) fn collect_all_results<T>(
+    results: impl IntoIterator<Item = CheckResult<T>>,
+) -> CheckResult<Vec<T>> {
     let results: Vec<_> = results.into_iter().collect();
     results.into_iter().collect()
 }
 
 /// Borrows the value that was read.
-pub(crate) fn by_ref<T>(result: &Checked<T>) -> Checked<&T> {
+pub(crate) fn borrow_result<T>(result: &CheckResult<T>) -> CheckResult<&T> {
     result.as_ref().map_err(|reported| *reported)
 }
 
 /// The result of a string parser.
-pub(crate) type Parsed<T> = Result<T, FaultText>;
+pub(crate) type ParseResult<T> = Result<T, ParseValueError>;
 
 /// Returns a parser error.
-pub(crate) fn refused<T>(message: impl Into<String>, fix: impl Into<String>) -> Parsed<T> {
-    Err(FaultText { message: message.into(), fix: fix.into() })
+pub(crate) fn parse_error<T>(message: impl Into<String>, fix: impl Into<String>) -> ParseResult<T> {
+    Err(ParseValueError { message: message.into(), fix: fix.into() })
 }
 
 /// Returns a parser error whose message is the quoted `text` followed by `problem`.
-pub(crate) fn wrong<T>(text: &str, problem: impl Display, fix: impl Into<String>) -> Parsed<T> {
-    refused(format!("`{}` {problem}", plain(text)), fix)
+pub(crate) fn invalid_text_error<T>(
+    text: &str,
+    problem: impl Display,
+    fix: impl Into<String>,
+) -> ParseResult<T> {
+    parse_error(format!("`{}` {problem}", escape_for_message(text)), fix)
 }
 
-impl From<FaultText> for String {
-    fn from(error: FaultText) -> String {
-        let FaultText { message, fix } = error;
+impl From<ParseValueError> for String {
+    fn from(error: ParseValueError) -> String {
+        let ParseValueError { message, fix } = error;
         format!("{message}; {fix}")
     }
 }
 
-impl FaultList {
-    fn write(&self, error: Fault) -> Reported {
+impl ErrorCollector {
+    fn record(&self, error: Diagnostic) -> ReportedError {
         self.0.borrow_mut().push(error);
-        Reported(())
+        ReportedError(())
     }
 
     /// Returns all errors, including those for values that YAML does not preserve as written. The YAML reader cannot
     /// know whether the exact spelling matters: an alias may reuse the value as a header. Such an error is omitted if
     /// the value already has another error, since one fix is enough.
-    pub(crate) fn into_faults(self, yaml_errors: Vec<Fault>) -> Vec<Fault> {
+    pub(crate) fn into_errors(self, yaml_errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let mut errors = self.0.into_inner();
         let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
         errors.extend(yaml_errors.into_iter().filter(|error| !invalid_paths.contains(&error.path)));
@@ -82,20 +89,20 @@ impl FaultList {
 
 /// A value, its location, and the list that collects its errors.
 #[derive(Clone)]
-pub(crate) struct Value<'c> {
-    placed: &'c Placed,
+pub(crate) struct ConfigValue<'c> {
+    located_node: &'c LocatedYamlNode,
     path: String,
-    fault_list: &'c FaultList,
+    collector: &'c ErrorCollector,
 }
 
-impl<'c> Value<'c> {
+impl<'c> ConfigValue<'c> {
     /// The whole file.
-    pub(crate) fn root(node: &'c Placed, collector: &'c FaultList) -> Value<'c> {
-        Value { placed: node, path: String::new(), fault_list: collector }
+    pub(crate) fn root(node: &'c LocatedYamlNode, collector: &'c ErrorCollector) -> ConfigValue<'c> {
+        ConfigValue { located_node: node, path: String::new(), collector }
     }
 
-    pub(crate) fn node(&self) -> &'c Node {
-        &self.placed.node
+    pub(crate) fn node(&self) -> &'c YamlNode {
+        &self.located_node.node
     }
 
     /// The key path, as shown in errors.
@@ -105,155 +112,174 @@ impl<'c> Value<'c> {
 
     /// Whether it is under a top-level key that begins with `x-`. Only aliases use such a value.
     pub(crate) fn is_extension(&self) -> bool {
-        is_extension(&self.path)
+        is_extension_path(&self.path)
     }
 
     /// ` on line 5`, or nothing if the line is unknown.
-    pub(crate) fn on_line(&self) -> String {
-        match self.placed.line {
+    pub(crate) fn line_suffix(&self) -> String {
+        match self.located_node.line {
             Some(line) => format!(" on line {line}"),
             None => String::new(),
         }
     }
 
     /// The key path and line, for use in an error about another value.
-    pub(crate) fn place(&self) -> String {
-        format!("{}{}", self.path, self.on_line())
+    pub(crate) fn location(&self) -> String {
+        format!("{}{}", self.path, self.line_suffix())
     }
 
     /// Reports an error for this value.
-    pub(crate) fn fault(&self, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        let error = Fault { line: self.placed.line, ..Fault::of_key(self.path.clone(), message, fix) };
-        self.fault_list.write(error)
+    pub(crate) fn report_error(&self, message: impl Into<String>, fix: impl Into<String>) -> ReportedError {
+        let error = Diagnostic {
+            line: self.located_node.line,
+            ..Diagnostic::for_key(self.path.clone(), message, fix)
+        };
+        self.collector.record(error)
     }
 
     /// Reports an error whose message is the quoted `text` followed by `problem`.
-    pub(crate) fn wrong(&self, text: &str, problem: impl Display, fix: impl Into<String>) -> Reported {
-        self.fault(format!("`{}` {problem}", plain(text)), fix)
+    pub(crate) fn report_invalid_text(
+        &self,
+        text: &str,
+        problem: impl Display,
+        fix: impl Into<String>,
+    ) -> ReportedError {
+        self.report_error(format!("`{}` {problem}", escape_for_message(text)), fix)
     }
 
     /// Reports a duplicate key or name.
-    pub(crate) fn repeats(&self, first: &Value<'_>) -> Reported {
-        self.fault(format!("is already defined{}", first.on_line()), "remove the duplicate")
+    pub(crate) fn report_duplicate(&self, first: &ConfigValue<'_>) -> ReportedError {
+        self.report_error(format!("is already defined{}", first.line_suffix()), "remove the duplicate")
     }
 
     /// Reports an error for one key of this map, such as a missing or disallowed key.
-    pub(crate) fn fault_at(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        let line = self.line_of_key(key).or(self.placed.line);
+    pub(crate) fn report_key_error(
+        &self,
+        key: &str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ReportedError {
+        let line = self.line_of_key(key).or(self.located_node.line);
         let path = entry_path(&self.path, key);
-        self.fault_list.write(Fault { line, ..Fault::of_key(path, message, fix) })
+        self.collector.record(Diagnostic { line, ..Diagnostic::for_key(path, message, fix) })
     }
 
     /// The line of `key`, if this is a map that contains it.
     fn line_of_key(&self, key: &str) -> Option<usize> {
-        let Node::Map(entries) = self.node() else { return None };
+        let YamlNode::Map(entries) = self.node() else { return None };
         let (_, entry) = entries.iter().find(|(entry_key, _)| entry_key == key)?;
         entry.line
     }
 
-    fn wrong_type(&self, expected: &str, fix: impl Into<String>) -> Reported {
+    fn report_wrong_type(&self, expected: &str, fix: impl Into<String>) -> ReportedError {
         let actual = match self.node() {
-            Node::Null => "empty",
-            Node::Flag(flag) => &format!("the boolean {flag}"),
-            Node::Number(number) => &format!("the number {number}"),
-            Node::Text(text) => &format!("the string `{}`", plain(text)),
-            Node::List(_) => "a list",
-            Node::Map(_) => "a map",
+            YamlNode::Null => "empty",
+            YamlNode::Bool(flag) => &format!("the boolean {flag}"),
+            YamlNode::Number(number) => &format!("the number {number}"),
+            YamlNode::Text(text) => &format!("the string `{}`", escape_for_message(text)),
+            YamlNode::List(_) => "a list",
+            YamlNode::Map(_) => "a map",
         };
-        self.fault(format!("is {actual}, but must be {expected}"), fix)
+        self.report_error(format!("is {actual}, but must be {expected}"), fix)
     }
 
     /// A non-empty string without control characters, which is safe to use in headers and logs.
-    pub(crate) fn text(&self) -> Checked<&'c str> {
+    pub(crate) fn read_str(&self) -> CheckResult<&'c str> {
         match self.node() {
-            Node::Text(text) if text.trim().is_empty() => {
-                Err(self.fault("is empty", "set a value, or remove the key"))
+            YamlNode::Text(text) if text.trim().is_empty() => {
+                Err(self.report_error("is empty", "set a value, or remove the key"))
             }
-            Node::Text(text) if text.contains(char::is_control) => {
-                Err(self.wrong(text, "contains a control character", "use a single line of plain text"))
+            YamlNode::Text(text) if text.contains(char::is_control) => Err(self.report_invalid_text(
+                text,
+                "contains a control character",
+                "use a single line of plain text",
+            )),
+            YamlNode::Text(text) => Ok(text),
+            YamlNode::Bool(_) => Err(self.report_wrong_type("a string", UNEXPECTED_BOOLEAN_FIX)),
+            YamlNode::Number(_) => Err(self.report_wrong_type("a string", "put it in quotes")),
+            YamlNode::Null => Err(self.report_wrong_type("a string", "set a value, or remove the key")),
+            YamlNode::List(_) | YamlNode::Map(_) => {
+                Err(self.report_wrong_type("a string", "use a single string"))
             }
-            Node::Text(text) => Ok(text),
-            Node::Flag(_) => Err(self.wrong_type("a string", NOT_A_SWITCH)),
-            Node::Number(_) => Err(self.wrong_type("a string", "put it in quotes")),
-            Node::Null => Err(self.wrong_type("a string", "set a value, or remove the key")),
-            Node::List(_) | Node::Map(_) => Err(self.wrong_type("a string", "use a single string")),
         }
     }
 
-    pub(crate) fn string(&self) -> Checked<String> {
-        self.text().map(str::to_owned)
+    pub(crate) fn read_string(&self) -> CheckResult<String> {
+        self.read_str().map(str::to_owned)
     }
 
     /// Parses a string with `parser`. Numbers are passed as strings, so that `20` is reported as missing a unit rather
     /// than quotes.
-    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> Parsed<T>) -> Checked<T> {
+    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> ParseResult<T>) -> CheckResult<T> {
         let text = match self.node() {
-            Node::Number(number) => number,
+            YamlNode::Number(number) => number,
             // The parser's remedy shows a valid value, whereas quotes would only lead to the next error.
-            Node::Flag(flag) => {
+            YamlNode::Bool(flag) => {
                 let text = if *flag { "true" } else { "false" };
                 return match parser(text) {
-                    Ok(_) => Err(self.wrong_type("a string", NOT_A_SWITCH)),
-                    Err(error) => Err(self.wrong_type("a string", error.fix)),
+                    Ok(_) => Err(self.report_wrong_type("a string", UNEXPECTED_BOOLEAN_FIX)),
+                    Err(error) => Err(self.report_wrong_type("a string", error.fix)),
                 };
             }
-            _ => self.text()?,
+            _ => self.read_str()?,
         };
 
-        self.checked(parser(text))
+        self.report_if_error(parser(text))
     }
 
     /// Reports a parser error at this value.
-    pub(crate) fn checked<T>(&self, result: Parsed<T>) -> Checked<T> {
-        result.map_err(|FaultText { message, fix }| self.fault(message, fix))
+    pub(crate) fn report_if_error<T>(&self, result: ParseResult<T>) -> CheckResult<T> {
+        result.map_err(|ParseValueError { message, fix }| self.report_error(message, fix))
     }
 
-    pub(crate) fn name(&self) -> Checked<String> {
-        let text = self.string()?;
-        if !is_name(&text) {
-            return Err(self.wrong(&text, "is not a valid name", NAME_RULE));
+    pub(crate) fn read_name(&self) -> CheckResult<String> {
+        let text = self.read_string()?;
+        if !is_valid_name(&text) {
+            return Err(self.report_invalid_text(&text, "is not a valid name", NAME_RULE));
         }
         Ok(text)
     }
 
     /// An absolute path without `..`. A relative path would resolve differently in a service, which runs in `/`, and in
     /// an operator's shell.
-    pub(crate) fn file(&self) -> Checked<PathBuf> {
+    pub(crate) fn read_absolute_path(&self) -> CheckResult<PathBuf> {
         self.parse(|text| {
             let path = Path::new(text);
             if !path.is_absolute() {
-                return wrong(
+                return invalid_text_error(
                     text,
                     "is a relative path",
                     "use an absolute path (`~` and `$` are not expanded)",
                 );
             }
             if path.components().any(|component| component == Component::ParentDir) {
-                return wrong(text, "contains `..`", "use a path without `..`");
+                return invalid_text_error(text, "contains `..`", "use a path without `..`");
             }
             Ok(path.to_owned())
         })
     }
 
-    pub(crate) fn flag(&self) -> Checked<bool> {
+    pub(crate) fn read_bool(&self) -> CheckResult<bool> {
         match self.node() {
-            Node::Flag(flag) => Ok(*flag),
-            _ => Err(self.wrong_type("a boolean", "use true or false")),
+            YamlNode::Bool(flag) => Ok(*flag),
+            _ => Err(self.report_wrong_type("a boolean", "use true or false")),
         }
     }
 
     /// `on` or `off`, which YAML parses as strings. Booleans are also accepted.
-    pub(crate) fn switch(&self) -> Checked<bool> {
+    pub(crate) fn read_on_off(&self) -> CheckResult<bool> {
         match self.node() {
-            Node::Flag(flag) => Ok(*flag),
-            _ => self.choice(&[("on", true), ("off", false)]),
+            YamlNode::Bool(flag) => Ok(*flag),
+            _ => self.read_choice(&[("on", true), ("off", false)]),
         }
     }
 
     /// An integer from 1 to `max`.
-    pub(crate) fn count<T: TryFrom<usize>>(&self, max: usize) -> Checked<T> {
+    pub(crate) fn read_count<T: TryFrom<usize>>(&self, max: usize) -> CheckResult<T> {
         let fix = format!("use an integer from 1 to {max}");
-        let Node::Number(number) = self.node() else { return Err(self.wrong_type("a number", fix)) };
+        let YamlNode::Number(number) = self.node() else {
+            return Err(self.report_wrong_type("a number", fix));
+        };
 
         if let Ok(count) = number.parse::<usize>()
             && (1..=max).contains(&count)
@@ -261,15 +287,15 @@ impl<'c> Value<'c> {
         {
             return Ok(count);
         }
-        Err(self.fault(format!("{number} is out of range"), fix))
+        Err(self.report_error(format!("{number} is out of range"), fix))
     }
 
     /// One of the given words.
-    pub(crate) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Checked<T> {
+    pub(crate) fn read_choice<T: Copy>(&self, choices: &[(&str, T)]) -> CheckResult<T> {
         let text = match self.node() {
-            Node::Flag(flag) => &flag.to_string(),
-            Node::Number(number) => number,
-            _ => self.text()?,
+            YamlNode::Bool(flag) => &flag.to_string(),
+            YamlNode::Number(number) => number,
+            _ => self.read_str()?,
         };
 
         if let Some((_, choice)) = choices.iter().find(|(word, _)| *word == text) {
@@ -277,75 +303,79 @@ impl<'c> Value<'c> {
         }
 
         let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-        Err(self.wrong(text, "is not a valid value", format!("use {}", words.join(" or "))))
+        Err(self.report_invalid_text(text, "is not a valid value", format!("use {}", words.join(" or "))))
     }
 
     /// The items of a non-empty list. `fix` is the remedy for any other value.
-    pub(crate) fn items(&self, fix: &str) -> Checked<Vec<Value<'c>>> {
+    pub(crate) fn read_list(&self, fix: &str) -> CheckResult<Vec<ConfigValue<'c>>> {
         match self.node() {
-            Node::List(list) if list.is_empty() => Err(self.fault("is an empty list", fix)),
-            Node::List(_) => Ok(self.zero_or_more()),
-            _ => Err(self.wrong_type("a list", fix)),
+            YamlNode::List(list) if list.is_empty() => Err(self.report_error("is an empty list", fix)),
+            YamlNode::List(_) => Ok(self.zero_or_more_items()),
+            _ => Err(self.report_wrong_type("a list", fix)),
         }
     }
 
-    /// The items of a list, as in [`Value::items`]. A single value counts as a list of one item.
-    pub(crate) fn one_or_more(&self, fix: &str) -> Checked<Vec<Value<'c>>> {
+    /// The items of a list, as in [`ConfigValue::read_list`]. A single value counts as a list of one item.
+    pub(crate) fn one_or_more_items(&self, fix: &str) -> CheckResult<Vec<ConfigValue<'c>>> {
         match self.node() {
-            Node::List(_) => self.items(fix),
+            YamlNode::List(_) => self.read_list(fix),
             _ => Ok(vec![self.clone()]),
         }
     }
 
-    /// Reads [one or more](Value::one_or_more) values with `reader`.
-    pub(crate) fn each<T>(&self, fix: &str, reader: impl FnMut(&Value<'c>) -> Checked<T>) -> Checked<Vec<T>> {
-        every(self.one_or_more(fix)?.iter().map(reader))
+    /// Reads [one or more](ConfigValue::one_or_more_items) values with `reader`.
+    pub(crate) fn read_each<T>(
+        &self,
+        fix: &str,
+        reader: impl FnMut(&ConfigValue<'c>) -> CheckResult<T>,
+    ) -> CheckResult<Vec<T>> {
+        collect_all_results(self.one_or_more_items(fix)?.iter().map(reader))
     }
 
-    /// Like [`Value::one_or_more`], but the list may be empty.
-    pub(crate) fn zero_or_more(&self) -> Vec<Value<'c>> {
-        let Node::List(list) = self.node() else { return vec![self.clone()] };
-        list.iter().enumerate().map(|(index, item)| self.inner(item, item_path(&self.path, index))).collect()
+    /// Like [`ConfigValue::one_or_more_items`], but the list may be empty.
+    pub(crate) fn zero_or_more_items(&self) -> Vec<ConfigValue<'c>> {
+        let YamlNode::List(list) = self.node() else { return vec![self.clone()] };
+        list.iter().enumerate().map(|(index, item)| self.child(item, item_path(&self.path, index))).collect()
     }
 
     /// The entries of a map in file order, including duplicate keys. A null value (`brokers:`) is treated as an empty
     /// map.
-    pub(crate) fn entries(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
+    pub(crate) fn read_entries(&self, fix: &str) -> CheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
         let map = match self.node() {
-            Node::Map(map) => map.as_slice(),
-            Node::Null => &[],
-            _ => return Err(self.wrong_type("a map", fix)),
+            YamlNode::Map(map) => map.as_slice(),
+            YamlNode::Null => &[],
+            _ => return Err(self.report_wrong_type("a map", fix)),
         };
 
         let entries = map.iter().map(|(key, entry)| {
             let path = entry_path(&self.path, key);
-            (key.as_str(), self.inner(entry, path))
+            (key.as_str(), self.child(entry, path))
         });
         Ok(entries.collect())
     }
 
-    /// Like [`Value::entries`], but also reports duplicate keys.
-    pub(crate) fn map(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
-        let entries = self.entries(fix)?;
-        for (duplicate, first) in repeats(entries.iter().map(|(key, value)| (key, value))) {
-            duplicate.repeats(first);
+    /// Like [`ConfigValue::read_entries`], but also reports duplicate keys.
+    pub(crate) fn read_map(&self, fix: &str) -> CheckResult<Vec<(&'c str, ConfigValue<'c>)>> {
+        let entries = self.read_entries(fix)?;
+        for (duplicate, first) in find_duplicates(entries.iter().map(|(key, value)| (key, value))) {
+            duplicate.report_duplicate(first);
         }
         Ok(entries)
     }
 
-    fn inner(&self, node: &'c Placed, path: String) -> Value<'c> {
-        Value { placed: node, path, fault_list: self.fault_list }
+    fn child(&self, node: &'c LocatedYamlNode, path: String) -> ConfigValue<'c> {
+        ConfigValue { located_node: node, path, collector: self.collector }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::tests::{check, check_agent};
+    use crate::tests::{assert_agent_errors, assert_errors};
 
     #[test]
     fn a_value_that_is_not_a_string_is_an_error() {
         let check_region = |value, message| {
-            check_agent(&format!("region: {value}"), &format!("line 4: agents.a.region: {message}"))
+            assert_agent_errors(&format!("region: {value}"), &format!("line 4: agents.a.region: {message}"))
         };
 
         check_region("7", "is the number 7, but must be a string; put it in quotes");
@@ -355,7 +385,7 @@ mod tests {
         );
         check_region("[a]", "is a list, but must be a string; use a single string");
         check_region("{ a: b }", "is a map, but must be a string; use a single string");
-        check_agent(
+        assert_agent_errors(
             "host: ~",
             "line 4: agents.a.host: is empty, but must be a string; set a value, or remove the key",
         );
@@ -364,7 +394,7 @@ mod tests {
 
     #[test]
     fn a_text_with_control_characters_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             r#"region: "a\nb""#,
             r"line 4: agents.a.region: `a\u{a}b` contains a control character; use a single line of plain text",
         );
@@ -372,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_boolean_is_true_or_false() {
-        check_agent(
+        assert_agent_errors(
             "open: maybe",
             "line 4: agents.a.open: is the string `maybe`, but must be a boolean; use true or false",
         );
@@ -381,7 +411,7 @@ mod tests {
     #[test]
     fn a_count_is_a_number_in_range() {
         let check_connections = |value, message| {
-            check_agent(
+            assert_agent_errors(
                 &format!("forward: {{ name: g, to: graphite://g, connections: {value} }}"),
                 &format!("line 4: agents.a.forward.connections: {message}; use an integer from 1 to 64"),
             );
@@ -397,15 +427,15 @@ mod tests {
 
     #[test]
     fn an_unknown_choice_is_an_error() {
-        check_agent(
+        assert_agent_errors(
             "spool: { when_full: drop }",
             "line 4: agents.a.spool.when_full: `drop` is not a valid value; use `refuse` or `drop_oldest`",
         );
-        check_agent(
+        assert_agent_errors(
             "forward: { to: eu, encoding: gzip }",
             "line 4: agents.a.forward.encoding: `gzip` is not a valid value; use `plain` or `zstd` or `remote_write`",
         );
-        check_agent(
+        assert_agent_errors(
             "forward: { name: g, to: graphite://g, confirm: fin }",
             "line 4: agents.a.forward.confirm: `fin` is not a valid value; use `half-close` or `kernel`",
         );
@@ -414,7 +444,7 @@ mod tests {
     #[test]
     fn an_empty_list_is_an_error() {
         let check_urls = |value, message| {
-            check(
+            assert_errors(
                 &format!("mesh: m\nbrokers: {{ eu: {{ urls: {value} }} }}\nagents: {{ a: {{}} }}"),
                 &format!(
                     "line 2: brokers.eu.urls: {message}; use a list such as [stomp://mq.example.net:61613]"

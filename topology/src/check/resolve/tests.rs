@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use crate::Topology;
-use crate::model::{Encoding, Mesh, StompUpstream, Upstream};
-use crate::tests::{check, check_agent};
+use crate::model::{LinkEncoding, Mesh, StompUpstream, Upstream};
+use crate::tests::{assert_agent_errors, assert_errors};
 
 /// `a` on line 3 forwards to `b` on line 4.
-fn two(a: &str, b: &str) -> String {
+fn two_agents_yaml(a: &str, b: &str) -> String {
     format!(
         "mesh: m\nagents:\n  a: {{ listen: {{ graphite: 127.0.0.1:1 }}, {a} forward: {{ to: b }} }}\n  b: {{ open: true, {b} }}\n"
     )
@@ -15,7 +15,7 @@ fn two(a: &str, b: &str) -> String {
 
 #[test]
 fn an_agent_does_not_forward_to_itself() {
-    check_agent(
+    assert_agent_errors(
         "forward: { to: a }",
         "line 4: agents.a.forward.to: `a` would forward to itself; specify another agent or a broker",
     );
@@ -30,7 +30,7 @@ fn an_agent_accepts_the_queue_of_the_mesh_only() {
         )
     };
 
-    check(
+    assert_errors(
         &text("/queue/other"),
         "line 3: agents.a.forward.queue: agent `b` only accepts `/queue/graphite`; remove the key",
     );
@@ -39,7 +39,7 @@ fn an_agent_accepts_the_queue_of_the_mesh_only() {
 
 /// `a` on line 4 is the client. `eu` is a broker with TLS and `us` one without. `b` and `c` are agents with TLS, `d`
 /// and `e` agents without.
-fn dialers(a: &str) -> String {
+fn topology_yaml(a: &str) -> String {
     let tls = "tls: { cert: /b.pem, key: /b.key }";
     format!(
         "mesh: m
@@ -54,18 +54,18 @@ agents:
     )
 }
 
-fn mesh(a: &str) -> Mesh {
-    Topology::parse(&dialers(a)).unwrap_or_else(|errors| panic!("{errors}"))
+fn parse_mesh(a: &str) -> Mesh {
+    Topology::parse(&topology_yaml(a)).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-fn upstream(a: &str) -> StompUpstream {
-    let link = mesh(a).agents.remove(0).forward.remove(0);
+fn first_upstream(a: &str) -> StompUpstream {
+    let link = parse_mesh(a).agents.remove(0).forward.remove(0);
     let Upstream::Stomp(upstream) = link.upstream else { panic!() };
     upstream
 }
 
 fn check_endpoints(to: &str, expected: &[&str]) {
-    let endpoints = upstream(&format!("forward: {{ to: {to} }}")).endpoints;
+    let endpoints = first_upstream(&format!("forward: {{ to: {to} }}")).endpoints;
     assert_eq!(endpoints.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
 }
 
@@ -75,19 +75,19 @@ fn a_link_may_have_agents_in_failover_order() {
     check_endpoints("[c, b]", &["c:8", "b:8"]);
     check_endpoints("[d]", &["d:7"]);
 
-    let link = mesh("forward: { to: [d, e], prefer_first: true }").agents.remove(0).forward.remove(0);
+    let link = parse_mesh("forward: { to: [d, e], prefer_first: true }").agents.remove(0).forward.remove(0);
     assert_eq!(link.name, "d");
     assert_eq!(link.to, ["d", "e"]);
 
-    assert!(upstream("forward: { to: [d, e], prefer_first: true }").prefer_first);
-    assert!(!upstream("forward: { to: [d, e] }").prefer_first);
+    assert!(first_upstream("forward: { to: [d, e], prefer_first: true }").prefer_first);
+    assert!(!first_upstream("forward: { to: [d, e] }").prefer_first);
 }
 
 #[test]
 fn a_failover_list_may_name_only_agents() {
     let check_to = |to: &str, expected: &str| {
-        check(
-            &dialers(&format!("forward: {{ to: {to}, name: x }}")),
+        assert_errors(
+            &topology_yaml(&format!("forward: {{ to: {to}, name: x }}")),
             &format!("line 4: agents.a.forward.to{expected}"),
         );
     };
@@ -116,7 +116,7 @@ fn a_failover_list_may_name_only_agents() {
 
 /// Checks the CA and the certificate that the link uses.
 fn check_tls(a: &str, expected: (Option<&str>, Option<&str>)) {
-    let tls = upstream(a).tls.unwrap();
+    let tls = first_upstream(a).tls.unwrap();
     let cert = tls.identity.map(|identity| identity.cert);
 
     let (expected_ca, expected_cert) = expected;
@@ -142,8 +142,11 @@ fn the_most_specific_tls_settings_count() {
     check_tls("forward: { to: eu, tls: { ca: /l } }", (Some("/l"), None));
 
     let consumer = "consumers: { x: { from: eu, graphite: [g], tls: { cert: /x, key: /k } } }";
-    let broker =
-        Topology::parse(&format!("{}{consumer}", dialers("region: x"))).unwrap().consumers.remove(0).broker;
+    let broker = Topology::parse(&format!("{}{consumer}", topology_yaml("region: x")))
+        .unwrap()
+        .consumers
+        .remove(0)
+        .broker;
     let tls = broker.tls.unwrap();
     assert_eq!(
         (tls.ca.as_deref(), &*tls.identity.unwrap().cert),
@@ -164,47 +167,48 @@ fn tls_settings_for_an_upstream_without_tls_are_an_error() {
         ("collect: { from: d, tls: { ca: /x } }", format!("collect.tls: {agent}")),
         ("collect: { from: us, tls: { ca: /x } }", format!("collect.tls: {broker}")),
     ] {
-        check(&dialers(settings), &format!("line 4: agents.a.{expected}"));
+        assert_errors(&topology_yaml(settings), &format!("line 4: agents.a.{expected}"));
     }
 
     let consumer = |settings| {
         format!(
             "{}consumers: {{ x: {{ from: us, graphite: [g], tls: {{ cert: /x, key: /k }}, {settings} }} }}",
-            dialers("region: x")
+            topology_yaml("region: x")
         )
     };
-    check(&consumer("queue: /q"), &format!("line 9: consumers.x.tls: {broker}"));
+    assert_errors(&consumer("queue: /q"), &format!("line 9: consumers.x.tls: {broker}"));
     assert!(Topology::parse(&consumer("listen: { https: 127.0.0.1:1 }")).is_ok());
 }
 
 #[test]
 fn agents_get_compressed_batches_by_default() {
-    let encoding =
-        |link: &str| mesh(&format!("forward: {{ {link} }}")).agents.remove(0).forward.remove(0).encoding;
+    let encoding = |link: &str| {
+        parse_mesh(&format!("forward: {{ {link} }}")).agents.remove(0).forward.remove(0).encoding
+    };
 
-    assert_eq!(encoding("to: d"), Encoding::Zstd);
-    assert_eq!(encoding("to: d, encoding: zstd"), Encoding::Zstd);
-    assert_eq!(encoding("to: d, encoding: plain"), Encoding::Plain);
-    assert_eq!(encoding("to: us"), Encoding::Plain);
-    assert_eq!(encoding("to: graphite://g, name: g"), Encoding::Plain);
+    assert_eq!(encoding("to: d"), LinkEncoding::Zstd);
+    assert_eq!(encoding("to: d, encoding: zstd"), LinkEncoding::Zstd);
+    assert_eq!(encoding("to: d, encoding: plain"), LinkEncoding::Plain);
+    assert_eq!(encoding("to: us"), LinkEncoding::Plain);
+    assert_eq!(encoding("to: graphite://g, name: g"), LinkEncoding::Plain);
 }
 
 #[test]
 fn a_consumer_can_drain_the_queue_of_an_agent() {
     let text = |queue: &str| {
-        format!("{}consumers: {{ x: {{ from: d, graphite: [g], {queue} }} }}", dialers("region: x"))
+        format!("{}consumers: {{ x: {{ from: d, graphite: [g], {queue} }} }}", topology_yaml("region: x"))
     };
 
     let consumer = Topology::parse(&text("confirm: kernel")).unwrap().consumers.remove(0);
     assert_eq!((&*consumer.from, consumer.broker.is_agent, &*consumer.queue), ("d", true, "/queue/graphite"));
 
-    check(
+    assert_errors(
         &text("queue: /queue/other"),
         "line 9: consumers.x.queue: agent `d` only accepts `/queue/graphite`; remove the key",
     );
 
     let secret = "mesh: m\nconsumers: { x: { from: 'stomp://me:geheim@mq', graphite: [g] } }";
-    check(
+    assert_errors(
         secret,
         "line 2: consumers.x.from: credentials in a URL would leak into logs and process lists; use `login` and \
              `passcode_file` instead",
@@ -215,13 +219,16 @@ fn a_consumer_can_drain_the_queue_of_an_agent() {
 #[test]
 fn an_invalid_node_is_reported_once() {
     let message = "`x` is not an IP address with a port; use an address such as 0.0.0.0:61613, or \"[::]:61613\" in quotes";
-    check(&two("", "listen: { stomp: x }"), &format!("line 4: agents.b.listen.stomp: {message}"));
-    check(
+    assert_errors(
+        &two_agents_yaml("", "listen: { stomp: x }"),
+        &format!("line 4: agents.b.listen.stomp: {message}"),
+    );
+    assert_errors(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \
              `passcode_file`, `tls`, `prefer_first`, `acks`, `headers`, `management`",
     );
-    check(
+    assert_errors(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
         "line 2: agents.b: is a list, but must be a map; use a map with keys like `region`, `host`, `open`, `listen`, \
              `tls`, `users`, `limits`, `expected_senders`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, \

@@ -11,7 +11,7 @@
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::{Form, define_tables};
+use super::{SchemaVersion, apply_table_definitions};
 use crate::sqlite::checkpoint;
 use crate::tables::sql::sql;
 use crate::tables::{evicted, links, losses};
@@ -20,28 +20,29 @@ use crate::tables::{evicted, links, losses};
 const MARKERS: &str = sql!("iif(state = " ASIDE ", '', ' ' || reason)");
 const IS_UNACKNOWLEDGED: &str = sql!("(state = " HELD " AND substr(reason, 1, 5) IS 'sent:')");
 /// The `epoch`, `lane` and `destination` in a `sent:` marker. CAST reads the leading digits.
-const RUN: &str = "unhex(substr(reason, 6, 32)), CAST(substr(reason, instr(reason, ',') + 1) AS INTEGER),
+const RUN_COLUMNS: &str =
+    "unhex(substr(reason, 6, 32)), CAST(substr(reason, instr(reason, ',') + 1) AS INTEGER),
     CAST(substr(reason, instr(reason, ',') + 3) AS INTEGER)";
-const NUMBER: &str = "CAST(substr(reason, 39) AS INTEGER)";
+const SEND_SEQ: &str = "CAST(substr(reason, 39) AS INTEGER)";
 
 /// An expression for the text after the first marker that starts with `prefix`. It is NULL without such a marker.
-fn text_after(prefix: &str) -> String {
+fn text_after_marker_sql(prefix: &str) -> String {
     format!("substr({MARKERS}, nullif(instr({MARKERS}, ' {prefix}'), 0) + length(' {prefix}'))")
 }
 
 /// Expressions for `replayed_ms`, `copy_of` and `matched`. A replay used to leave its time as the acceptance time.
-fn replay_history() -> String {
+fn replay_history_sql() -> String {
     format!(
         "iif({replayed} NOTNULL, (SELECT accepted_first_ms FROM main.batch WHERE id = delivery.batch), NULL),
          CAST({copy} AS INTEGER), replace({patterns}, ' match:', ' ')",
-        replayed = text_after("replayed"),
-        copy = text_after("copy:"),
-        patterns = text_after("match:"),
+        replayed = text_after_marker_sql("replayed"),
+        copy = text_after_marker_sql("copy:"),
+        patterns = text_after_marker_sql("match:"),
     )
 }
 
 /// A query for the tally rows that move the unacknowledged batches out of the held account.
-fn tally_corrections() -> String {
+fn tally_corrections_sql() -> String {
     format!(
         "SELECT link, origin, column1, column2 * count(*), column2 * sum(lines), column2 * sum(stored_bytes)
          FROM main.link CROSS JOIN main.delivery ON delivery.link = link.id
@@ -62,14 +63,14 @@ const PURGED_MS: &str = sql!(
 );
 
 /// Replaces the markers in a file whose tables already have the current definitions.
-pub(super) fn upgrade(tx: &Connection) -> Result<(), rusqlite::Error> {
+pub(super) fn convert_markers_to_columns(tx: &Connection) -> Result<(), rusqlite::Error> {
     tx.execute_batch(&format!("UPDATE link SET purged_ms = {PURGED_MS}"))?;
 
     tx.execute_batch(&format!(
         "DELETE FROM tally WHERE reason = 'unacknowledged';
          INSERT INTO tally {corrections} ON CONFLICT DO UPDATE SET
              batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
-        corrections = tally_corrections(),
+        corrections = tally_corrections_sql(),
     ))?;
 
     // The offset account is the negative of the former count. After a rollback, release 0.2.0 may have deleted
@@ -83,25 +84,25 @@ pub(super) fn upgrade(tx: &Connection) -> Result<(), rusqlite::Error> {
     )?;
 
     tx.execute_batch(&format!(
-        "INSERT INTO run (epoch, lane, destination) SELECT DISTINCT {RUN} FROM delivery WHERE {IS_UNACKNOWLEDGED};
+        "INSERT INTO run (epoch, lane, destination) SELECT DISTINCT {RUN_COLUMNS} FROM delivery WHERE {IS_UNACKNOWLEDGED};
          UPDATE delivery SET
              state = iif({IS_UNACKNOWLEDGED}, {unacknowledged}, state),
-             run = (SELECT id FROM run WHERE {IS_UNACKNOWLEDGED} AND (epoch, lane, destination) = ({RUN})),
-             number = iif({IS_UNACKNOWLEDGED}, {NUMBER}, NULL),
+             run = (SELECT id FROM run WHERE {IS_UNACKNOWLEDGED} AND (epoch, lane, destination) = ({RUN_COLUMNS})),
+             number = iif({IS_UNACKNOWLEDGED}, {SEND_SEQ}, NULL),
              resends = CAST({resends} AS INTEGER),
              (replayed_ms, copy_of, matched) = ({history}),
              reason = NULL
          WHERE {MARKERS} <> ''",
         unacknowledged = sql!(UNACKNOWLEDGED),
-        resends = text_after("resent:"),
-        history = replay_history(),
+        resends = text_after_marker_sql("resent:"),
+        history = replay_history_sql(),
     ))
 }
 
 /// Shows the deliveries, tallies and links of an old file with the columns that read-only commands need.
-pub(super) fn create_views(db: &Connection, schema: Form) -> Result<(), rusqlite::Error> {
-    let confirmed_ms = if schema == Form::Early1 { "NULL" } else { "confirmed_ms" };
-    let columns = format!("batch, reason, {confirmed_ms}, NULL, NULL, {}", replay_history());
+pub(super) fn create_views(db: &Connection, schema: SchemaVersion) -> Result<(), rusqlite::Error> {
+    let confirmed_ms = if schema == SchemaVersion::V1Early { "NULL" } else { "confirmed_ms" };
+    let columns = format!("batch, reason, {confirmed_ms}, NULL, NULL, {}", replay_history_sql());
     // Unlike a computed state, the union lets SQLite use the primary key.
     db.execute_batch(&format!(
         "CREATE TEMP VIEW delivery (link, state, batch, reason, confirmed_ms, sent_ms, requeued_ms, replayed_ms, copy_of, matched) AS
@@ -110,12 +111,12 @@ pub(super) fn create_views(db: &Connection, schema: Form) -> Result<(), rusqlite
          CREATE TEMP VIEW tally AS
              SELECT * FROM main.tally WHERE reason NOT LIKE 'unacknowledged%' UNION ALL {corrections}",
         unacknowledged = sql!(UNACKNOWLEDGED),
-        corrections = tally_corrections(),
+        corrections = tally_corrections_sql(),
     ))?;
 
     let settings = match schema {
-        Form::Early1 => return Ok(()),
-        Form::Late1 => "NULL AS patterns, NULL AS hold_ms, NULL AS inherited",
+        SchemaVersion::V1Early => return Ok(()),
+        SchemaVersion::V1Late => "NULL AS patterns, NULL AS hold_ms, NULL AS inherited",
         _ => "patterns, hold_ms, inherited",
     };
     db.execute_batch(&format!(
@@ -126,11 +127,11 @@ pub(super) fn create_views(db: &Connection, schema: Form) -> Result<(), rusqlite
 
 /// Converts a current file to format 4 in one transaction. The caller must have requeued the unacknowledged batches,
 /// because release 0.2.0 would delete them.
-pub(crate) fn downgrade(db: &mut Connection) -> Result<(), rusqlite::Error> {
+pub(crate) fn downgrade_to_format_4(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    for link in links::ids(&tx)? {
-        if let Some(metrics) = evicted::total(&tx, link)? {
-            losses::add_unverified(&tx, link, metrics)?;
+    for link in links::all_ids(&tx)? {
+        if let Some(metrics) = evicted::total_for_link(&tx, link)? {
+            losses::record_unverified(&tx, link, metrics)?;
         }
     }
 
@@ -145,7 +146,7 @@ pub(crate) fn downgrade(db: &mut Connection) -> Result<(), rusqlite::Error> {
          DROP TABLE evicted;
          DROP TABLE run"
     ))?;
-    define_tables(&tx, Form::TextMarkers)?;
+    apply_table_definitions(&tx, SchemaVersion::V4)?;
     tx.pragma_update(None, "user_version", 4)?;
     tx.commit()?;
 

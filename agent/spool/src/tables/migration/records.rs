@@ -3,70 +3,76 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use forwarder::{Epoch, Period, Wall};
+use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params, params_from_iter};
 
-use super::Form;
-use crate::tables::seen::{self, Chunks, Record, SeenBatches};
+use super::SchemaVersion;
+use crate::tables::seen::{self, SeqChunks, SeqRecordKind, SeqRecordStore};
 
 /// The old records that contain sequence numbers of one epoch.
 #[derive(Default)]
-struct OldEpoch {
+struct V1EpochRecords {
     /// Orders the epochs by the arrival of their latest batch.
-    grown: i64,
+    update_counter: i64,
     /// The records that name the source of the batches come first.
     records: Vec<Arc<str>>,
 }
 
 /// Returns an in-memory database with the records of `old_db` in the current format.
-pub(super) fn convert(old_db: &Connection, schema: Form) -> Result<Connection, rusqlite::Error> {
+pub(super) fn convert_v1_records(
+    old_db: &Connection,
+    schema: SchemaVersion,
+) -> Result<Connection, rusqlite::Error> {
     let new_db = Connection::open_in_memory()?;
-    new_db.execute_batch(&Form::Present.sql())?;
-    let mut seen = SeenBatches::count(&new_db, u64::MAX)?;
-    let epochs = epochs(old_db, schema)?;
+    new_db.execute_batch(&SchemaVersion::Current.sql())?;
+    let mut seen = SeqRecordStore::load(&new_db, u64::MAX)?;
+    let epochs = read_v1_epochs(old_db, schema)?;
 
     // Version 1 also evicts its eviction markers, and its early variant does not record batch outcomes.
     let has_evictions = epochs
         .values()
         .flat_map(|epoch| &epoch.records)
-        .any(|name| matches!(Record::of(name), Record::Forgotten(_)));
-    let lacks_outcomes = has_evictions || schema == Form::Early1;
+        .any(|name| matches!(SeqRecordKind::parse(name), SeqRecordKind::EvictedFrom(_)));
+    let lacks_outcomes = has_evictions || schema == SchemaVersion::V1Early;
 
     let sources = group_by_source(&epochs);
-    let max_epochs = seen::epochs_max(sources.len());
-    let accepted_at = Period { first: Wall::EPOCH, last: seen::latest_possible(&new_db)? };
+    let max_epochs = seen::max_epochs_per_source(sources.len());
+    let accepted_at = TimeRange { first: WallTime::EPOCH, last: seen::max_acceptance_time(&new_db)? };
     if has_evictions {
-        seen::note_forgotten(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
+        seen::record_eviction(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
     }
 
     for (source, mut source_epochs) in sources {
-        source_epochs.sort_unstable_by_key(|(_, old_epoch)| old_epoch.grown);
+        source_epochs.sort_unstable_by_key(|(_, old_epoch)| old_epoch.update_counter);
         let excess_epochs = source_epochs.len().saturating_sub(max_epochs);
         if excess_epochs > 0 {
-            seen::note_forgotten(&new_db, source, accepted_at.last)?;
+            seen::record_eviction(&new_db, source, accepted_at.last)?;
         }
 
         for (&epoch, old_epoch) in source_epochs.into_iter().skip(excess_epochs) {
             for record in &old_epoch.records {
                 let names = converted_record_names(record, lacks_outcomes);
-                for chunks in rows(old_db, schema, record, epoch)? {
+                for chunks in read_v1_chunks(old_db, schema, record, epoch)? {
                     for name in &names {
                         seen.add_chunks(&new_db, name, epoch, &chunks, accepted_at)?;
                     }
                 }
             }
         }
-        seen.trim(&new_db)?;
+        seen.trim_to_budget(&new_db)?;
     }
     Ok(new_db)
 }
 
 /// Groups the epochs by their source. Omits epochs whose records name no source.
-fn group_by_source(epochs: &HashMap<Epoch, OldEpoch>) -> BTreeMap<&str, Vec<(&Epoch, &OldEpoch)>> {
+fn group_by_source(
+    epochs: &HashMap<Epoch, V1EpochRecords>,
+) -> BTreeMap<&str, Vec<(&Epoch, &V1EpochRecords)>> {
     let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (epoch, old_epoch) in epochs {
-        if let Some(source) = old_epoch.records.first().and_then(|record| Record::source_of(record)) {
+        if let Some(source) = old_epoch.records.first().and_then(|record| SeqRecordKind::source_name(record))
+        {
             sources.entry(source).or_default().push((epoch, old_epoch));
         }
     }
@@ -76,29 +82,34 @@ fn group_by_source(epochs: &HashMap<Epoch, OldEpoch>) -> BTreeMap<&str, Vec<(&Ep
 /// The records that get the sequence numbers of `old_record`.
 fn converted_record_names(old_record: &str, lacks_outcomes: bool) -> Vec<String> {
     let mut names = vec![old_record.to_owned()];
-    if Record::source_of(old_record).is_none() {
+    if SeqRecordKind::source_name(old_record).is_none() {
         return names;
     }
 
     // Version 1 stored no checksums for the batches that it received.
-    let is_from_other_node = !matches!(Record::of(old_record), Record::Numbered(_));
+    let is_from_other_node = !matches!(SeqRecordKind::parse(old_record), SeqRecordKind::NumberedBy(_));
     if is_from_other_node {
-        names.push(Record::Unchecked.to_string());
+        names.push(SeqRecordKind::NoChecksum.to_string());
     }
     if lacks_outcomes {
-        names.push(Record::Forgotten("").to_string());
+        names.push(SeqRecordKind::EvictedFrom("").to_string());
     }
     names
 }
 
-fn epochs(old_db: &Connection, schema: Form) -> Result<HashMap<Epoch, OldEpoch>, rusqlite::Error> {
+fn read_v1_epochs(
+    old_db: &Connection,
+    schema: SchemaVersion,
+) -> Result<HashMap<Epoch, V1EpochRecords>, rusqlite::Error> {
     let mut statement = old_db.prepare(match schema {
-        Form::Early1 => "SELECT origin, epoch, id FROM identity WHERE id IN (SELECT identity FROM seen)",
+        SchemaVersion::V1Early => {
+            "SELECT origin, epoch, id FROM identity WHERE id IN (SELECT identity FROM seen)"
+        }
         _ => "SELECT record, epoch, max(grown) FROM seen GROUP BY record, epoch",
     })?;
     let mut rows = statement.query([])?;
 
-    let mut epochs = HashMap::<Epoch, OldEpoch>::new();
+    let mut epochs = HashMap::<Epoch, V1EpochRecords>::new();
     let mut names = HashSet::<Arc<str>>::new();
     while let Some(row) = rows.next()? {
         // Intern the names, because many epochs share each of them.
@@ -107,8 +118,8 @@ fn epochs(old_db: &Connection, schema: Form) -> Result<HashMap<Epoch, OldEpoch>,
         names.insert(Arc::clone(&record));
 
         let epoch = epochs.entry(Epoch(row.get(1)?)).or_default();
-        if Record::source_of(&record).is_some() {
-            epoch.grown = epoch.grown.max(row.get(2)?);
+        if SeqRecordKind::source_name(&record).is_some() {
+            epoch.update_counter = epoch.update_counter.max(row.get(2)?);
             epoch.records.insert(0, record);
         } else {
             epoch.records.push(record);
@@ -118,20 +129,20 @@ fn epochs(old_db: &Connection, schema: Form) -> Result<HashMap<Epoch, OldEpoch>,
 }
 
 /// The sequence numbers of one epoch in an old record, skipping corrupt rows.
-fn rows(
+fn read_v1_chunks(
     old_db: &Connection,
-    schema: Form,
+    schema: SchemaVersion,
     record: &str,
     epoch: Epoch,
-) -> Result<Vec<Chunks>, rusqlite::Error> {
-    if schema == Form::Early1 {
+) -> Result<Vec<SeqChunks>, rusqlite::Error> {
+    if schema == SchemaVersion::V1Early {
         let mut statement = old_db.prepare_cached(
             "SELECT first, last FROM seen WHERE identity = (SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2)",
         )?;
         let ranges: Vec<_> = statement
             .query_map(params![record, epoch.0], |row| Ok((row.get(0)?, row.get(1)?)))?
             .collect::<Result<_, _>>()?;
-        return Ok(Chunks::of_ranges(&ranges));
+        return Ok(SeqChunks::from_ranges(&ranges));
     }
 
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2";
@@ -140,7 +151,10 @@ fn rows(
 }
 
 /// Copies converted records into the empty tables of `tx`.
-pub(super) fn copy(converted_db: &Connection, tx: &Connection) -> Result<(), rusqlite::Error> {
+pub(super) fn copy_converted_records(
+    converted_db: &Connection,
+    tx: &Connection,
+) -> Result<(), rusqlite::Error> {
     for table in ["seen", "forgotten"] {
         let mut select = converted_db.prepare(&format!("SELECT * FROM {table}"))?;
         let columns = select.column_count();

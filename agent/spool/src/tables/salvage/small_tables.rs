@@ -1,40 +1,41 @@
 //! Starts a salvage by copying the small tables of the corrupt file into its replacement.
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
 use crate::UnverifiedMetrics;
-use crate::ids::LinkId;
-use crate::sqlite::{all_rows, is_nonsense};
+use crate::ids::LinkRowId;
+use crate::sqlite::{is_constraint_violation, query_all_rows};
 use crate::tables::salvage::UNKNOWN_ORIGIN;
-use crate::tables::seen::SeenBatches;
+use crate::tables::seen::SeqRecordStore;
 use crate::tables::sql::sql;
 use crate::tables::{links, losses, migration};
 
 /// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
-const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MAX_DEAD_LETTER_BYTES: usize = 8 * 1024 * 1024;
 
 /// This omits `purged_ms`, which the view of an older format computes from other tables.
 const LINK_COLUMNS: &str = "id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited";
 /// Reads the queues from their name index.
-const QUEUES_OF_INDEX: &str = "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
+const QUEUES_FROM_INDEX_SQL: &str =
+    "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
 /// Reads the links from their name index, and infers each link's queue from its batches.
-const LINKS_OF_INDEX: &str = "
+const LINKS_FROM_INDEX_SQL: &str = "
     SELECT id, name, 1 AS declared, coalesce((
         SELECT queue.name FROM main.delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
         WHERE delivery.link = link.id), '') AS queue
     FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
 /// Copies the readable rows. `has_all_rows` is whether the `batch` table of `corrupt_db` was intact.
-pub(crate) fn copy(
+pub(crate) fn copy_readable_rows(
     corrupt_db: &Connection,
     tx: &Connection,
     has_all_rows: bool,
-    now: Wall,
+    now: WallTime,
 ) -> Result<(), rusqlite::Error> {
     for (table, columns, index_sql) in
-        [("queue", "*", QUEUES_OF_INDEX), ("link", LINK_COLUMNS, LINKS_OF_INDEX)]
+        [("queue", "*", QUEUES_FROM_INDEX_SQL), ("link", LINK_COLUMNS, LINKS_FROM_INDEX_SQL)]
     {
         let table_sql = format!("SELECT {columns} FROM {table} ORDER BY id");
         let is_complete = copy_table(corrupt_db, tx, &table_sql, table, usize::MAX)?;
@@ -46,26 +47,26 @@ pub(crate) fn copy(
         copy_whole_table(corrupt_db, tx, table)?;
     }
 
-    let has_all_records = copy_records(corrupt_db, tx)?;
+    let has_all_records = copy_seq_records(corrupt_db, tx)?;
     if !has_all_records {
-        SeenBatches::forget_all(tx)?;
+        SeqRecordStore::mark_all_incomplete(tx)?;
     }
 
     let has_all_tallies = copy_tallies(corrupt_db, tx)?;
     let has_all_losses = copy_whole_table(corrupt_db, tx, "loss")?;
     if !has_all_losses {
-        losses::restore(tx)?;
+        losses::restore_from_tallies(tx)?;
     }
     // Either the batch rows or the tallies are enough to count the lost lines.
     if !has_all_rows && !has_all_tallies {
-        losses::add_uncounted(tx, now)?;
+        losses::record_uncounted_loss(tx, now)?;
     }
 
-    copy_table(corrupt_db, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
+    copy_table(corrupt_db, tx, "SELECT * FROM reject ORDER BY id DESC", "reject", MAX_DEAD_LETTER_BYTES)?;
 
     // Held batches are not copied.
     tx.execute("UPDATE link SET purged_ms = ?1", [now.0])?;
-    list_unverified(tx, now)?;
+    record_unverified_metrics(tx, now)?;
 
     // The salvage recounts the undelivered batches as it copies them. Unacknowledged batches return to the backlog, so
     // they count as accepted again.
@@ -82,13 +83,13 @@ pub(crate) fn copy(
 
 /// Lists the undelivered metrics that the salvage cannot account for, because their tallies have no origin: evicted
 /// messages, and the unacknowledged batches of format 4.
-fn list_unverified(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
+fn record_unverified_metrics(tx: &Connection, now: WallTime) -> Result<(), rusqlite::Error> {
     let sql = "DELETE FROM tally WHERE origin = '' AND reason IN ('evicted', 'unacknowledged', 'unacknowledged_offset')
         RETURNING link, lines";
-    for (link, lines) in all_rows(tx, sql, [])? {
+    for (link, lines) in query_all_rows(tx, sql, [])? {
         if lines > 0 {
-            let accepted_at = Period { first: Wall::EPOCH, last: now };
-            losses::add_unverified(tx, link, UnverifiedMetrics { lines, accepted_at, deleted_at: now })?;
+            let accepted_at = TimeRange { first: WallTime::EPOCH, last: now };
+            losses::record_unverified(tx, link, UnverifiedMetrics { lines, accepted_at, deleted_at: now })?;
         }
     }
     Ok(())
@@ -96,15 +97,15 @@ fn list_unverified(tx: &Connection, now: Wall) -> Result<(), rusqlite::Error> {
 
 /// Copies the sequence number records. Returns false if some are lost. Lost checksums are ignored, because they only
 /// let duplicates through.
-fn copy_records(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
-    if let Some(is_complete) = migration::copy_old_records(corrupt_db, tx)? {
+fn copy_seq_records(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if let Some(is_complete) = migration::copy_v1_seq_records(corrupt_db, tx)? {
         return Ok(is_complete);
     }
 
     copy_whole_table(corrupt_db, tx, "content")?;
     let has_all_records = copy_whole_table(corrupt_db, tx, "seen")?;
     let has_all_evictions = copy_whole_table(corrupt_db, tx, "forgotten")?;
-    let had_invalid_rows = SeenBatches::delete_nonsense(tx)?;
+    let had_invalid_rows = SeqRecordStore::delete_invalid_rows(tx)?;
     Ok(has_all_records && has_all_evictions && !had_invalid_rows)
 }
 
@@ -126,11 +127,11 @@ fn copy_tallies(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqli
     // This empty node account flags the tallies as corrupt until the salvage finishes.
     tx.execute(
         "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
-        params![LinkId::NODE, UNKNOWN_ORIGIN],
+        params![LinkRowId::NODE, UNKNOWN_ORIGIN],
     )?;
 
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
-    for link in links::ids(tx)? {
+    for link in links::all_ids(tx)? {
         let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED);
         let may_have_backlog =
             corrupt_db.prepare_cached(sql).and_then(|mut statement| statement.exists([link])).unwrap_or(true);
@@ -192,7 +193,7 @@ fn copy_table(
 
         // A row that violates a constraint is corrupt, and is skipped.
         if let Err(error) = insert.execute(rusqlite::params_from_iter(values))
-            && !is_nonsense(&error)
+            && !is_constraint_violation(&error)
         {
             return Err(error);
         }

@@ -4,17 +4,17 @@ use forwarder::crc::crc32c;
 use serde::{Deserialize, Serialize};
 
 /// Sequence numbers per chunk.
-const CHUNK: u64 = 4096;
-const WORDS: usize = 64;
-const BITS_BYTES: usize = WORDS * 8;
+const SEQS_PER_CHUNK: u64 = 4096;
+const BITMAP_WORDS: usize = 64;
+const BITMAP_BYTES: usize = BITMAP_WORDS * 8;
 /// This many range boundaries are as long as the bitmap.
-const MAX_BOUNDARIES: usize = BITS_BYTES / size_of::<u16>();
+const MAX_BOUNDARIES: usize = BITMAP_BYTES / size_of::<u16>();
 
 /// Either a range of consecutive chunks whose numbers are all in the set, or a single chunk with a bitmap.
 ///
 /// Chunk 1 starts at number 1, where a node starts counting. Chunk 0 contains only the number 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chunks {
+pub struct SeqChunks {
     /// The first chunk.
     pub(crate) first: u64,
     /// The last chunk.
@@ -23,34 +23,34 @@ pub struct Chunks {
     bits: Vec<u64>,
 }
 
-impl Chunks {
+impl SeqChunks {
     /// The chunk that a sequence number belongs to.
-    pub(crate) fn of(seq: u64) -> u64 {
-        seq.div_ceil(CHUNK)
+    pub(crate) fn chunk_index(seq: u64) -> u64 {
+        seq.div_ceil(SEQS_PER_CHUNK)
     }
 
     /// An empty chunk.
     pub fn empty(chunk: u64) -> Self {
-        Self { first: chunk, last: chunk, bits: vec![0; WORDS] }
+        Self { first: chunk, last: chunk, bits: vec![0; BITMAP_WORDS] }
     }
 
     /// A range of chunks that contain all their numbers.
-    pub(crate) fn complete(first: u64, last: u64) -> Self {
+    pub(crate) fn new_complete(first: u64, last: u64) -> Self {
         Self { first, last, bits: Vec::new() }
     }
 
     /// Converts ascending `ranges` to chunks.
-    pub(crate) fn of_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
+    pub(crate) fn from_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
         let mut rows: Vec<Self> = Vec::new();
         for &(first, last) in ranges {
-            let last_complete_chunk = last / CHUNK;
+            let last_complete_chunk = last / SEQS_PER_CHUNK;
             let mut seq = first;
             while seq <= last {
-                let chunk = Self::of(seq);
-                let is_chunk_start = seq % CHUNK == 1;
+                let chunk = Self::chunk_index(seq);
+                let is_chunk_start = seq % SEQS_PER_CHUNK == 1;
                 if is_chunk_start && chunk <= last_complete_chunk {
-                    rows.push(Self::complete(chunk, last_complete_chunk));
-                    seq = last_complete_chunk * CHUNK + 1;
+                    rows.push(Self::new_complete(chunk, last_complete_chunk));
+                    seq = last_complete_chunk * SEQS_PER_CHUNK + 1;
                     continue;
                 }
 
@@ -66,8 +66,8 @@ impl Chunks {
     /// Reads a row. Returns `None` if it is corrupt.
     pub(crate) fn from_row(first: u64, last: u64, bytes: &[u8], checksum: u32) -> Option<Self> {
         let bits = match bytes.len() {
-            0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
-            _ => bits_of_edges(bytes),
+            0 | BITMAP_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
+            _ => bitmap_from_boundaries(bytes),
         };
 
         let chunks = Self { first, last, bits };
@@ -79,9 +79,10 @@ impl Chunks {
 
     /// The `bits` and `checksum` columns. `bits` stores the range boundaries if they are shorter than the bitmap.
     pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
-        let mut bytes: Vec<u8> = self.edges().take(MAX_BOUNDARIES).flat_map(u16::to_le_bytes).collect();
+        let mut bytes: Vec<u8> =
+            self.range_boundaries().take(MAX_BOUNDARIES).flat_map(u16::to_le_bytes).collect();
         // The length identifies the encoding, and these two lengths mean a bitmap.
-        if matches!(bytes.len(), 0 | BITS_BYTES) {
+        if matches!(bytes.len(), 0 | BITMAP_BYTES) {
             bytes = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
         }
 
@@ -91,9 +92,9 @@ impl Chunks {
 
     /// The positions where a bit differs from the previous bit. They alternate between the start and the end of a
     /// range.
-    fn edges(&self) -> impl Iterator<Item = u16> {
+    fn range_boundaries(&self) -> impl Iterator<Item = u16> {
         let mut previous_top_bit = 0;
-        self.bits.iter().take(WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
+        self.bits.iter().take(BITMAP_WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
             let previous_bits = (word << 1) | previous_top_bit;
             previous_top_bit = word >> 63;
             one_bit_positions(word ^ previous_bits).map(move |position| index * 64 + position)
@@ -111,14 +112,14 @@ impl Chunks {
 
     /// Whether the set contains `seq`, which must belong to one of the chunks.
     pub(crate) fn contains(&self, seq: u64) -> bool {
-        let (index, mask) = place(seq);
+        let (index, mask) = word_index_and_mask(seq);
         self.bits.get(index).is_none_or(|word| word & mask != 0)
     }
 
     /// Adds `seq`, which must belong to one of the chunks. Returns whether it is new.
     pub fn insert(&mut self, seq: u64) -> bool {
         let is_new = !self.contains(seq);
-        let (index, mask) = place(seq);
+        let (index, mask) = word_index_and_mask(seq);
         if let Some(word) = self.bits.get_mut(index) {
             *word |= mask;
         }
@@ -128,11 +129,11 @@ impl Chunks {
     /// The numbers of the set, as ranges in ascending order.
     pub fn ranges(&self) -> Vec<(u64, u64)> {
         if self.bits.is_empty() {
-            return vec![(self.seq_at_position(0), self.last * CHUNK)];
+            return vec![(self.seq_at_position(0), self.last * SEQS_PER_CHUNK)];
         }
 
         // The extra boundary ends a range that reaches the end of the chunk. Otherwise it is left unpaired.
-        let boundaries: Vec<u64> = self.edges().map(u64::from).chain([CHUNK]).collect();
+        let boundaries: Vec<u64> = self.range_boundaries().map(u64::from).chain([SEQS_PER_CHUNK]).collect();
         let (pairs, _) = boundaries.as_chunks();
         pairs
             .iter()
@@ -142,7 +143,7 @@ impl Chunks {
 
     /// The sequence number that a bit of the first chunk stands for.
     fn seq_at_position(&self, position: u64) -> u64 {
-        (self.first * CHUNK + position + 1).saturating_sub(CHUNK)
+        (self.first * SEQS_PER_CHUNK + position + 1).saturating_sub(SEQS_PER_CHUNK)
     }
 }
 
@@ -160,14 +161,14 @@ fn one_bit_positions(mut word: u64) -> impl Iterator<Item = u16> {
     })
 }
 
-/// The inverse of [`Chunks::edges`].
-fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
+/// The inverse of [`SeqChunks::range_boundaries`].
+fn bitmap_from_boundaries(bytes: &[u8]) -> Vec<u64> {
     let (fields, _) = bytes.as_chunks();
     let mut boundaries = fields.iter().map(|field| usize::from(u16::from_le_bytes(*field))).peekable();
 
-    let mut bitmap = Vec::with_capacity(WORDS);
+    let mut bitmap = Vec::with_capacity(BITMAP_WORDS);
     let mut is_in_range = false;
-    for index in 0..WORDS {
+    for index in 0..BITMAP_WORDS {
         let mut word = if is_in_range { u64::MAX } else { 0 };
         // Each boundary inverts all bits from its position on.
         while let Some(boundary) = boundaries.next_if(|boundary| boundary / 64 == index) {
@@ -180,8 +181,8 @@ fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
 }
 
 /// The word index and bit mask of a sequence number.
-fn place(seq: u64) -> (usize, u64) {
-    let position = seq.wrapping_sub(1) % CHUNK;
+fn word_index_and_mask(seq: u64) -> (usize, u64) {
+    let position = seq.wrapping_sub(1) % SEQS_PER_CHUNK;
     let index = usize::try_from(position / 64).unwrap_or(0);
     (index, 1 << (position % 64))
 }
@@ -190,10 +191,10 @@ fn place(seq: u64) -> (usize, u64) {
 mod tests {
     use super::*;
 
-    fn check(seqs: &[u64], expected: &[(u64, u64)]) {
-        let mut chunks = Chunks::empty(Chunks::of(seqs[0]));
+    fn assert_ranges_round_trip(seqs: &[u64], expected: &[(u64, u64)]) {
+        let mut chunks = SeqChunks::empty(SeqChunks::chunk_index(seqs[0]));
         for &seq in seqs {
-            assert_eq!(Chunks::of(seq), chunks.first, "{seq}");
+            assert_eq!(SeqChunks::chunk_index(seq), chunks.first, "{seq}");
             assert!(!chunks.contains(seq), "{seq}");
             assert!(chunks.insert(seq), "{seq}");
             assert!(!chunks.insert(seq), "{seq}");
@@ -201,36 +202,36 @@ mod tests {
         assert_eq!(chunks.ranges(), expected);
 
         let (bits, checksum) = chunks.to_row();
-        assert_eq!(Chunks::from_row(chunks.first, chunks.last, &bits, checksum), Some(chunks));
+        assert_eq!(SeqChunks::from_row(chunks.first, chunks.last, &bits, checksum), Some(chunks));
     }
 
     #[test]
-    fn a_chunk_knows_its_numbers() {
-        check(&[0], &[(0, 0)]);
-        check(&[1, 2, 4096, 64, 65], &[(1, 2), (64, 65), (4096, 4096)]);
-        check(&[4097, 8192], &[(4097, 4097), (8192, 8192)]);
+    fn a_chunk_lists_its_seqs_as_ranges() {
+        assert_ranges_round_trip(&[0], &[(0, 0)]);
+        assert_ranges_round_trip(&[1, 2, 4096, 64, 65], &[(1, 2), (64, 65), (4096, 4096)]);
+        assert_ranges_round_trip(&[4097, 8192], &[(4097, 4097), (8192, 8192)]);
         let max_seq = i64::MAX.unsigned_abs() - 1;
-        check(&[max_seq], &[(max_seq, max_seq)]);
+        assert_ranges_round_trip(&[max_seq], &[(max_seq, max_seq)]);
 
-        assert_eq!(Chunks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
-        assert_eq!(Chunks::complete(0, 1).ranges(), [(0, 4096)]);
+        assert_eq!(SeqChunks::new_complete(1, 3).ranges(), [(1, 3 * 4096)]);
+        assert_eq!(SeqChunks::new_complete(0, 1).ranges(), [(0, 4096)]);
     }
 
     #[test]
-    fn a_row_has_the_shorter_of_two_forms() {
+    fn a_row_uses_the_shorter_encoding() {
         for (count, bytes) in [(1, 4), (127, 508), (128, 512), (1000, 512)] {
             let ranges: Vec<_> = (1..=count).map(|range| (3 * range, 3 * range + 1)).collect();
             let seqs: Vec<_> = ranges.iter().flat_map(|&(first, last)| first..=last).collect();
 
-            check(&seqs, &ranges);
-            assert_eq!(Chunks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
+            assert_ranges_round_trip(&seqs, &ranges);
+            assert_eq!(SeqChunks::from_ranges(&ranges)[0].to_row().0.len(), bytes);
         }
     }
 
     #[test]
     fn a_long_range_has_three_rows() {
-        let rows = Chunks::of_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
-        let rows: Vec<_> = rows.iter().map(Chunks::ranges).collect();
+        let rows = SeqChunks::from_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
+        let rows: Vec<_> = rows.iter().map(SeqChunks::ranges).collect();
         assert_eq!(
             rows,
             [vec![(2, 2), (7, 4096)], vec![(4097, 1 << 40)], vec![((1 << 40) + 1, (1 << 40) + 5)]]
@@ -239,13 +240,13 @@ mod tests {
 
     #[test]
     fn a_row_with_a_flipped_bit_is_corrupt() {
-        let (mut bits, checksum) = Chunks::empty(7).to_row();
-        assert_eq!(Chunks::from_row(7, 8, &bits, checksum), None);
+        let (mut bits, checksum) = SeqChunks::empty(7).to_row();
+        assert_eq!(SeqChunks::from_row(7, 8, &bits, checksum), None);
 
         bits[9] ^= 4;
-        assert_eq!(Chunks::from_row(7, 7, &bits, checksum), None);
+        assert_eq!(SeqChunks::from_row(7, 7, &bits, checksum), None);
 
-        let (bits, checksum) = Chunks::complete(1, 7).to_row();
-        assert_eq!(Chunks::from_row(1, 7 + 128, &bits, checksum), None);
+        let (bits, checksum) = SeqChunks::new_complete(1, 7).to_row();
+        assert_eq!(SeqChunks::from_row(1, 7 + 128, &bits, checksum), None);
     }
 }

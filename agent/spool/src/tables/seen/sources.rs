@@ -8,67 +8,70 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use forwarder::{Epoch, Period, Wall};
+use forwarder::{Epoch, TimeRange, WallTime};
 use rusqlite::Connection;
 
-use super::{ANY_ORIGIN, Record, contents, row_bytes};
-use crate::sqlite::{optional_period, optional_time};
+use super::{ANY_ORIGIN, SeqRecordKind, checksums, estimate_row_bytes};
+use crate::sqlite::{read_optional_period, read_optional_time};
 
 /// All sources that have records.
 #[derive(Debug, Default)]
-pub(super) struct Sources {
-    by_name: HashMap<Arc<str>, Source>,
-    epochs: HashMap<Epoch, EpochFacts>,
+pub(super) struct RecordSourceIndex {
+    by_name: HashMap<Arc<str>, SourceRecordStats>,
+    epochs: HashMap<Epoch, EpochMetadata>,
 }
 
 /// The records of one source.
 #[derive(Debug, Default)]
-pub(super) struct Source {
+pub(super) struct SourceRecordStats {
     pub(super) epochs: Vec<Epoch>,
     pub(super) bytes: u64,
     /// Its size after the last trim.
-    pub(super) trimmed_bytes: u64,
+    pub(super) bytes_after_trim: u64,
     /// The total bytes of checksums ever added, as of the last trim.
-    pub(super) trimmed_at: u64,
+    pub(super) checksum_growth_at_trim: u64,
     /// The cached count of missing batches, cleared on every change.
-    pub(super) missing: Cell<Option<i64>>,
+    pub(super) cached_missing_count: Cell<Option<i64>>,
 }
 
 /// An epoch's metadata. It is repeated in each `seen` row, so that a commit writes no extra page for it.
 #[derive(Debug)]
-pub(super) struct EpochFacts {
+pub(super) struct EpochMetadata {
     pub(super) source: Arc<str>,
     /// By the origin's clock.
-    pub(super) accepted_at: Option<Period>,
-    pub(super) forgotten_until: Option<Wall>,
+    pub(super) accepted_at: Option<TimeRange>,
+    pub(super) evicted_until: Option<WallTime>,
     /// `seen.grown` of the last batch received from the source.
-    pub(super) taken: i64,
+    pub(super) last_arrival_counter: i64,
     pub(super) bytes: u64,
 }
 
 /// The key, the age and the size of a row of `seen` or `content`.
-pub(super) struct StoredRow {
+pub(super) struct RecordRowInfo {
     pub(super) epoch: Epoch,
     /// Empty for a row of `content`.
     pub(super) record: String,
     pub(super) first: u64,
     pub(super) last: u64,
-    pub(super) grown: i64,
+    pub(super) update_counter: i64,
     pub(super) bytes: u64,
 }
 
-impl StoredRow {
+impl RecordRowInfo {
     /// The `seen` rows of these epochs, newest first.
-    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+    pub(super) fn read_seq_rows(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
         let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
                    FROM seen WHERE epoch = ?1";
-        Self::read(db, sql, epochs, row_bytes)
+        Self::read(db, sql, epochs, estimate_row_bytes)
     }
 
     /// The `content` rows of these epochs, newest first.
-    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+    pub(super) fn read_checksum_rows(
+        db: &Connection,
+        epochs: &[Epoch],
+    ) -> Result<Vec<Self>, rusqlite::Error> {
         let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
-        Self::read(db, sql, epochs, contents::row_bytes)
+        Self::read(db, sql, epochs, checksums::estimate_row_bytes)
     }
 
     fn read(
@@ -87,44 +90,44 @@ impl StoredRow {
                     record: row.get(0)?,
                     first: row.get(1)?,
                     last: row.get(2)?,
-                    grown: row.get(3)?,
+                    update_counter: row.get(3)?,
                     bytes: estimate_bytes(row.get(4)?),
                 });
             }
         }
 
-        stored_rows.sort_unstable_by_key(|row| Reverse(row.grown));
+        stored_rows.sort_unstable_by_key(|row| Reverse(row.update_counter));
         Ok(stored_rows)
     }
 
     /// Whether the row is a record's eviction marker, which is kept as long as its epoch.
-    pub(super) fn is_note(&self) -> bool {
-        matches!(Record::of(&self.record), Record::Forgotten(_)) && self.first == 0
+    pub(super) fn is_eviction_marker(&self) -> bool {
+        matches!(SeqRecordKind::parse(&self.record), SeqRecordKind::EvictedFrom(_)) && self.first == 0
     }
 }
 
 /// The time up to which entries for batches of `source` may have been evicted.
-pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
-    if Record::of(source).is_via() {
-        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
+pub(super) fn read_evicted_until(db: &Connection, source: &str) -> Result<Option<WallTime>, rusqlite::Error> {
+    if SeqRecordKind::parse(source).has_unexpected_origin() {
+        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| read_optional_time(row, 0));
     }
 
     let mut statement = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
-    statement.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
+    statement.query_row([source, ANY_ORIGIN], |row| read_optional_time(row, 0))
 }
 
-impl Sources {
-    pub(super) fn read(db: &Connection) -> Result<Self, rusqlite::Error> {
+impl RecordSourceIndex {
+    pub(super) fn load(db: &Connection) -> Result<Self, rusqlite::Error> {
         let mut sources = Self::default();
         let mut statement = db.prepare("SELECT DISTINCT epoch FROM seen")?;
         for epoch in statement.query_map([], |row| row.get(0).map(Epoch))? {
-            sources.read_epoch(db, epoch?)?;
+            sources.load_epoch(db, epoch?)?;
         }
         Ok(sources)
     }
 
     /// Loads an epoch's metadata, if the epoch is in the file.
-    fn read_epoch(&mut self, db: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
+    fn load_epoch(&mut self, db: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
         let mut statement = db.prepare_cached(
             "SELECT source, first_ms, last_ms, forgotten_ms FROM seen WHERE epoch = ?1 ORDER BY grown DESC LIMIT 1",
         )?;
@@ -132,49 +135,53 @@ impl Sources {
         let Some(newest_row) = rows.next()? else { return Ok(()) };
         let source: Arc<str> = newest_row.get(0)?;
 
-        let seq_rows = StoredRow::numbers(db, &[epoch])?;
-        let checksum_rows = StoredRow::contents(db, &[epoch])?;
-        let metadata = EpochFacts {
-            accepted_at: optional_period(newest_row, 1)?,
-            forgotten_until: optional_time(newest_row, 3)?,
-            taken: seq_rows.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
+        let seq_rows = RecordRowInfo::read_seq_rows(db, &[epoch])?;
+        let checksum_rows = RecordRowInfo::read_checksum_rows(db, &[epoch])?;
+        let metadata = EpochMetadata {
+            accepted_at: read_optional_period(newest_row, 1)?,
+            evicted_until: read_optional_time(newest_row, 3)?,
+            last_arrival_counter: seq_rows
+                .iter()
+                .find(|row| row.record == *source)
+                .map_or(0, |row| row.update_counter),
             bytes: seq_rows.iter().chain(&checksum_rows).map(|row| row.bytes).sum(),
             source,
         };
-        self.insert(epoch, metadata);
+        self.insert_epoch(epoch, metadata);
         Ok(())
     }
 
     /// Updates the metadata for batches of `epoch`. An unknown epoch is created only if `source` is given.
-    pub(super) fn meet(
+    pub(super) fn upsert_epoch(
         &mut self,
         db: &Connection,
         epoch: Epoch,
         source: Option<&str>,
-        accepted_at: Option<Period>,
+        accepted_at: Option<TimeRange>,
     ) -> Result<(), rusqlite::Error> {
         if !self.epochs.contains_key(&epoch) {
             // The transaction that evicted the epoch may have failed.
-            self.read_epoch(db, epoch)?;
+            self.load_epoch(db, epoch)?;
         }
 
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let metadata = EpochFacts {
+                let metadata = EpochMetadata {
                     source: source.into(),
                     accepted_at,
-                    forgotten_until: forgotten_until(db, source)?,
-                    taken: 0,
+                    evicted_until: read_evicted_until(db, source)?,
+                    last_arrival_counter: 0,
                     bytes: 0,
                 };
-                self.insert(epoch, metadata);
+                self.insert_epoch(epoch, metadata);
             }
             // The topology now expects this origin.
             (Some(metadata), Some(source))
-                if Record::of(&metadata.source).is_via() && !Record::of(source).is_via() =>
+                if SeqRecordKind::parse(&metadata.source).has_unexpected_origin()
+                    && !SeqRecordKind::parse(source).has_unexpected_origin() =>
             {
-                if let Some(metadata) = self.remove(epoch) {
-                    self.insert(epoch, EpochFacts { source: source.into(), ..metadata });
+                if let Some(metadata) = self.remove_epoch(epoch) {
+                    self.insert_epoch(epoch, EpochMetadata { source: source.into(), ..metadata });
                 }
             }
             _ => {}
@@ -184,28 +191,28 @@ impl Sources {
             && let Some(metadata) = self.epochs.get_mut(&epoch)
         {
             metadata.accepted_at = match metadata.accepted_at {
-                Some(previous) => Some(previous.join(period)),
+                Some(previous) => Some(previous.union(period)),
                 None => Some(period),
             };
         }
         Ok(())
     }
 
-    fn insert(&mut self, epoch: Epoch, metadata: EpochFacts) {
+    fn insert_epoch(&mut self, epoch: Epoch, metadata: EpochMetadata) {
         let source = self.by_name.entry(Arc::clone(&metadata.source)).or_default();
         source.epochs.push(epoch);
         source.bytes += metadata.bytes;
-        source.missing.set(None);
+        source.cached_missing_count.set(None);
         self.epochs.insert(epoch, metadata);
     }
 
     /// Removes an epoch, and its source if this was the source's last epoch.
-    pub(super) fn remove(&mut self, epoch: Epoch) -> Option<EpochFacts> {
+    pub(super) fn remove_epoch(&mut self, epoch: Epoch) -> Option<EpochMetadata> {
         let metadata = self.epochs.remove(&epoch)?;
         let source = self.by_name.get_mut(&metadata.source)?;
         source.epochs.retain(|source_epoch| *source_epoch != epoch);
         source.bytes -= metadata.bytes;
-        source.missing.set(None);
+        source.cached_missing_count.set(None);
 
         if source.epochs.is_empty() {
             self.by_name.remove(&metadata.source);
@@ -214,40 +221,42 @@ impl Sources {
     }
 
     /// Updates an epoch's size after `new_bytes` of rows replaced at most `old_bytes`.
-    pub(super) fn resize(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
+    pub(super) fn update_epoch_size(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
         let Some(metadata) = self.epochs.get_mut(&epoch) else { return };
         let Some(source) = self.by_name.get_mut(&metadata.source) else { return };
 
         let old_bytes = old_bytes.min(metadata.bytes);
         metadata.bytes = metadata.bytes - old_bytes + new_bytes;
         source.bytes = source.bytes - old_bytes + new_bytes;
-        source.missing.set(None);
+        source.cached_missing_count.set(None);
     }
 
     /// Records that a source was trimmed, with the current value of the checksum growth counter.
-    pub(super) fn trimmed(&mut self, name: &str, checksum_growth: u64) {
+    pub(super) fn on_source_trimmed(&mut self, name: &str, checksum_growth: u64) {
         if let Some(source) = self.by_name.get_mut(name) {
-            source.trimmed_bytes = source.bytes;
-            source.trimmed_at = checksum_growth;
+            source.bytes_after_trim = source.bytes;
+            source.checksum_growth_at_trim = checksum_growth;
         }
     }
 
-    pub(super) fn facts_mut(&mut self, epoch: Epoch) -> Option<&mut EpochFacts> {
+    pub(super) fn epoch_metadata_mut(&mut self, epoch: Epoch) -> Option<&mut EpochMetadata> {
         self.epochs.get_mut(&epoch)
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&Source> {
+    pub(super) fn get(&self, name: &str) -> Option<&SourceRecordStats> {
         self.by_name.get(name)
     }
 
-    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &Source)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &SourceRecordStats)> {
         self.by_name.iter()
     }
 
     /// A source's epochs, most recently active first.
-    pub(super) fn last_taken(&self, source: &Source) -> Vec<Epoch> {
+    pub(super) fn epochs_by_recency(&self, source: &SourceRecordStats) -> Vec<Epoch> {
         let mut epochs = source.epochs.clone();
-        epochs.sort_by_cached_key(|epoch| Reverse(self.epochs.get(epoch).map(|metadata| metadata.taken)));
+        epochs.sort_by_cached_key(|epoch| {
+            Reverse(self.epochs.get(epoch).map(|metadata| metadata.last_arrival_counter))
+        });
         epochs
     }
 }

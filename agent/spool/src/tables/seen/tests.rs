@@ -7,32 +7,35 @@ use super::*;
 
 const MAX_SIZE: u64 = 1 << 20;
 
-struct Record {
+struct DedupFixture {
     db: Connection,
-    seen: SeenBatches,
+    seen: SeqRecordStore,
 }
 
-fn number(epoch: u8, seq: u64) -> Number {
-    Number { origin: "a".into(), epoch: Epoch([epoch; 16]), seq }
+fn global_id(epoch: u8, seq: u64) -> GlobalBatchId {
+    GlobalBatchId { origin: "a".into(), epoch: Epoch([epoch; 16]), seq }
 }
 
-impl Record {
+impl DedupFixture {
     fn new() -> Self {
         let db = Connection::open_in_memory().unwrap();
         db.execute_batch(include_str!("../schema.sql")).unwrap();
-        Self { seen: SeenBatches::count(&db, MAX_SIZE).unwrap(), db }
+        Self { seen: SeqRecordStore::load(&db, MAX_SIZE).unwrap(), db }
     }
 
     /// Whether the batch is new.
-    fn enter(&mut self, record: &str, epoch: u8, seq: u64) -> bool {
-        self.arrive(record, epoch, seq, 0) != Arrival::Duplicate
+    fn accept_if_new(&mut self, record: &str, epoch: u8, seq: u64) -> bool {
+        self.receive_batch(record, epoch, seq, 0) != DedupOutcome::Duplicate
     }
 
-    fn arrive(&mut self, record: &str, epoch: u8, seq: u64, checksum: u32) -> Arrival {
-        let batch_id = number(epoch, seq);
-        let accepted_at = Period::from_ms(1, 2);
-        let arrival = self.seen.enter(&self.db, [record, "via c"], &batch_id, checksum, accepted_at).unwrap();
-        self.seen.trim(&self.db).unwrap();
+    fn receive_batch(&mut self, record: &str, epoch: u8, seq: u64, checksum: u32) -> DedupOutcome {
+        let batch_id = global_id(epoch, seq);
+        let accepted_at = TimeRange::from_ms(1, 2);
+        let arrival = self
+            .seen
+            .record_unless_duplicate(&self.db, [record, "via c"], &batch_id, checksum, accepted_at)
+            .unwrap();
+        self.seen.trim_to_budget(&self.db).unwrap();
         arrival
     }
 
@@ -47,61 +50,65 @@ impl Record {
         );
     }
 
-    fn rows(&self, record: &str) -> i64 {
+    fn row_count(&self, record: &str) -> i64 {
         self.db.query_row("SELECT count(*) FROM seen WHERE record = ?1", [record], |row| row.get(0)).unwrap()
     }
 
     /// Adds many numbers at once, as a confirmation does.
-    fn add(&mut self, seqs: impl Iterator<Item = u64>) {
-        self.seen.add(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>(), None).unwrap();
+    fn add_seqs(&mut self, seqs: impl Iterator<Item = u64>) {
+        self.seen.add_seqs(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>(), None).unwrap();
     }
 }
 
 #[test]
 fn any_number_is_new_once() {
-    let mut fixture = Record::new();
+    let mut fixture = DedupFixture::new();
     let last = i64::MAX.unsigned_abs() - 1;
     let seqs = [3, 1, 2, 4096, 4097, 0, 8192, last, last - 1];
 
-    assert!(seqs.iter().all(|&seq| fixture.enter("a", 1, seq)));
-    assert!(!seqs.iter().any(|&seq| fixture.enter("a", 1, seq)));
+    assert!(seqs.iter().all(|&seq| fixture.accept_if_new("a", 1, seq)));
+    assert!(!seqs.iter().any(|&seq| fixture.accept_if_new("a", 1, seq)));
 }
 
 #[test]
 fn complete_chunks_share_a_row_in_any_order() {
     for order in [[1, 2, 3], [3, 2, 1], [1, 3, 2], [2, 3, 1]] {
-        let mut fixture = Record::new();
+        let mut fixture = DedupFixture::new();
         for chunk in order {
-            fixture.add((chunk - 1) * 4096 + 1..=chunk * 4096);
+            fixture.add_seqs((chunk - 1) * 4096 + 1..=chunk * 4096);
         }
 
-        assert_eq!(fixture.rows("a"), 1, "{order:?}");
+        assert_eq!(fixture.row_count("a"), 1, "{order:?}");
         for seq in [1, 3 * 4096] {
-            assert!(is_in(&fixture.db, "a", &number(1, seq)).unwrap(), "{order:?}");
+            assert!(is_in_record(&fixture.db, "a", &global_id(1, seq)).unwrap(), "{order:?}");
         }
-        assert!(fixture.enter("a", 1, 0), "{order:?}");
-        assert!(fixture.enter("a", 1, 3 * 4096 + 1), "{order:?}");
+        assert!(fixture.accept_if_new("a", 1, 0), "{order:?}");
+        assert!(fixture.accept_if_new("a", 1, 3 * 4096 + 1), "{order:?}");
     }
 }
 
 #[test]
 fn records_and_epochs_are_separate() {
-    let mut fixture = Record::new();
-    assert!(fixture.enter("a", 1, 7));
-    assert!(fixture.enter("a", 2, 7));
-    assert!(fixture.enter("b", 1, 7));
-    assert!(!fixture.enter("a", 1, 7));
+    let mut fixture = DedupFixture::new();
+    assert!(fixture.accept_if_new("a", 1, 7));
+    assert!(fixture.accept_if_new("a", 2, 7));
+    assert!(fixture.accept_if_new("b", 1, 7));
+    assert!(!fixture.accept_if_new("a", 1, 7));
 }
 
 #[test]
 fn gaps_in_the_last_two_epochs_count_as_missing() {
-    let mut fixture = Record::new();
+    let mut fixture = DedupFixture::new();
     let mut check_missing = |epoch, seqs: &[u64], expected| {
         for &seq in seqs {
-            assert!(fixture.enter("a", epoch, seq));
+            assert!(fixture.accept_if_new("a", epoch, seq));
         }
-        assert_eq!(fixture.seen.missing(&fixture.db, "a").unwrap(), expected, "{seqs:?} of start {epoch}");
-        assert_eq!(fixture.seen.missing(&fixture.db, "b").unwrap(), 0);
+        assert_eq!(
+            fixture.seen.count_missing_batches(&fixture.db, "a").unwrap(),
+            expected,
+            "{seqs:?} of start {epoch}"
+        );
+        assert_eq!(fixture.seen.count_missing_batches(&fixture.db, "b").unwrap(), 0);
     };
 
     check_missing(1, &[1, 9], 7);
@@ -119,54 +126,54 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn batches_that_arrive_late_are_remembered() {
-    let mut fixture = Record::new();
-    fixture.seen = SeenBatches::count(&fixture.db, 16 << 20).unwrap();
+    let mut fixture = DedupFixture::new();
+    fixture.seen = SeqRecordStore::load(&fixture.db, 16 << 20).unwrap();
     let late_count = 6_000;
     for seq in (late_count..late_count + 20_000).chain(0..late_count) {
-        assert!(fixture.enter("a", 1, 2 * seq));
+        assert!(fixture.accept_if_new("a", 1, 2 * seq));
     }
 
     for seq in 0..late_count {
-        assert!(!fixture.enter("a", 1, 2 * seq), "{seq} comes again");
+        assert!(!fixture.accept_if_new("a", 1, 2 * seq), "{seq} comes again");
     }
-    assert!(fixture.rows("a") <= 15, "4096 numbers share a row");
+    assert!(fixture.row_count("a") <= 15, "4096 numbers share a row");
 }
 
 /// Downstream of a link with `match`, no chunk is ever complete.
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_busy_source_is_bounded_and_displaces_no_other() {
-    let mut fixture = Record::new();
-    assert!(fixture.enter("b", 2, 1));
+    let mut fixture = DedupFixture::new();
+    assert!(fixture.accept_if_new("b", 2, 1));
 
     for round in 0..3 {
-        assert!((0..10_000).all(|seq| fixture.enter("a", 1, 29 * (round * 10_000 + seq))));
+        assert!((0..10_000).all(|seq| fixture.accept_if_new("a", 1, 29 * (round * 10_000 + seq))));
         fixture.check_size();
 
-        let reloaded_records = SeenBatches::count(&fixture.db, MAX_SIZE).unwrap();
+        let reloaded_records = SeqRecordStore::load(&fixture.db, MAX_SIZE).unwrap();
         assert_eq!(reloaded_records.file_bytes(), fixture.seen.file_bytes());
         fixture.seen = reloaded_records;
     }
 
-    assert!(!fixture.enter("b", 2, 1));
-    assert!(!fixture.enter("a", 1, 29 * 29_999));
-    assert!(fixture.enter("a", 1, 0), "a duplicate may pass");
+    assert!(!fixture.accept_if_new("b", 2, 1));
+    assert!(!fixture.accept_if_new("a", 1, 29 * 29_999));
+    assert!(fixture.accept_if_new("a", 1, 0), "a duplicate may pass");
     assert_eq!(
-        fixture.rows(&super::Record::Forgotten("a").to_string()),
+        fixture.row_count(&super::SeqRecordKind::EvictedFrom("a").to_string()),
         1,
         "the record has an eviction marker"
     );
-    assert_eq!(fixture.rows(&super::Record::Forgotten("b").to_string()), 0);
+    assert_eq!(fixture.row_count(&super::SeqRecordKind::EvictedFrom("b").to_string()), 0);
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
-    let mut fixture = Record::new();
+    let mut fixture = DedupFixture::new();
     for source in 0..10 {
         let name = format!("edge-{source}");
-        assert!((1..=3_000).all(|seq| fixture.enter(&name, source, seq)));
-        assert!(!(1..=3_000).any(|seq| fixture.enter(&name, source, seq)));
+        assert!((1..=3_000).all(|seq| fixture.accept_if_new(&name, source, seq)));
+        assert!(!(1..=3_000).any(|seq| fixture.accept_if_new(&name, source, seq)));
     }
 
     fixture.check_size();
@@ -175,30 +182,30 @@ fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_number_with_other_lines_is_no_duplicate_however_old_it_is() {
-    let mut fixture = Record::new();
-    assert!((1..=20_000).all(|seq| fixture.enter("a", 1, seq)));
+    let mut fixture = DedupFixture::new();
+    assert!((1..=20_000).all(|seq| fixture.accept_if_new("a", 1, seq)));
 
     for seq in [1, 20_000] {
-        assert_eq!(fixture.arrive("a", 1, seq, 7), Arrival::Reused);
-        assert_eq!(fixture.arrive("a", 1, seq, 7), Arrival::Duplicate);
+        assert_eq!(fixture.receive_batch("a", 1, seq, 7), DedupOutcome::ReusedSeq);
+        assert_eq!(fixture.receive_batch("a", 1, seq, 7), DedupOutcome::Duplicate);
     }
-    assert_eq!(fixture.arrive("a", 1, 20_000, 0), Arrival::Duplicate);
+    assert_eq!(fixture.receive_batch("a", 1, 20_000, 0), DedupOutcome::Duplicate);
 }
 
 /// A full disk may fail thousands of transactions that would each add a row.
 #[test]
 fn failed_transactions_neither_displace_rows_nor_break_the_bound() {
-    let mut fixture = Record::new();
-    assert!(fixture.enter("a", 0, 1));
+    let mut fixture = DedupFixture::new();
+    assert!(fixture.accept_if_new("a", 0, 1));
 
     for epoch in (1..=255).cycle().take(2_000) {
         fixture.db.execute_batch("BEGIN").unwrap();
-        assert!(fixture.enter("a", epoch, 2));
+        assert!(fixture.accept_if_new("a", epoch, 2));
         fixture.db.execute_batch("ROLLBACK").unwrap();
     }
 
-    assert!(!fixture.enter("a", 0, 1));
-    assert!((5..3_000).all(|seq| fixture.enter("a", 1, 4096 * seq)));
+    assert!(!fixture.accept_if_new("a", 0, 1));
+    assert!((5..3_000).all(|seq| fixture.accept_if_new("a", 1, 4096 * seq)));
     fixture.check_size();
 }
 
@@ -207,46 +214,46 @@ proptest! {
 
     #[test]
     fn the_record_agrees_with_a_set(seqs in prop::collection::vec(4080..4120_u64, 0..200)) {
-        let mut fixture = Record::new();
+        let mut fixture = DedupFixture::new();
         let mut set = BTreeSet::new();
         for seq in seqs {
-            prop_assert_eq!(fixture.enter("a", 1, seq), set.insert(seq));
+            prop_assert_eq!(fixture.accept_if_new("a", 1, seq), set.insert(seq));
         }
 
         let gaps: u64 = set.iter().zip(set.iter().skip(1)).map(|(seq, next)| next - seq - 1).sum();
-        prop_assert_eq!(fixture.seen.missing(&fixture.db, "a").unwrap().unsigned_abs(), gaps);
+        prop_assert_eq!(fixture.seen.count_missing_batches(&fixture.db, "a").unwrap().unsigned_abs(), gaps);
     }
 }
 
 /// Otherwise one flipped bit would make thousands of new batches count as duplicates.
 #[test]
 fn a_corrupt_row_does_not_count() {
-    let mut fixture = Record::new();
-    fixture.add(1..=5000);
+    let mut fixture = DedupFixture::new();
+    fixture.add_seqs(1..=5000);
 
     fixture.db.execute("UPDATE seen SET last = last | 16384", []).unwrap();
 
-    assert!((5001..=5100).all(|seq| fixture.enter("a", 1, seq)));
+    assert!((5001..=5100).all(|seq| fixture.accept_if_new("a", 1, seq)));
 }
 
 #[test]
 fn a_lost_batch_is_accepted_again() {
-    let mut fixture = Record::new();
-    assert!(fixture.enter("a", 1, 7));
+    let mut fixture = DedupFixture::new();
+    assert!(fixture.accept_if_new("a", 1, 7));
 
-    note_lost(&fixture.db, Epoch([1; 16]), 7).unwrap();
+    mark_batch_lost(&fixture.db, Epoch([1; 16]), 7).unwrap();
 
-    assert!(fixture.enter("a", 1, 7));
-    assert!(!fixture.enter("a", 1, 7));
+    assert!(fixture.accept_if_new("a", 1, 7));
+    assert!(!fixture.accept_if_new("a", 1, 7));
 }
 
 #[test]
 fn an_idle_spool_counts_missing_batches_without_a_read() {
-    let mut fixture = Record::new();
-    assert!(fixture.enter("a", 1, 1));
-    assert!(fixture.enter("a", 1, 3));
+    let mut fixture = DedupFixture::new();
+    assert!(fixture.accept_if_new("a", 1, 1));
+    assert!(fixture.accept_if_new("a", 1, 3));
 
     for db in [&fixture.db, &Connection::open_in_memory().unwrap()] {
-        assert_eq!(fixture.seen.missing(db, "a").unwrap(), 1);
+        assert_eq!(fixture.seen.count_missing_batches(db, "a").unwrap(), 1);
     }
 }

@@ -1,9 +1,9 @@
 use topology::Topology;
 
-use spool::{Chunks, EpochTimes};
+use spool::{EpochTimes, SeqChunks};
 
 use super::*;
-use crate::links::backlogs::Backlogs;
+use crate::links::backlogs::AgentBacklogs;
 
 /// `us` forwards to `eu`, which forwards to `hub` and to a broker.
 const MESH: &str = "mesh: m
@@ -14,44 +14,44 @@ agents:
   hub: { host: hub, open: true, listen: { stomp: 0.0.0.0:1 } }";
 
 /// The sequence numbers of one epoch, which is named after its origin.
-fn numbers(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<Chunks>) {
-    let mut chunks = Chunks::empty(1);
+fn epoch_seqs(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<SeqChunks>) {
+    let mut chunks = SeqChunks::empty(1);
     for seq in seqs {
         assert!(chunks.insert(seq));
     }
     (epoch.to_owned(), vec![chunks])
 }
 
-fn account<const N: usize>(
-    in_spool: (String, Vec<Chunks>),
-    records: [(&str, (String, Vec<Chunks>)); N],
-) -> NumberAccount {
+fn audit_records<const N: usize>(
+    in_spool: (String, Vec<SeqChunks>),
+    records: [(&str, (String, Vec<SeqChunks>)); N],
+) -> AuditRecords {
     let records = records.map(|(record, numbers)| (record.to_owned(), [numbers].into()));
-    NumberAccount { kept: [in_spool].into(), records: records.into(), ..NumberAccount::default() }
+    AuditRecords { kept: [in_spool].into(), records: records.into(), ..AuditRecords::default() }
 }
 
 /// `us` has sent batches 1 to 9 to `eu`, which is forwarding them.
-fn healthy() -> Accounts {
-    let us = account(
-        numbers("us", 10..=12),
-        [("numbered by us", numbers("us", 1..=12)), ("confirmed by eu", numbers("us", 1..=9))],
+fn healthy_records() -> AuditRecordsByNode {
+    let us = audit_records(
+        epoch_seqs("us", 10..=12),
+        [("numbered by us", epoch_seqs("us", 1..=12)), ("confirmed by eu", epoch_seqs("us", 1..=9))],
     );
-    let eu = account(
-        numbers("us", 8..=10),
+    let eu = audit_records(
+        epoch_seqs("us", 8..=10),
         [
-            ("us", numbers("us", 1..=10)),
-            ("confirmed by hub", numbers("us", 1..=7)),
-            ("confirmed by mq", numbers("us", 1..=8)),
+            ("us", epoch_seqs("us", 1..=10)),
+            ("confirmed by hub", epoch_seqs("us", 1..=7)),
+            ("confirmed by mq", epoch_seqs("us", 1..=8)),
         ],
     );
-    let hub = account(numbers("us", 1..=8), [("us", numbers("us", 1..=8))]);
+    let hub = audit_records(epoch_seqs("us", 1..=8), [("us", epoch_seqs("us", 1..=8))]);
     [("us", us), ("eu", eu), ("hub", hub)].map(|(name, account)| (name.to_owned(), account)).into()
 }
 
 /// One line for each finding, with the unexplained numbers.
-fn found(accounts: &Accounts) -> String {
+fn format_findings(accounts: &AuditRecordsByNode) -> String {
     let mesh = Topology::parse(MESH).unwrap();
-    let findings = Comparison::new(&mesh, accounts, accounts).findings();
+    let findings = AuditComparison::new(&mesh, accounts, accounts).findings();
 
     let mut report = String::new();
     for finding in findings {
@@ -65,7 +65,7 @@ fn found(accounts: &Accounts) -> String {
 
 #[test]
 fn every_batch_is_explained() {
-    insta::assert_snapshot!(found(&healthy()), @r"
+    insta::assert_snapshot!(format_findings(&healthy_records()), @r"
     us: 12 batches accepted: 9 forwarded, 3 in its spool
     us -> eu: 9 batches confirmed: 9 accepted
     eu: 10 batches accepted: 7 forwarded, 3 in its spool
@@ -79,11 +79,11 @@ fn every_batch_is_explained() {
 #[test]
 fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
     let mesh = "mesh: m\nagents: { us: {} }\nconsumers: { c: { from: us, graphite: { ring: [a, b] } } }";
-    let us = account(numbers("us", []), [("confirmed by c", numbers("us", 1..=9))]);
-    let consumer = account(numbers("us", []), [("us", numbers("us", [5, 6, 8, 9]))]);
+    let us = audit_records(epoch_seqs("us", []), [("confirmed by c", epoch_seqs("us", 1..=9))]);
+    let consumer = audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", [5, 6, 8, 9]))]);
     let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
 
-    let findings = Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
+    let findings = AuditComparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
     assert_eq!(findings[1].summary, "9 batches confirmed: 4 accepted, 4 no longer provable, 1 UNEXPLAINED");
 }
 
@@ -92,12 +92,18 @@ fn the_consumers_of_a_broker_prove_delivery_together() {
     let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
 consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, graphite: [g] } }";
     let summary = |consumers: &[(&str, &[u64])]| {
-        let us = account(numbers("us", []), [("confirmed by mq", numbers("us", 1..=5))]);
+        let us = audit_records(epoch_seqs("us", []), [("confirmed by mq", epoch_seqs("us", 1..=5))]);
         let consumer = |&(name, seqs): &(&str, &[u64])| {
-            (name.to_owned(), account(numbers("us", []), [("us", numbers("us", seqs.iter().copied()))]))
+            (
+                name.to_owned(),
+                audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", seqs.iter().copied()))]),
+            )
         };
         let accounts = consumers.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
-        Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings().remove(1).summary
+        AuditComparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts)
+            .findings()
+            .remove(1)
+            .summary
     };
 
     assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[2, 3, 4])]), "5 batches confirmed: 5 accepted");
@@ -110,10 +116,10 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
 
 #[test]
 fn a_batch_that_is_gone_from_a_spool_is_named() {
-    let mut accounts = healthy();
-    accounts.get_mut("us").unwrap().kept = [numbers("us", [10, 12])].into();
+    let mut accounts = healthy_records();
+    accounts.get_mut("us").unwrap().kept = [epoch_seqs("us", [10, 12])].into();
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     assert!(
         report.starts_with("us: 12 batches accepted: 9 forwarded, 2 in its spool, 1 UNEXPLAINED [us 11]\n"),
         "{report}"
@@ -122,45 +128,45 @@ fn a_batch_that_is_gone_from_a_spool_is_named() {
 
 #[test]
 fn a_receiver_without_its_spool_has_accepted_nothing() {
-    let mut accounts = healthy();
-    accounts.insert("eu".to_owned(), NumberAccount::default());
+    let mut accounts = healthy_records();
+    accounts.insert("eu".to_owned(), AuditRecords::default());
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     assert!(report.contains("us -> eu: 9 batches confirmed: 9 UNEXPLAINED [us 1-9]\n"), "{report}");
 }
 
 #[test]
-fn forgotten_numbers_are_not_unexplained() {
-    let mut accounts = healthy();
+fn evicted_numbers_are_not_unexplained() {
+    let mut accounts = healthy_records();
     let eu = &mut accounts.get_mut("eu").unwrap().records;
-    eu.insert("us".to_owned(), [numbers("us", 5..=10)].into());
-    eu.insert("forgotten from us".to_owned(), [numbers("us", 1..=3)].into());
-    eu.insert("forgotten from confirmed by hub".to_owned(), [numbers("us", 4..=4)].into());
+    eu.insert("us".to_owned(), [epoch_seqs("us", 5..=10)].into());
+    eu.insert("forgotten from us".to_owned(), [epoch_seqs("us", 1..=3)].into());
+    eu.insert("forgotten from confirmed by hub".to_owned(), [epoch_seqs("us", 4..=4)].into());
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     let expected = "us -> eu: 9 batches confirmed: 5 accepted, 3 no longer provable, 1 UNEXPLAINED [us 4]\n";
     assert!(report.contains(expected), "{report}");
 }
 
 #[test]
-fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
+fn only_an_epoch_from_before_the_eviction_time_is_too_old() {
     let is_too_old = |first_ms, origin: &str, is_known: bool| {
-        let mut accounts = healthy();
+        let mut accounts = healthy_records();
         accounts
             .get_mut("us")
             .unwrap()
             .epochs
             .insert("us".to_owned(), EpochTimes { first_ms, forgotten_ms: None });
-        let mut eu = NumberAccount {
-            forgotten_ms: [(origin.to_owned(), Wall(50))].into(),
-            ..NumberAccount::default()
+        let mut eu = AuditRecords {
+            forgotten_ms: [(origin.to_owned(), WallTime(50))].into(),
+            ..AuditRecords::default()
         };
         if is_known {
             eu.epochs.insert("us".to_owned(), EpochTimes::default());
         }
         accounts.insert("eu".to_owned(), eu);
 
-        let report = found(&accounts);
+        let report = format_findings(&accounts);
         assert_ne!(
             report.contains("9 older than the receiver's records"),
             report.contains("9 UNEXPLAINED"),
@@ -169,53 +175,53 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
         !report.contains("UNEXPLAINED")
     };
 
-    assert!(is_too_old(Some(Wall(50)), "us", false));
-    assert!(is_too_old(Some(Wall(50)), "", false));
+    assert!(is_too_old(Some(WallTime(50)), "us", false));
+    assert!(is_too_old(Some(WallTime(50)), "", false));
     assert!(is_too_old(None, "us", false));
-    assert!(!is_too_old(Some(Wall(51)), "us", false), "the next hop was restored from an older copy");
-    assert!(!is_too_old(Some(Wall(50)), "other", false));
-    assert!(!is_too_old(Some(Wall(50)), "us", true), "the next hop knew the epoch before it forgot any");
+    assert!(!is_too_old(Some(WallTime(51)), "us", false), "the next hop was restored from an older copy");
+    assert!(!is_too_old(Some(WallTime(50)), "other", false));
+    assert!(!is_too_old(Some(WallTime(50)), "us", true), "the next hop knew the epoch before it forgot any");
 }
 
 #[test]
 fn peers_report_on_an_unreachable_agent() {
-    let mut accounts = healthy();
+    let mut accounts = healthy_records();
     accounts.remove("eu");
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     let expected =
         "us -> eu: 9 batches confirmed: 8 accepted, 1 not provable, because a node cannot be reached\n";
     assert!(report.contains(expected), "{report}");
 
-    let mut accounts = healthy();
+    let mut accounts = healthy_records();
     accounts.remove("us");
-    accounts.get_mut("eu").unwrap().records.insert("us".to_owned(), [numbers("us", [1, 2, 4])].into());
+    accounts.get_mut("eu").unwrap().records.insert("us".to_owned(), [epoch_seqs("us", [1, 2, 4])].into());
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     let expected = "us -> eu: `us` cannot be reached: 3 accepted, 1 missing (may still be queued)\n";
     assert!(report.starts_with(expected), "{report}");
 }
 
 #[test]
 fn merged_batches_are_not_reported_as_forwarded() {
-    let mut accounts = healthy();
+    let mut accounts = healthy_records();
     let us = accounts.get_mut("us").unwrap();
-    us.kept = [numbers("us", [12])].into();
-    us.records.insert(Record::Renumbered.to_string(), [numbers("us", 10..=11)].into());
+    us.kept = [epoch_seqs("us", [12])].into();
+    us.records.insert(SeqRecordKind::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";
     assert!(report.starts_with(expected), "{report}");
 }
 
 #[test]
 fn while_a_corrupt_spool_is_salvaged_its_batches_are_not_provable() {
-    let mut accounts = healthy();
+    let mut accounts = healthy_records();
     let us = accounts.get_mut("us").unwrap();
     us.is_salvaging = true;
-    us.kept = EpochNumbers::new();
+    us.kept = SeqsByEpoch::new();
 
-    let report = found(&accounts);
+    let report = format_findings(&accounts);
     let expected =
         "us: 12 batches accepted: 9 forwarded, 3 not provable until its corrupt spool is salvaged\n";
     assert!(report.starts_with(expected), "{report}");
@@ -223,7 +229,7 @@ fn while_a_corrupt_spool_is_salvaged_its_batches_are_not_provable() {
 
 #[test]
 fn an_epoch_has_the_origin_that_any_agent_knows() {
-    assert_eq!(origins(healthy().values()), [("us".to_owned(), "us".to_owned())].into());
+    assert_eq!(origins_by_epoch(healthy_records().values()), [("us".to_owned(), "us".to_owned())].into());
 }
 
 #[test]
@@ -236,11 +242,11 @@ agents:
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 }, collect: { from: a, queue: /queue/b } }
 consumers: { d: { from: a, graphite: [g] } }";
     let mesh = Topology::parse(text).unwrap();
-    let no_records = Accounts::new();
+    let no_records = AuditRecordsByNode::new();
 
     for agent in &mesh.agents {
-        let backlogs = Backlogs::of(&mesh.view(&agent.name), agent).all.into_iter();
-        let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.link.leads_to).collect();
-        assert_eq!(Comparison::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
+        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node(&agent.name), agent).all.into_iter();
+        let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.config.downstream_nodes).collect();
+        assert_eq!(AuditComparison::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
     }
 }

@@ -8,27 +8,27 @@ use rustix::termios::{OptionalActions, OutputModes, SpecialCodeIndex, Termios, t
 use tokio::sync::mpsc;
 
 /// Switches to the alternate screen, hides the cursor, disables line wrapping and clears the screen.
-const BEGIN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[2J";
+const ENTER_FULL_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[2J";
 /// Undoes `BEGIN`.
-const END: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+const LEAVE_FULL_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Capacity of the key command queue.
-const WAITING: usize = 16;
+const KEY_QUEUE_CAPACITY: usize = 16;
 
 const CTRL_C: u8 = 0x03;
 const ESCAPE: u8 = 0x1b;
 
 /// A guard for the terminal on standard input and output. The terminal settings are restored on drop, and before a
 /// panic message is printed.
-pub(super) struct Terminal(Termios);
+pub(super) struct RawTerminal(Termios);
 
 /// The command that a key stands for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyCommand {
-    CutOrRestore,
+    ToggleLink,
     Quit,
 }
 
-impl Terminal {
+impl RawTerminal {
     pub(super) fn open() -> Result<Self> {
         let original_settings =
             tcgetattr(io::stdin()).context("cannot draw in this terminal; use --plain")?;
@@ -44,12 +44,12 @@ impl Terminal {
         let terminal = Self(original_settings.clone());
         let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
-            restore(&original_settings);
+            restore_terminal(&original_settings);
             previous_hook(panic);
         }));
 
         tcsetattr(io::stdin(), OptionalActions::Flush, &raw_settings)?;
-        terminal.write(BEGIN)?;
+        terminal.write(ENTER_FULL_SCREEN)?;
         Ok(terminal)
     }
 
@@ -60,16 +60,16 @@ impl Terminal {
     }
 
     /// Reads keys on a dedicated thread until the receiver is dropped.
-    pub(super) fn keys(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
-        let (sender, receiver) = mpsc::channel(WAITING);
+    pub(super) fn spawn_key_reader(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
+        let (sender, receiver) = mpsc::channel(KEY_QUEUE_CAPACITY);
         std::thread::Builder::new().name("keys".to_owned()).spawn(move || read_keys(&sender))?;
         Ok(receiver)
     }
 }
 
-impl Drop for Terminal {
+impl Drop for RawTerminal {
     fn drop(&mut self) {
-        restore(&self.0);
+        restore_terminal(&self.0);
     }
 }
 
@@ -78,7 +78,7 @@ fn read_keys(sender: &mpsc::Sender<io::Result<KeyCommand>>) {
     let mut buffer = [0; 1024];
     while !sender.is_closed() {
         let messages = match io::stdin().read(&mut buffer) {
-            Ok(length) => key_commands(&buffer[..length]).into_iter().map(Ok).collect(),
+            Ok(length) => parse_key_commands(&buffer[..length]).into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         };
 
@@ -91,20 +91,20 @@ fn read_keys(sender: &mpsc::Sender<io::Result<KeyCommand>>) {
 }
 
 /// If the terminal is gone, these calls fail, and there is nothing to restore.
-fn restore(original_settings: &Termios) {
-    io::stdout().write_all(END.as_bytes()).ok();
+fn restore_terminal(original_settings: &Termios) {
+    io::stdout().write_all(LEAVE_FULL_SCREEN.as_bytes()).ok();
     io::stdout().flush().ok();
     tcsetattr(io::stdin(), OptionalActions::Flush, original_settings).ok();
 }
 
 /// Parses keyboard input into commands. Skips the escape sequences of special keys such as the arrows, which end with a
 /// letter or `~`.
-fn key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
+fn parse_key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
     let mut commands = Vec::new();
     while let [key, rest @ ..] = input {
         input = rest;
         match *key {
-            b'c' | b'C' => commands.push(KeyCommand::CutOrRestore),
+            b'c' | b'C' => commands.push(KeyCommand::ToggleLink),
             ESCAPE if !rest.is_empty() => {
                 // Skip the introducer, `[` or `O`, which does not end the sequence.
                 let sequence = &rest[1..];
@@ -126,13 +126,13 @@ mod tests {
 
     #[test]
     fn control_c_quits_and_c_cuts() {
-        let check = |input: &[u8], expected: &[KeyCommand]| assert_eq!(key_commands(input), expected);
-        check(b"c", &[KeyCommand::CutOrRestore]);
+        let check = |input: &[u8], expected: &[KeyCommand]| assert_eq!(parse_key_commands(input), expected);
+        check(b"c", &[KeyCommand::ToggleLink]);
         check(b"\x03", &[KeyCommand::Quit]);
         check(b"\x1b", &[KeyCommand::Quit]);
-        check(b"Cxq", &[KeyCommand::CutOrRestore, KeyCommand::Quit]);
+        check(b"Cxq", &[KeyCommand::ToggleLink, KeyCommand::Quit]);
         check(b"\x1b[C", &[]);
-        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[KeyCommand::CutOrRestore]);
+        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[KeyCommand::ToggleLink]);
         check(b"", &[]);
     }
 }

@@ -4,64 +4,65 @@ use std::fmt;
 use std::path::Path;
 
 use ::topology::Mesh;
-use ::topology::flows::Server;
-use ::topology::model::Protocol;
-use ::topology::text::shell_word;
+use ::topology::flows::RemoteServer;
+use ::topology::model::ListenProtocol;
+use ::topology::text::shell_quote;
 
-use crate::cli::TOPOLOGY;
+use crate::cli::DEFAULT_TOPOLOGY_FILE;
 
-pub(super) struct NextSteps<'a> {
+pub(super) struct InitNextSteps<'a> {
     /// The new topology, which has one agent.
     pub(super) mesh: &'a Mesh,
     /// The topology that it replaces.
-    pub(super) old: Option<&'a Mesh>,
+    pub(super) old_mesh: Option<&'a Mesh>,
     pub(super) file: &'a Path,
     /// Whether systemd runs the nodes of this file.
-    pub(super) has_units: bool,
+    pub(super) uses_systemd: bool,
 }
 
-impl fmt::Display for NextSteps<'_> {
+impl fmt::Display for InitNextSteps<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(file) = self.passcode_file() {
-            let access = if self.has_units { "-m 0640 -g packetboat" } else { "-m 0600" };
+        if let Some(file) = self.missing_passcode_file() {
+            let access = if self.uses_systemd { "-m 0640 -g packetboat" } else { "-m 0600" };
             writeln!(f, "\nSave the passcode first. Type it, then press Enter and Ctrl-D:\n")?;
-            writeln!(f, "  install {access} /dev/stdin {}", shell_word(file))?;
+            writeln!(f, "  install {access} /dev/stdin {}", shell_quote(file))?;
         }
 
-        let start_command = if self.has_units { self.start_units() } else { self.start_processes() };
+        let start_command =
+            if self.uses_systemd { self.systemd_start_command() } else { self.manual_start_command() };
         writeln!(f, "\nStart Packetboat, send a test metric, and check the status:\n")?;
         writeln!(f, "  {start_command}")?;
-        writeln!(f, "  packetboat emit{} hello 1", self.format_address_flag("--to", Protocol::Stomp))?;
-        writeln!(f, "  packetboat status{}", self.format_address_flag("--url", Protocol::Pages))
+        writeln!(f, "  packetboat emit{} hello 1", self.format_address_flag("--to", ListenProtocol::Stomp))?;
+        writeln!(f, "  packetboat status{}", self.format_address_flag("--url", ListenProtocol::Status))
     }
 }
 
-impl NextSteps<'_> {
+impl InitNextSteps<'_> {
     /// Returns `flag` with the agent's address for `protocol`, or nothing if the agent uses the default port.
-    fn format_address_flag(&self, flag: &str, protocol: Protocol) -> String {
-        let Some(address) = self.mesh.agents[0].listen.plain(protocol) else { return String::new() };
+    fn format_address_flag(&self, flag: &str, protocol: ListenProtocol) -> String {
+        let Some(address) = self.mesh.agents[0].listen.plain_address(protocol) else { return String::new() };
 
         let port = address.port();
-        if protocol.row().default_port == Some(port) {
+        if protocol.spec().default_port == Some(port) {
             return String::new();
         }
         format!(" {flag} 127.0.0.1:{port}")
     }
 
-    fn passcode_file(&self) -> Option<&Path> {
-        let file = match self.mesh.agents[0].dials().first()?.server {
-            Server::Stomp(broker) => broker.passcode_file.as_deref(),
-            Server::Database(database) => database.passcode_file(),
-            Server::Polled(_) => None,
+    fn missing_passcode_file(&self) -> Option<&Path> {
+        let file = match self.mesh.agents[0].outbound_connections().first()?.server {
+            RemoteServer::Stomp(broker) => broker.passcode_file.as_deref(),
+            RemoteServer::Database(database) => database.passcode_file(),
+            RemoteServer::PollTarget(_) => None,
         };
         file.filter(|file| !file.exists())
     }
 
     /// Restarts the units, because a running unit still has its old listeners. Units removed from the topology are
     /// stopped first, because they may hold the same ports.
-    fn start_units(&self) -> String {
-        let new_units = units(self.mesh);
-        let old_units = self.old.map(units).unwrap_or_default();
+    fn systemd_start_command(&self) -> String {
+        let new_units = local_systemd_units(self.mesh);
+        let old_units = self.old_mesh.map(local_systemd_units).unwrap_or_default();
         let removed_units: Vec<&str> =
             old_units.iter().filter(|unit| !new_units.contains(unit)).map(String::as_str).collect();
 
@@ -75,12 +76,12 @@ impl NextSteps<'_> {
         commands.join(" && ")
     }
 
-    fn start_processes(&self) -> String {
+    fn manual_start_command(&self) -> String {
         let agent = &self.mesh.agents[0];
-        let topology_flag = if self.file == Path::new(TOPOLOGY) {
+        let topology_flag = if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) {
             String::new()
         } else {
-            format!(" -t {}", shell_word(self.file))
+            format!(" -t {}", shell_quote(self.file))
         };
 
         let mut commands = format!("packetboat agent {}{topology_flag} &", agent.name);
@@ -88,15 +89,15 @@ impl NextSteps<'_> {
             let name = &consumer.name;
             let dir = agent.spool.dir.with_file_name(name);
             commands +=
-                &format!(" packetboat consumer {name}{topology_flag} --dead-letters {} &", shell_word(&dir));
+                &format!(" packetboat consumer {name}{topology_flag} --dead-letters {} &", shell_quote(&dir));
         }
         commands
     }
 }
 
 /// Returns the units of the nodes that have no `host`.
-fn units(mesh: &Mesh) -> Vec<String> {
-    mesh.nodes().filter(|node| node.host.is_none()).map(|node| node.unit()).collect()
+fn local_systemd_units(mesh: &Mesh) -> Vec<String> {
+    mesh.nodes().filter(|node| node.host.is_none()).map(|node| node.systemd_unit()).collect()
 }
 
 #[cfg(test)]
@@ -107,11 +108,16 @@ mod tests {
 
     #[test]
     fn the_default_agent_is_disabled_if_the_new_agent_has_another_name() {
-        let old = Topology::parse(super::super::SHIPPED).unwrap();
+        let old = Topology::parse(super::super::EXAMPLE_TOPOLOGY).unwrap();
         let start = |name| {
             let mesh = Topology::parse(&format!("mesh: m\nagents: {{ {name}: {{}} }}")).unwrap();
-            NextSteps { mesh: &mesh, old: Some(&old), file: Path::new(TOPOLOGY), has_units: true }
-                .start_units()
+            InitNextSteps {
+                mesh: &mesh,
+                old_mesh: Some(&old),
+                file: Path::new(DEFAULT_TOPOLOGY_FILE),
+                uses_systemd: true,
+            }
+            .systemd_start_command()
         };
 
         assert_eq!(start("edge"), "systemctl enable packetboat@edge && systemctl restart packetboat@edge");

@@ -2,18 +2,26 @@
 
 use std::collections::HashMap;
 
-use ::topology::model::{Agent, Mesh, WhenFull};
-use ::topology::plan::{Bound, Effect, Limit};
+use ::topology::model::{Agent, Mesh, OverflowPolicy};
+use ::topology::plan::{ChangeEffect, SpoolLimitBound, TightenedLimit};
 use anyhow::Result;
-use forwarder::Wall;
-use forwarder::humanize::{grouped, size};
-use spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, SpoolLimits, Usage};
+use forwarder::WallTime;
+use forwarder::humanize::{format_size, format_thousands};
+use spool::{
+    BatchSelection, BatchTotals, ChangeAction, LinkReport, ReadOnlySpool, SpoolChange, SpoolLimits,
+    SpoolOpenError, SpoolUsage,
+};
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
-pub(super) fn count(old_mesh: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
+pub(super) fn describe_limit_impact(
+    old_mesh: &Mesh,
+    effect: ChangeEffect,
+    limit: &TightenedLimit,
+    now_ms: i64,
+) -> Result<Option<String>> {
     let agent = old_mesh.agent(&limit.agent)?;
-    let spool = match Inspection::open(&agent.spool.dir) {
-        Err(OpenError::Missing { .. }) => return Ok(None),
+    let spool = match ReadOnlySpool::open(&agent.spool.dir) {
+        Err(SpoolOpenError::Missing { .. }) => return Ok(None),
         result => result?,
     };
     // Agents on several hosts may have the same `spool.dir`.
@@ -21,11 +29,11 @@ pub(super) fn count(old_mesh: &Mesh, effect: Effect, limit: &Limit, now_ms: i64)
         return Ok(None);
     }
 
-    let links = spool.links()?;
+    let links = spool.link_reports()?;
     let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
-    let total = |select: fn(&LinkReport) -> Amount| match limit.backlog {
+    let total = |select: fn(&LinkReport) -> BatchTotals| match limit.backlog {
         Some(_) => link.map(select).unwrap_or_default(),
-        None => stored_once(agent, &old_mesh.queue, &links, select),
+        None => deduplicated_total(agent, &old_mesh.queue, &links, select),
     };
     let preview = LimitPreview {
         spool: &spool,
@@ -38,125 +46,136 @@ pub(super) fn count(old_mesh: &Mesh, effect: Effect, limit: &Limit, now_ms: i64)
         held: total(|link| link.held),
     };
 
-    let now = Wall(now_ms);
+    let now = WallTime(now_ms);
     let description = match limit.bound {
-        Bound::Size(max_bytes) => preview.describe_size_limit(max_bytes),
-        Bound::Age(max_age) => preview.describe_age_limit(now - max_age)?,
-        Bound::HeldFor(hold_time) => preview.describe_hold_time_limit(now - hold_time)?,
-        Bound::HeldSize(max_bytes) => preview.describe_hold_size_limit(max_bytes),
+        SpoolLimitBound::Size(max_bytes) => preview.describe_size_limit(max_bytes),
+        SpoolLimitBound::Age(max_age) => preview.describe_age_limit(now - max_age)?,
+        SpoolLimitBound::HoldTime(hold_time) => preview.describe_hold_time_limit(now - hold_time)?,
+        SpoolLimitBound::HeldSize(max_bytes) => preview.describe_hold_size_limit(max_bytes),
     };
     Ok(Some(description))
 }
 
 /// The metrics that a new limit applies to: those of one link, or of the whole spool.
 struct LimitPreview<'a> {
-    spool: &'a Inspection,
-    effect: Effect,
+    spool: &'a ReadOnlySpool,
+    effect: ChangeEffect,
     is_per_link: bool,
     /// The link that the limit applies to, if the spool has it.
     link: Option<&'a LinkReport>,
-    usage: Usage,
+    usage: SpoolUsage,
     /// The backlog plus the unacknowledged metrics.
-    undelivered: Amount,
-    unacknowledged: Amount,
-    held: Amount,
+    undelivered: BatchTotals,
+    unacknowledged: BatchTotals,
+    held: BatchTotals,
 }
 
 impl LimitPreview<'_> {
     fn describe_size_limit(&self, max_bytes: u64) -> String {
         let (excess_bytes, used_bytes) = if self.is_per_link {
-            let used_bytes = self.undelivered.file_bytes();
+            let used_bytes = self.undelivered.estimated_file_bytes();
             (used_bytes.saturating_sub(max_bytes), used_bytes)
         } else {
             let limits = self.spool_limits(max_bytes);
-            (limits.excess_bytes(self.usage), limits.needed_bytes(self.usage))
+            (limits.excess_bytes(self.usage), limits.unevictable_bytes(self.usage))
         };
 
-        let mut label = format!("waiting metrics ({})", size(used_bytes));
+        let mut label = format!("waiting metrics ({})", format_size(used_bytes));
         if self.unacknowledged.lines > 0 {
             label += &format!(
                 ", including {} unacknowledged metrics, which are evicted first",
-                lines(self.unacknowledged)
+                format_line_count(self.unacknowledged)
             );
         }
 
-        let excess_lines = beyond(self.undelivered, excess_bytes, used_bytes);
-        if self.effect == Effect::Refuse && excess_lines > self.unacknowledged.lines.unsigned_abs() {
-            return format!("backpressure starts immediately, with {} {label}", lines(self.undelivered));
+        let excess_lines = estimate_excess_lines(self.undelivered, excess_bytes, used_bytes);
+        if self.effect == ChangeEffect::Refuse && excess_lines > self.unacknowledged.lines.unsigned_abs() {
+            return format!(
+                "backpressure starts immediately, with {} {label}",
+                format_line_count(self.undelivered)
+            );
         }
-        told("about ", excess_lines, self.undelivered, &label)
+        format_excess("about ", excess_lines, self.undelivered, &label)
     }
 
     /// The count is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
-    fn describe_age_limit(&self, cutoff: Wall) -> Result<String> {
-        let selection = Selection {
+    fn describe_age_limit(&self, cutoff: WallTime) -> Result<String> {
+        let selection = BatchSelection {
             waiting: true,
             unacknowledged: true,
             accepted_before_ms: Some(cutoff),
-            ..Selection::default()
+            ..BatchSelection::default()
         };
         let expired_lines = self.count_affected_lines(selection, ChangeAction::Discard)?;
-        Ok(told("up to ", expired_lines, self.undelivered, "waiting metrics"))
+        Ok(format_excess("up to ", expired_lines, self.undelivered, "waiting metrics"))
     }
 
-    fn describe_hold_time_limit(&self, cutoff: Wall) -> Result<String> {
+    fn describe_hold_time_limit(&self, cutoff: WallTime) -> Result<String> {
         let replay = ChangeAction::Replay {
-            confirmed_ms: Wall::EPOCH..=cutoff,
+            confirmed_ms: WallTime::EPOCH..=cutoff,
             pattern: None,
             only_once: false,
             until_now: false,
         };
-        let selected_lines = self.count_affected_lines(Selection::default(), replay)?;
+        let selected_lines = self.count_affected_lines(BatchSelection::default(), replay)?;
 
         // The replay also selects unacknowledged batches, which `hold` does not limit.
         let expired_lines = selected_lines.min(self.held.lines.unsigned_abs());
-        Ok(told("up to ", expired_lines, self.held, "held metrics"))
+        Ok(format_excess("up to ", expired_lines, self.held, "held metrics"))
     }
 
     fn describe_hold_size_limit(&self, max_bytes: u64) -> String {
         let excess_lines = if self.is_per_link {
             let used_bytes = self.held.bytes.unsigned_abs();
-            beyond(self.held, used_bytes.saturating_sub(max_bytes), used_bytes)
+            estimate_excess_lines(self.held, used_bytes.saturating_sub(max_bytes), used_bytes)
         } else {
             // Held metrics can use only the space left by the backlog.
             let limits = self.spool_limits(max_bytes);
             let excess_bytes = limits.soft_excess_bytes(self.usage);
-            beyond(self.held, excess_bytes, limits.evictable_bytes(self.usage).max(1))
+            estimate_excess_lines(self.held, excess_bytes, limits.evictable_bytes(self.usage).max(1))
         };
-        told("about ", excess_lines, self.held, "held metrics")
+        format_excess("about ", excess_lines, self.held, "held metrics")
     }
 
     fn spool_limits(&self, max_bytes: u64) -> SpoolLimits {
-        let when_full = if self.effect == Effect::Refuse { WhenFull::Refuse } else { WhenFull::DropOldest };
-        SpoolLimits::of_size(max_bytes, when_full)
+        let when_full = if self.effect == ChangeEffect::Refuse {
+            OverflowPolicy::Refuse
+        } else {
+            OverflowPolicy::DropOldest
+        };
+        SpoolLimits::with_max_size(max_bytes, when_full)
     }
 
     /// Counts the lines of the link that `action` would affect, using a dry run.
-    fn count_affected_lines(&self, selection: Selection, action: ChangeAction) -> Result<u64> {
+    fn count_affected_lines(&self, selection: BatchSelection, action: ChangeAction) -> Result<u64> {
         let Some(link) = self.link else { return Ok(0) };
 
-        let selection = Selection { link: Some(link.name.clone()), ..selection };
-        let affected = self.spool.dry_run(Change { selection, action, is_dry_run: true })?;
+        let selection = BatchSelection { link: Some(link.name.clone()), ..selection };
+        let affected = self.spool.dry_run(SpoolChange { selection, action, is_dry_run: true })?;
         Ok(affected.iter().map(|batches| batches.lines).sum())
     }
 }
 
-fn lines(amount: Amount) -> String {
-    grouped(amount.lines.unsigned_abs())
+fn format_line_count(amount: BatchTotals) -> String {
+    format_thousands(amount.lines.unsigned_abs())
 }
 
-fn told(qualifier: &str, excess_lines: u64, total: Amount, label: &str) -> String {
+fn format_excess(qualifier: &str, excess_lines: u64, total: BatchTotals, label: &str) -> String {
     if total.lines == 0 {
         "currently none".to_owned()
     } else if excess_lines == 0 {
-        format!("currently none of {} {label}", lines(total))
+        format!("currently none of {} {label}", format_line_count(total))
     } else {
-        format!("currently {qualifier}{} of {} {label}", grouped(excess_lines), lines(total))
+        format!(
+            "currently {qualifier}{} of {} {label}",
+            format_thousands(excess_lines),
+            format_line_count(total)
+        )
     }
 }
 
 /// Estimates how many lines of `amount`, which occupies `used_bytes`, are in `excess_bytes`.
-fn beyond(amount: Amount, excess_bytes: u64, used_bytes: u64) -> u64 {
+fn estimate_excess_lines(amount: BatchTotals, excess_bytes: u64, used_bytes: u64) -> u64 {
     let share = u128::from(amount.lines.unsigned_abs()) * u128::from(excess_bytes.min(used_bytes));
     u64::try_from(share / u128::from(used_bytes.max(1))).unwrap_or(u64::MAX)
 }
@@ -164,26 +183,27 @@ fn beyond(amount: Amount, excess_bytes: u64, used_bytes: u64) -> u64 {
 /// The metrics of one queue, grouped by how its links share batches.
 #[derive(Default)]
 struct QueueAmounts {
-    subscribers: Amount,
+    subscribers: BatchTotals,
     /// The maximum over the links that share their batches.
-    shared: Amount,
+    shared: BatchTotals,
     /// The sum over the other links.
-    separate: Amount,
+    separate: BatchTotals,
 }
 
 /// Totals the queued or held metrics of a spool, as selected by `select`, counting shared batches once. Links without
 /// `match` share their batches, and subscribers share the batches of all links. A removed link is counted separately
 /// because it may have had a `match`. A batch for several shards of a ring counts once per shard.
-fn stored_once(
+fn deduplicated_total(
     agent: &Agent,
     default_queue: &str,
     links: &[LinkReport],
-    select: fn(&LinkReport) -> Amount,
-) -> Amount {
+    select: fn(&LinkReport) -> BatchTotals,
+) -> BatchTotals {
     let mut queues: HashMap<&str, QueueAmounts> = HashMap::new();
     for report in links {
         let (name, queue) = report.name.split_once(':').unwrap_or((&report.name, default_queue));
-        let shares_batches = agent.forward.iter().any(|link| link.name == name && !link.takes.reads_names());
+        let shares_batches =
+            agent.forward.iter().any(|link| link.name == name && !link.filter.depends_on_names());
 
         let amounts = queues.entry(queue).or_default();
         if name == "subscribers" {
@@ -195,7 +215,7 @@ fn stored_once(
         }
     }
 
-    let mut total = Amount::default();
+    let mut total = BatchTotals::default();
     for amounts in queues.into_values() {
         let link_amount = amounts.shared.plus(amounts.separate);
         total = total.plus(max_by_bytes(amounts.subscribers, link_amount));
@@ -203,7 +223,7 @@ fn stored_once(
     total
 }
 
-fn max_by_bytes(first: Amount, second: Amount) -> Amount {
+fn max_by_bytes(first: BatchTotals, second: BatchTotals) -> BatchTotals {
     if first.bytes >= second.bytes { first } else { second }
 }
 
@@ -221,13 +241,13 @@ mod tests {
         let text = "mesh: m\nagents: { a: { forward: [{ name: x, to: 'graphite://x' }, { name: y, to: 'graphite://y' }] } }";
         let link = |name: &str, lines: i64| LinkReport {
             name: name.to_owned(),
-            backlog: Amount { batches: 1, lines, bytes: lines },
+            backlog: BatchTotals { batches: 1, lines, bytes: lines },
             ..LinkReport::default()
         };
         let links = [link("x", 100), link("y", 70), link("gone", 5)];
         let mesh = Topology::parse(text).unwrap();
 
-        let total = stored_once(&mesh.agents[0], "/queue/graphite", &links, |link| link.backlog);
+        let total = deduplicated_total(&mesh.agents[0], "/queue/graphite", &links, |link| link.backlog);
 
         assert_eq!(total.lines, 105);
     }
@@ -236,13 +256,13 @@ mod tests {
     fn only_the_old_metrics_of_the_right_agent_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool =
-            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), Wall(0)).unwrap();
+            Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), WallTime(0)).unwrap();
         for (lines, at_ms) in [(3, 1000), (2, 100_000)] {
             let raw = "a 1 1\n".repeat(lines as usize).into_bytes();
             let batch = RawBatch {
                 raw,
                 lines,
-                accepted_at: forwarder::Period::at(Wall(at_ms)),
+                accepted_at: forwarder::TimeRange::from_instant(WallTime(at_ms)),
                 ..RawBatch::default()
             };
             let sealed = batch.seal(0);
@@ -253,9 +273,10 @@ mod tests {
         let describe = |agent: &str| {
             let text =
                 format!("mesh: m\nagents: {{ {agent}: {{ spool: {{ dir: {} }} }} }}", dir.path().display());
-            let bound = Bound::Age(Duration::from_secs(60));
-            let limit = Limit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
-            count(&Topology::parse(&text).unwrap(), Effect::Drop, &limit, 120_000).unwrap()
+            let bound = SpoolLimitBound::Age(Duration::from_secs(60));
+            let limit = TightenedLimit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
+            describe_limit_impact(&Topology::parse(&text).unwrap(), ChangeEffect::Drop, &limit, 120_000)
+                .unwrap()
         };
 
         assert_eq!(describe("us-east").as_deref(), Some("currently up to 3 of 5 waiting metrics"));

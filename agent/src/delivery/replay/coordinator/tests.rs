@@ -4,25 +4,26 @@ use tokio::time::advance;
 use super::*;
 
 const WINDOW: Duration = Duration::from_secs(600);
-const START: Wall = Wall(1_800_000_000_000);
+const START: WallTime = WallTime(1_800_000_000_000);
 
-struct Writer {
-    coordinator: Coordinator,
-    now: Wall,
+struct CoordinatorFixture {
+    coordinator: ReplayCoordinator,
+    now: WallTime,
 }
 
-impl Writer {
+impl CoordinatorFixture {
     /// A consumer of the site `us` that has just delivered to the server `a`.
     fn new(window: Option<Duration>) -> Self {
         let sources =
             vec![ReplaySource { agent: "us".to_owned(), backlog: "eu".to_owned(), can_replay: true }];
         let plan = ReplayPlan {
             manual_sources: sources.clone(),
-            graphite_links: [("c1".to_owned(), GraphiteLink { window, sources })].into(),
+            graphite_links: [("c1".to_owned(), LinkReplaySettings { window, sources })].into(),
             ..ReplayPlan::default()
         };
 
-        let mut writer = Self { coordinator: Coordinator { plan, ..Coordinator::default() }, now: START };
+        let mut writer =
+            Self { coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() }, now: START };
         writer.observe("a", &[Connected, Delivered]);
         writer
     }
@@ -33,36 +34,36 @@ impl Writer {
         }
     }
 
-    async fn wait(&mut self, seconds: u64) {
+    async fn advance_seconds(&mut self, seconds: u64) {
         advance(Duration::from_secs(seconds)).await;
         self.now = self.now + Duration::from_secs(seconds);
         self.coordinator.tick(self.now);
     }
 
-    fn hear(&mut self, sent_ms: Wall, replays: Option<Vec<ReplayProgress>>) {
-        let report = SourceReport {
+    fn receive_report(&mut self, sent_ms: WallTime, replays: Option<Vec<ReplayProgress>>) {
+        let report = ReplaySourceReport {
             sender: "us".to_owned(),
             backlog: "eu".to_owned(),
             sent_ms,
             replays,
-            ..SourceReport::default()
+            ..ReplaySourceReport::default()
         };
         self.coordinator.on_report(&report, self.now);
     }
 
-    fn states(&self) -> Vec<RestartState> {
+    fn restart_states(&self) -> Vec<RestartState> {
         self.coordinator.state.restarts.iter().map(|restart| restart.state).collect()
     }
 }
 
 #[test]
 fn a_closed_connection_or_an_unused_server_is_no_evidence() {
-    let mut writer = Writer::new(Some(WINDOW));
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
 
     writer.observe("a", &[Disconnected, Connected]);
     writer.observe("standby", &[Connected, Disconnected, Refused]);
 
-    assert_eq!(writer.states(), []);
+    assert_eq!(writer.restart_states(), []);
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn a_crash_or_reboot_of_the_writer_is_evidence_but_a_clean_restart_is_not() {
         (false, None, Some(RestartEvidence::WriterCrashed)),
         (true, Some("other".to_owned()), Some(RestartEvidence::WriterRebooted)),
     ] {
-        let mut coordinator = Writer::new(Some(WINDOW)).coordinator;
+        let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
 
         coordinator.restore(ReplayState { has_stopped_cleanly, ..coordinator.state.clone() }, boot_id, START);
 
@@ -85,18 +86,22 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
     const SKEW: Duration = Duration::from_secs(7200);
     const DELAY: Duration = Duration::from_secs(20);
 
-    let mut writer = Writer::new(Some(WINDOW));
-    writer.wait(1800).await;
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
+    writer.advance_seconds(1800).await;
     let killed_at = writer.now;
     writer.observe("a", &[Disconnected, Refused, Refused, Connected]);
-    writer.hear(writer.now - DELAY - SKEW, Some(Vec::new()));
-    writer.wait(5).await;
+    writer.receive_report(writer.now - DELAY - SKEW, Some(Vec::new()));
+    writer.advance_seconds(5).await;
 
     let request = writer.coordinator.requests_for("us", writer.now).remove(0);
-    let (range, _) = request.on_own_clock(writer.now + DELAY - SKEW).unwrap();
+    let (range, _) = request.to_local_times(writer.now + DELAY - SKEW).unwrap();
 
-    assert_eq!(range, Period { first: START - WINDOW - DELAY - SKEW, last: killed_at + DELAY - SKEW });
-    assert_eq!(request.on_own_clock(writer.now + WINDOW - SKEW), None, "it has waited too long in the queue");
+    assert_eq!(range, TimeRange { first: START - WINDOW - DELAY - SKEW, last: killed_at + DELAY - SKEW });
+    assert_eq!(
+        request.to_local_times(writer.now + WINDOW - SKEW),
+        None,
+        "it has waited too long in the queue"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,33 +112,33 @@ async fn a_restart_is_replayed_only_once_the_whole_range_is_delivered() {
         (Some((true, Some(1000))), RestartState::Unverified),
         (None, RestartState::Unverified),
     ] {
-        let mut writer = Writer::new(Some(WINDOW));
+        let mut writer = CoordinatorFixture::new(Some(WINDOW));
         writer.observe("standby", &[Connected]);
         writer.observe("a", &[Refused]);
-        writer.wait(5).await;
+        writer.advance_seconds(5).await;
 
         let id = writer.coordinator.state.replays[0].id;
         let progress = progress.map(|(is_done, uncovered_ms)| {
             vec![ReplayProgress { id, is_done, uncovered_ms, ..ReplayProgress::default() }]
         });
-        writer.hear(writer.now, progress);
-        writer.wait(1).await;
+        writer.receive_report(writer.now, progress);
+        writer.advance_seconds(1).await;
 
-        assert_eq!(writer.states(), [state]);
+        assert_eq!(writer.restart_states(), [state]);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_loop_gets_no_more_replays_until_it_ends() {
-    let mut writer = Writer::new(Some(WINDOW));
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
     for _ in 0..100 {
         writer.observe("a", &[Refused, Connected, Delivered]);
-        writer.wait(30).await;
+        writer.advance_seconds(30).await;
     }
     assert_eq!(writer.coordinator.state.replays.len(), 2);
 
-    writer.wait(30).await;
-    assert_eq!(writer.states(), [RestartState::Replaying; 3]);
+    writer.advance_seconds(30).await;
+    assert_eq!(writer.restart_states(), [RestartState::Replaying; 3]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,39 +146,39 @@ async fn nothing_is_requested_if_replays_are_off_or_too_late() {
     for (window, down_for, cut_off_for) in
         [(None, 1, 1), (Some(WINDOW), 5 * 3600, 1), (Some(WINDOW), 1, 5 * 3600)]
     {
-        let mut writer = Writer::new(window);
-        writer.hear(START, Some(Vec::new()));
+        let mut writer = CoordinatorFixture::new(window);
+        writer.receive_report(START, Some(Vec::new()));
 
         writer.observe("a", &[Refused]);
-        writer.wait(down_for).await;
+        writer.advance_seconds(down_for).await;
         writer.observe("a", &[Connected]);
-        writer.wait(5).await;
-        writer.wait(cut_off_for).await;
+        writer.advance_seconds(5).await;
+        writer.advance_seconds(cut_off_for).await;
 
-        assert_eq!(writer.states(), [RestartState::Unverified]);
+        assert_eq!(writer.restart_states(), [RestartState::Unverified]);
         assert_eq!(writer.coordinator.requests_for("us", writer.now), []);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_unverified() {
-    let mut crashed_writer = Writer::new(Some(WINDOW));
-    crashed_writer.hear(START, Some(Vec::new()));
+    let mut crashed_writer = CoordinatorFixture::new(Some(WINDOW));
+    crashed_writer.receive_report(START, Some(Vec::new()));
 
-    let mut writer = Writer::new(Some(WINDOW));
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer.coordinator.restore(crashed_writer.coordinator.state, None, START);
-    writer.wait(5).await;
+    writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;
-    let report = SourceReport {
+    let report = ReplaySourceReport {
         sender: "us".to_owned(),
         backlog: "eu".to_owned(),
         spool_created_ms: Some(START),
         replays: Some(vec![ReplayProgress { id, is_done: true, ..ReplayProgress::default() }]),
-        ..SourceReport::default()
+        ..ReplaySourceReport::default()
     };
     writer.coordinator.on_report(&report, writer.now);
-    writer.wait(1).await;
+    writer.advance_seconds(1).await;
 
-    assert_eq!(writer.states(), [RestartState::Unverified]);
+    assert_eq!(writer.restart_states(), [RestartState::Unverified]);
 }

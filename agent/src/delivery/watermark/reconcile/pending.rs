@@ -1,61 +1,65 @@
 //! Keeps a watermark pending until every send sequence number that it lists has been processed, by this node or by a
 //! competing consumer.
 
-use forwarder::wire::{SEND_SEQ_MAX, SendSeq};
-use forwarder::{Epoch, Wall};
-use spool::NumberSet;
+use forwarder::wire::{MAX_SEND_SEQ, SendSeq};
+use forwarder::{Epoch, WallTime};
+use spool::SeqRangeSet;
 
 use crate::delivery::watermark::WatermarkTracker;
 use crate::delivery::watermark::feed::{FeedKey, FeedState};
-use crate::delivery::watermark::message::{Claim, advance};
+use crate::delivery::watermark::message::{DeliveryClaim, advance_watermarks};
 
 /// Maximum number of pending watermarks.
-const WAITING_MAX: usize = 16;
+const MAX_PENDING_WATERMARKS: usize = 16;
 /// Maximum number of runs (link starts) for which send sequence numbers are kept.
-const RUNS_MAX: usize = 32;
+const MAX_RUNS: usize = 32;
 
 /// The messages of a feed to look up in the spool's records of processed messages.
 pub(crate) struct RecordLookup {
     pub(crate) feed: FeedKey,
-    pub(crate) send_seqs: NumberSet,
+    pub(crate) send_seqs: SeqRangeSet,
     /// Maximum number of ranges to read per run.
     pub(crate) max_ranges: usize,
 }
 
 impl WatermarkTracker {
     /// Returns, per feed, the messages that its watermarks are waiting for.
-    pub(crate) fn missing(&self) -> Vec<RecordLookup> {
+    pub(crate) fn missing_messages(&self) -> Vec<RecordLookup> {
         let mut lookups = Vec::new();
         for (key, feed) in &self.0.lock().feeds {
-            let send_seqs = feed.missing();
+            let send_seqs = feed.missing_seqs();
             if !send_seqs.is_empty() {
-                lookups.push(RecordLookup { feed: key.clone(), send_seqs, max_ranges: feed.ranges_max });
+                lookups.push(RecordLookup { feed: key.clone(), send_seqs, max_ranges: feed.max_ranges });
             }
         }
         lookups
     }
 
     /// Returns the messages of a feed's `runs` that later watermarks may list.
-    pub(crate) fn uncounted(&self, key: &FeedKey, runs: &[Epoch]) -> Option<RecordLookup> {
+    pub(crate) fn unreconciled_messages(&self, key: &FeedKey, runs: &[Epoch]) -> Option<RecordLookup> {
         let state = self.0.lock();
         let feed = state.feeds.get(key)?;
-        Some(RecordLookup { feed: key.clone(), send_seqs: feed.uncounted(runs), max_ranges: feed.ranges_max })
+        Some(RecordLookup {
+            feed: key.clone(),
+            send_seqs: feed.unreconciled_seqs(runs),
+            max_ranges: feed.max_ranges,
+        })
     }
 
     /// Marks a feed's `send_seqs` as processed, and applies the watermarks that were waiting for them.
-    pub(crate) fn redeem(&self, key: &FeedKey, send_seqs: &NumberSet, now: Wall) {
+    pub(crate) fn mark_processed(&self, key: &FeedKey, send_seqs: &SeqRangeSet, now: WallTime) {
         if let Some(feed) = self.0.lock().feeds.get_mut(key) {
-            feed.redeem(send_seqs);
-            feed.settle(now);
+            feed.mark_processed(send_seqs);
+            feed.apply_ready_watermarks(now);
         }
     }
 
     /// Marks a send sequence number from `sender` as processed when the spool could not record it.
-    pub(crate) fn redeem_unrecorded(&self, sender: &str, SendSeq { run, number }: SendSeq) {
-        let send_seqs = NumberSet::of_epoch(run, vec![(number, number)]);
+    pub(crate) fn mark_processed_without_record(&self, sender: &str, SendSeq { run, number }: SendSeq) {
+        let send_seqs = SeqRangeSet::from_ranges(run, vec![(number, number)]);
         for feed in self.0.lock().feeds.values_mut() {
-            if feed.feed.sender == sender {
-                feed.redeem(&send_seqs);
+            if feed.config.sender == sender {
+                feed.mark_processed(&send_seqs);
             }
         }
     }
@@ -63,42 +67,42 @@ impl WatermarkTracker {
 
 impl FeedState {
     /// Adds a pending watermark, or merges it into the pending watermark with the same send time.
-    pub(crate) fn wait(&mut self, sent_at: Wall, claim: Claim) {
-        let pending_claim = self.proof.waiting.entry(sent_at).or_default();
-        advance(&mut pending_claim.times, claim.times, Wall::MAX);
+    pub(crate) fn add_pending(&mut self, sent_at: WallTime, claim: DeliveryClaim) {
+        let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
+        advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
         if let Some(lines) = claim.lines {
             pending_claim.lines = Some(lines.max(pending_claim.lines.unwrap_or(0)));
         }
         let send_seqs = pending_claim.send_seqs.union(&claim.send_seqs);
-        pending_claim.send_seqs = bounded(send_seqs, self.ranges_max, &claim.send_seqs);
+        pending_claim.send_seqs = truncate_send_seqs(send_seqs, self.max_ranges, &claim.send_seqs);
 
-        if self.proof.waiting.len() > WAITING_MAX {
+        if self.checkpoint.pending.len() > MAX_PENDING_WATERMARKS {
             self.merge_closest_pending();
         }
     }
 
     /// Merges the pending watermark with the closest predecessor and successor into its successor.
     fn merge_closest_pending(&mut self) {
-        let send_times: Vec<_> = self.proof.waiting.keys().copied().collect();
+        let send_times: Vec<_> = self.checkpoint.pending.keys().copied().collect();
         let closest_triple = send_times.windows(3).min_by_key(|triple| triple[2].since(triple[0]));
         let Some(&[_, middle, successor]) = closest_triple else { return };
 
-        if let Some(claim) = self.proof.waiting.remove(&middle) {
-            self.wait(successor, claim);
+        if let Some(claim) = self.checkpoint.pending.remove(&middle) {
+            self.add_pending(successor, claim);
         }
     }
 
     /// Marks `send_seqs` as processed.
-    pub(crate) fn redeem(&mut self, send_seqs: &NumberSet) {
-        let needed_seqs = self.wanted().union(&self.proof.listed);
-        let processed_seqs = self.proof.done.union(send_seqs);
-        self.proof.done = bounded(processed_seqs, self.ranges_max, &needed_seqs);
+    pub(crate) fn mark_processed(&mut self, send_seqs: &SeqRangeSet) {
+        let needed_seqs = self.pending_seqs().union(&self.checkpoint.listed_seqs);
+        let processed_seqs = self.checkpoint.processed_seqs.union(send_seqs);
+        self.checkpoint.processed_seqs = truncate_send_seqs(processed_seqs, self.max_ranges, &needed_seqs);
     }
 
     /// Applies pending watermarks, oldest first, as long as all their messages have been processed.
-    pub(crate) fn settle(&mut self, now: Wall) {
-        while let Some(oldest) = self.proof.waiting.first_entry() {
-            let missing_seqs = oldest.get().send_seqs.difference(&self.proof.done);
+    pub(crate) fn apply_ready_watermarks(&mut self, now: WallTime) {
+        while let Some(oldest) = self.checkpoint.pending.first_entry() {
+            let missing_seqs = oldest.get().send_seqs.difference(&self.checkpoint.processed_seqs);
             if !missing_seqs.is_empty() {
                 break;
             }
@@ -106,47 +110,54 @@ impl FeedState {
 
             // Each link outage leaves a gap in the sequence. Close the gaps below this watermark's first number, since
             // no later watermark lists those numbers.
-            let earlier_seqs: NumberSet =
-                claim.send_seqs.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)])).collect();
-            self.proof.done = self.proof.done.union(&earlier_seqs);
+            let earlier_seqs: SeqRangeSet = claim
+                .send_seqs
+                .lowest_per_epoch()
+                .map(|(run, first)| (run.to_owned(), vec![(0, first)]))
+                .collect();
+            self.checkpoint.processed_seqs = self.checkpoint.processed_seqs.union(&earlier_seqs);
 
-            self.count(Some(sent_at), claim, now);
+            self.apply_watermark(Some(sent_at), claim, now);
         }
     }
 
     /// All send sequence numbers that the pending watermarks list.
-    pub(super) fn wanted(&self) -> NumberSet {
-        let mut send_seqs = NumberSet::default();
-        for claim in self.proof.waiting.values() {
+    pub(super) fn pending_seqs(&self) -> SeqRangeSet {
+        let mut send_seqs = SeqRangeSet::default();
+        for claim in self.checkpoint.pending.values() {
             send_seqs = send_seqs.union(&claim.send_seqs);
         }
         send_seqs
     }
 
     /// Returns the send sequence numbers that pending watermarks are waiting for.
-    pub(super) fn missing(&self) -> NumberSet {
-        self.wanted().difference(&self.proof.done)
+    pub(super) fn missing_seqs(&self) -> SeqRangeSet {
+        self.pending_seqs().difference(&self.checkpoint.processed_seqs)
     }
 
     /// The missing send sequence numbers, and those of `runs` that come after the latest effective watermark.
-    fn uncounted(&self, runs: &[Epoch]) -> NumberSet {
-        let later_seqs: NumberSet = runs
+    fn unreconciled_seqs(&self, runs: &[Epoch]) -> SeqRangeSet {
+        let later_seqs: SeqRangeSet = runs
             .iter()
             .map(|&run| {
-                let last_applied = self.proof.counted.send_seqs.highest(run).unwrap_or(0);
-                (run.to_string(), vec![(last_applied, SEND_SEQ_MAX)])
+                let last_applied = self.checkpoint.effective_claim.send_seqs.highest(run).unwrap_or(0);
+                (run.to_string(), vec![(last_applied, MAX_SEND_SEQ)])
             })
             .collect();
-        later_seqs.union(&self.missing())
+        later_seqs.union(&self.missing_seqs())
     }
 }
 
 /// Keeps the lowest `max_ranges` ranges of each run. If there are too many runs, keeps only those in `needed_seqs`.
-fn bounded(mut send_seqs: NumberSet, max_ranges: usize, needed_seqs: &NumberSet) -> NumberSet {
-    let run_count = send_seqs.firsts().count();
-    if run_count > RUNS_MAX {
-        let needed_runs: Vec<_> = needed_seqs.firsts().take(RUNS_MAX).map(|(run, _)| run).collect();
-        send_seqs = send_seqs.of_epochs(|run| needed_runs.contains(&run));
+fn truncate_send_seqs(
+    mut send_seqs: SeqRangeSet,
+    max_ranges: usize,
+    needed_seqs: &SeqRangeSet,
+) -> SeqRangeSet {
+    let run_count = send_seqs.lowest_per_epoch().count();
+    if run_count > MAX_RUNS {
+        let needed_runs: Vec<_> = needed_seqs.lowest_per_epoch().take(MAX_RUNS).map(|(run, _)| run).collect();
+        send_seqs = send_seqs.filter_epochs(|run| needed_runs.contains(&run));
     }
-    send_seqs.first(max_ranges)
+    send_seqs.lowest_ranges(max_ranges)
 }

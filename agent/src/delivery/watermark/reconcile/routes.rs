@@ -5,53 +5,56 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::{Period, Wall};
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
-use spool::NumberSet;
+use spool::SeqRangeSet;
 
-use crate::delivery::watermark::{FarEnd, Outlet, State, Unverified, UnverifiedReason, WatermarkTracker};
+use crate::delivery::watermark::{
+    MetricOutlet, OutletDestination, UnverifiedRange, UnverifiedReason, WatermarkTracker,
+    WatermarkTrackerState,
+};
 
 /// Maximum number of queues per route.
-const QUEUES_MAX: usize = 8;
+const MAX_QUEUES_PER_ROUTE: usize = 8;
 
 /// The queues to verify for each route, newest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Routes(BTreeMap<String, Vec<String>>);
+pub(crate) struct QueuesToVerify(BTreeMap<String, Vec<String>>);
 
-impl Routes {
+impl QueuesToVerify {
     /// Switches to the routes of `outlets`.
-    pub(crate) fn follow(&mut self, outlets: &[Outlet]) {
+    pub(crate) fn reconfigure(&mut self, outlets: &[MetricOutlet]) {
         // The routes that remain keep their queues.
         let mut old_routes = std::mem::take(&mut self.0);
         for outlet in outlets {
-            if let Some((key, queues)) = old_routes.remove_entry(&route(outlet)) {
+            if let Some((key, queues)) = old_routes.remove_entry(&route_key(outlet)) {
                 self.0.insert(key, queues);
             }
         }
 
         // Each new route inherits the queues of all removed routes.
         for outlet in outlets {
-            let key = route(outlet);
+            let key = route_key(outlet);
             if self.0.contains_key(&key) {
                 continue;
             }
 
             let mut queues: Vec<_> = old_routes.values().flatten().cloned().collect();
-            if let FarEnd::Broker { queue: own_queue, .. } = &outlet.leads_to {
+            if let OutletDestination::Broker { queue: own_queue, .. } = &outlet.destination {
                 queues.retain(|queue| queue != own_queue);
                 queues.insert(0, own_queue.clone());
             }
-            queues.truncate(QUEUES_MAX);
+            queues.truncate(MAX_QUEUES_PER_ROUTE);
             self.0.insert(key, queues);
         }
     }
 
-    fn queues(&self, outlet: &Outlet) -> Vec<String> {
-        self.0.get(&route(outlet)).cloned().unwrap_or_default()
+    fn queues(&self, outlet: &MetricOutlet) -> Vec<String> {
+        self.0.get(&route_key(outlet)).cloned().unwrap_or_default()
     }
 
-    fn forget_queues(&mut self, outlet: &Outlet) {
-        if let Some(queues) = self.0.get_mut(&route(outlet)) {
+    fn forget_queues(&mut self, outlet: &MetricOutlet) {
+        if let Some(queues) = self.0.get_mut(&route_key(outlet)) {
             queues.clear();
         }
     }
@@ -63,20 +66,25 @@ impl Routes {
 
 impl WatermarkTracker {
     /// The broker queues whose messages the watermarks of `outlet` must list.
-    pub(crate) fn queues_to_verify(&self, outlet: &Outlet) -> Vec<String> {
+    pub(crate) fn queues_to_verify(&self, outlet: &MetricOutlet) -> Vec<String> {
         self.0.lock().reconciliation.routes.queues(outlet)
     }
 
     /// Stops listing those messages.
-    pub(crate) fn forget_queues(&self, outlet: &Outlet) {
+    pub(crate) fn stop_verifying_queues(&self, outlet: &MetricOutlet) {
         self.0.lock().reconciliation.routes.forget_queues(outlet);
     }
 }
 
-impl State {
+impl WatermarkTrackerState {
     /// Lists the `send_seqs` that `outlet` has inherited as unverified. The outlet does not lead to a broker, and only the
     /// readers of a broker have records of its messages.
-    pub(crate) fn abandon_inherited_queues(&mut self, outlet: &Outlet, send_seqs: &NumberSet, now: Wall) {
+    pub(crate) fn abandon_inherited_queues(
+        &mut self,
+        outlet: &MetricOutlet,
+        send_seqs: &SeqRangeSet,
+        now: WallTime,
+    ) {
         self.reconciliation.routes.forget_queues(outlet);
         if send_seqs.is_empty() {
             return;
@@ -86,17 +94,17 @@ impl State {
             link = outlet.backlog,
             "the new route cannot verify the messages in the old broker queue"
         );
-        let period = Period { first: Wall::EPOCH, last: now };
-        self.reconciliation.rerouted =
-            Some(Unverified::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
+        let period = TimeRange { first: WallTime::EPOCH, last: now };
+        self.reconciliation.rerouted_range =
+            Some(UnverifiedRange::new(&self.plan.node, UnverifiedReason::Rerouted, period, now));
     }
 }
 
 /// Identifies the route of `outlet` in the state file. A change of the acknowledgement mode makes it a new route.
-fn route(outlet: &Outlet) -> String {
-    match &outlet.leads_to {
-        FarEnd::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
-        FarEnd::Broker { queue, awaits_acks: false } => queue.clone(),
-        FarEnd::Node | FarEnd::Database(_) => outlet.backlog.clone(),
+fn route_key(outlet: &MetricOutlet) -> String {
+    match &outlet.destination {
+        OutletDestination::Broker { queue, awaits_acks: true } => format!("{queue} end-to-end"),
+        OutletDestination::Broker { queue, awaits_acks: false } => queue.clone(),
+        OutletDestination::Node | OutletDestination::Database(_) => outlet.backlog.clone(),
     }
 }

@@ -7,17 +7,17 @@
 use std::io::{self, Write};
 
 use foldhash::HashMap;
-use topology::exporter_label::sample::Shortest;
+use topology::exporter_label::sample::ShortestFloat;
 
-use super::MESSAGE_BYTES_MAX;
-use crate::ingest::rules::Rules;
+use super::MAX_MESSAGE_BYTES;
+use crate::ingest::rules::NodeRules;
 
 /// The maximum decoded size of a message. A pickle needs only two bytes to repeat a long name.
-const LINES_BYTES_MAX: usize = 4 << 20;
+const MAX_DECODED_BYTES: usize = 4 << 20;
 /// The maximum number of lists and tuples per message. A metric uses two and occupies at least eight bytes.
-const SEQUENCES_MAX: usize = MESSAGE_BYTES_MAX / 4;
+const MAX_SEQUENCES: usize = MAX_MESSAGE_BYTES / 4;
 /// The maximum number of memo entries per message. A memoized metric uses three and occupies at least twelve bytes.
-const MEMO_MAX: usize = MESSAGE_BYTES_MAX / 3;
+const MAX_MEMO_ENTRIES: usize = MAX_MESSAGE_BYTES / 3;
 
 /// The supported opcodes, named as in `pickletools`.
 mod opcode {
@@ -87,26 +87,26 @@ mod opcode {
 
 /// Why a client's message was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum PickleError {
     #[error("the data is not a pickle: send plaintext lines to the listen.graphite port, and do not use TLS")]
-    OtherProtocol,
+    WrongProtocol,
     #[error("the pickle exceeds 1 MiB, or 4 MiB when decoded: send fewer metrics per message")]
     TooLong,
     #[error("the client stopped in the middle of a pickle, so that pickle's metrics were not stored")]
-    CutOff,
+    Truncated,
     #[error(
         "unsupported pickle opcode {0:#04x}: send only lists, tuples, strings and numbers, not objects \
          such as Decimal or numpy.float64"
     )]
-    Instruction(u8),
+    UnsupportedOpcode(u8),
     #[error("the pickle is corrupt: prefix each pickle with its length as a 4-byte big-endian integer")]
-    Damaged,
+    Corrupt,
     #[error("the pickle does not have the form [(name, (timestamp, value)), ...]")]
-    Form,
+    WrongStructure,
 }
 
-impl From<Refusal> for io::Error {
-    fn from(error: Refusal) -> Self {
+impl From<PickleError> for io::Error {
+    fn from(error: PickleError) -> Self {
         Self::new(io::ErrorKind::InvalidData, error)
     }
 }
@@ -114,14 +114,18 @@ impl From<Refusal> for io::Error {
 /// Appends one line per metric in `pickle`, or nothing on error. The fields are validated later, like any other line. A
 /// name that contains whitespace would fail validation before it reaches the `rules`, so whitespace is replaced here if
 /// a `clean` rule matches.
-pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Result<(), Refusal> {
-    let mut decoder = Machine { rest: pickle, ..Machine::default() };
+pub(super) fn pickle_to_lines(
+    pickle: &[u8],
+    rules: &NodeRules,
+    lines: &mut Vec<u8>,
+) -> Result<(), PickleError> {
+    let mut decoder = PickleDecoder { input: pickle, ..PickleDecoder::default() };
     let metrics = decoder.run()?;
 
     let start = lines.len();
-    for &metric in decoder.items(metrics)? {
-        match decoder.fields(metric) {
-            Ok([name, value, time]) if has_blanks(name) && rules.cleans(name) => {
+    for &metric in decoder.sequence_items(metrics)? {
+        match decoder.metric_fields(metric) {
+            Ok([name, value, time]) if has_blanks(name) && rules.has_clean_rule_for(name) => {
                 write_line([&replace_blanks(name), value, time], lines);
             }
             Ok(fields) => write_line(fields, lines),
@@ -129,9 +133,9 @@ pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Res
             Err(error) => _ = writeln!(lines, "({error})"),
         }
 
-        if lines.len() - start > LINES_BYTES_MAX {
+        if lines.len() - start > MAX_DECODED_BYTES {
             lines.truncate(start);
-            return Err(Refusal::TooLong);
+            return Err(PickleError::TooLong);
         }
     }
     Ok(())
@@ -166,65 +170,65 @@ fn write_line(fields: [&[u8]; 3], line: &mut Vec<u8>) {
 
 /// A stack machine value. Kept small, because every byte of a pickle can create one.
 #[derive(Debug, Clone, Copy)]
-enum Value {
-    /// A range of [`Machine::texts`].
+enum PickleValue {
+    /// A range of [`PickleDecoder::texts`].
     Text(u32, u32),
     /// The range of a number's digits, or of the word `None`.
     Number(u32, u32),
-    /// An index into [`Machine::sequences`]: a list or a tuple.
+    /// An index into [`PickleDecoder::sequences`]: a list or a tuple.
     Sequence(u32),
 }
 
 /// The stack machine that runs one pickle.
 #[derive(Default)]
-struct Machine<'p> {
+struct PickleDecoder<'p> {
     /// The remaining opcodes.
-    rest: &'p [u8],
-    stack: Vec<Value>,
+    input: &'p [u8],
+    stack: Vec<PickleValue>,
     /// The stack depths at which open sequences begin.
     marks: Vec<usize>,
     /// The memoized values. The sender controls the keys.
-    memo: HashMap<u32, Value>,
+    memo: HashMap<u32, PickleValue>,
     /// All strings and numbers, concatenated as text.
     texts: Vec<u8>,
     /// The items of each list and tuple.
-    sequences: Vec<Vec<Value>>,
+    sequences: Vec<Vec<PickleValue>>,
 }
 
-impl<'p> Machine<'p> {
+impl<'p> PickleDecoder<'p> {
     /// Runs the pickle, and returns the value that it builds.
-    fn run(&mut self) -> Result<Value, Refusal> {
+    fn run(&mut self) -> Result<PickleValue, PickleError> {
         loop {
-            let opcode = self.bytes(1)?[0];
+            let opcode = self.read_bytes(1)?[0];
             match opcode {
-                opcode::STOP => return self.top(),
+                opcode::STOP => return self.top_value(),
                 // The protocol version and the frame length are not needed.
-                opcode::PROTO => _ = self.bytes(1)?,
-                opcode::FRAME => _ = self.bytes(8)?,
+                opcode::PROTO => _ = self.read_bytes(1)?,
+                opcode::FRAME => _ = self.read_bytes(8)?,
 
                 opcode::MARK => self.marks.push(self.stack.len()),
-                opcode::EMPTY_LIST | opcode::EMPTY_TUPLE => self.collect(0)?,
-                opcode::TUPLE1 => self.collect(1)?,
-                opcode::TUPLE2 => self.collect(2)?,
-                opcode::TUPLE3 => self.collect(3)?,
+                opcode::EMPTY_LIST | opcode::EMPTY_TUPLE => self.build_sequence(0)?,
+                opcode::TUPLE1 => self.build_sequence(1)?,
+                opcode::TUPLE2 => self.build_sequence(2)?,
+                opcode::TUPLE3 => self.build_sequence(3)?,
                 opcode::LIST | opcode::TUPLE => {
-                    let count = self.since_mark()?;
-                    self.collect(count)?;
+                    let count = self.pop_mark()?;
+                    self.build_sequence(count)?;
                 }
-                opcode::APPEND => self.append(1)?,
+                opcode::APPEND => self.extend_sequence(1)?,
                 opcode::APPENDS => {
-                    let count = self.since_mark()?;
-                    self.append(count)?;
+                    let count = self.pop_mark()?;
+                    self.extend_sequence(count)?;
                 }
 
-                opcode::MEMOIZE => self.remember(self.memo.len())?,
+                opcode::MEMOIZE => self.memoize_top(self.memo.len())?,
                 opcode::PUT | opcode::BINPUT | opcode::LONG_BINPUT => {
-                    let key = self.memo_key(opcode)?;
-                    self.remember(key)?;
+                    let key = self.read_memo_key(opcode)?;
+                    self.memoize_top(key)?;
                 }
                 opcode::GET | opcode::BINGET | opcode::LONG_BINGET => {
-                    let key = small(self.memo_key(opcode)?)?;
-                    let value = *self.memo.get(&key).ok_or(Refusal::Damaged)?;
+                    let key = index_to_u32(self.read_memo_key(opcode)?)?;
+                    let value = *self.memo.get(&key).ok_or(PickleError::Corrupt)?;
                     self.stack.push(value);
                 }
 
@@ -234,14 +238,14 @@ impl<'p> Machine<'p> {
     }
 
     /// Reads the string or number argument of `opcode`, and pushes it onto the stack.
-    fn push_scalar(&mut self, opcode: u8) -> Result<(), Refusal> {
-        let start = small(self.texts.len())?;
+    fn push_scalar(&mut self, opcode: u8) -> Result<(), PickleError> {
+        let start = index_to_u32(self.texts.len())?;
         let value = if opcode::pushes_string(opcode) {
             self.decode_string(opcode)?;
-            Value::Text(start, small(self.texts.len())?)
+            PickleValue::Text(start, index_to_u32(self.texts.len())?)
         } else {
             self.decode_number(opcode)?;
-            Value::Number(start, small(self.texts.len())?)
+            PickleValue::Number(start, index_to_u32(self.texts.len())?)
         };
 
         self.stack.push(value);
@@ -249,216 +253,222 @@ impl<'p> Machine<'p> {
     }
 
     /// Reads the string argument of `opcode`, and appends it to `texts`.
-    fn decode_string(&mut self, opcode: u8) -> Result<(), Refusal> {
+    fn decode_string(&mut self, opcode: u8) -> Result<(), PickleError> {
         match opcode {
             opcode::SHORT_BINSTRING | opcode::SHORT_BINBYTES | opcode::SHORT_BINUNICODE => {
-                let text = self.counted(1)?;
+                let text = self.read_length_prefixed(1)?;
                 self.texts.extend_from_slice(text);
             }
             opcode::BINSTRING | opcode::BINBYTES | opcode::BINUNICODE => {
-                let text = self.counted(4)?;
+                let text = self.read_length_prefixed(4)?;
                 self.texts.extend_from_slice(text);
             }
-            opcode::STRING => match self.line()? {
-                [b'\'', text @ .., b'\''] | [b'"', text @ .., b'"'] => unescape(text, &mut self.texts)?,
-                _ => return Err(Refusal::Damaged),
+            opcode::STRING => match self.read_line()? {
+                [b'\'', text @ .., b'\''] | [b'"', text @ .., b'"'] => {
+                    unescape_python_string(text, &mut self.texts)?
+                }
+                _ => return Err(PickleError::Corrupt),
             },
             opcode::UNICODE => {
-                let text = self.line()?;
+                let text = self.read_line()?;
                 unescape_unicode(text, &mut self.texts)?;
             }
-            _ => return Err(Refusal::Instruction(opcode)),
+            _ => return Err(PickleError::UnsupportedOpcode(opcode)),
         }
         Ok(())
     }
 
     /// Reads the number argument of `opcode`, and appends it to `texts` in decimal.
-    fn decode_number(&mut self, opcode: u8) -> Result<(), Refusal> {
+    fn decode_number(&mut self, opcode: u8) -> Result<(), PickleError> {
         match opcode {
             opcode::NONE => self.texts.extend_from_slice(b"None"),
             opcode::NEWTRUE => self.texts.extend_from_slice(b"1"),
             opcode::NEWFALSE => self.texts.extend_from_slice(b"0"),
 
             opcode::INT => {
-                let digits = self.line()?;
+                let digits = self.read_line()?;
                 self.texts.extend_from_slice(digits);
             }
             opcode::FLOAT => {
-                let digits = self.line()?;
+                let digits = self.read_line()?;
                 self.texts.extend_from_slice(digits.strip_suffix(b".0").unwrap_or(digits));
             }
             opcode::LONG => {
-                let digits = self.line()?;
+                let digits = self.read_line()?;
                 self.texts.extend_from_slice(digits.strip_suffix(b"L").unwrap_or(digits));
             }
 
             opcode::BININT1 => {
-                let number = self.unsigned(1)?;
-                self.write(number);
+                let number = self.read_unsigned(1)?;
+                self.write_number(number);
             }
             opcode::BININT2 => {
-                let number = self.unsigned(2)?;
-                self.write(number);
+                let number = self.read_unsigned(2)?;
+                self.write_number(number);
             }
             opcode::BININT => {
-                let bytes = self.bytes(4)?;
-                self.write_whole(bytes);
+                let bytes = self.read_bytes(4)?;
+                self.write_signed_integer(bytes);
             }
             opcode::LONG1 => {
-                let bytes = self.counted(1)?;
-                self.write_whole(bytes);
+                let bytes = self.read_length_prefixed(1)?;
+                self.write_signed_integer(bytes);
             }
             opcode::BINFLOAT => {
-                let bytes = self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?;
-                self.write(Shortest(f64::from_be_bytes(bytes)));
+                let bytes = self.read_bytes(8)?.try_into().map_err(|_| PickleError::Corrupt)?;
+                self.write_number(ShortestFloat(f64::from_be_bytes(bytes)));
             }
 
-            _ => return Err(Refusal::Instruction(opcode)),
+            _ => return Err(PickleError::UnsupportedOpcode(opcode)),
         }
         Ok(())
     }
 
     /// Converts a little-endian two's complement integer to decimal and appends it.
-    fn write_whole(&mut self, bytes: &[u8]) {
+    fn write_signed_integer(&mut self, bytes: &[u8]) {
         let (low_bytes, high_bytes) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
         let is_negative = high_bytes.last().is_some_and(|byte| *byte >= 0x80);
         let sign_extension = if is_negative { -1 } else { 0 };
         let number = high_bytes.iter().rfold(sign_extension, |number, &byte| number << 8 | i128::from(byte));
 
         if low_bytes.is_empty() {
-            self.write(number);
+            self.write_number(number);
         } else {
             // The low bytes are beyond the precision of a float, so they only scale it.
             let approximation = low_bytes.iter().fold(number as f64, |number, _| number * 256.0);
-            self.write(approximation);
+            self.write_number(approximation);
         }
     }
 
-    fn write(&mut self, number: impl std::fmt::Display) {
+    fn write_number(&mut self, number: impl std::fmt::Display) {
         // Writing to a `Vec` cannot fail.
         _ = write!(self.texts, "{number}");
     }
 
-    fn bytes(&mut self, count: usize) -> Result<&'p [u8], Refusal> {
-        self.rest.split_off(..count).ok_or(Refusal::Damaged)
+    fn read_bytes(&mut self, count: usize) -> Result<&'p [u8], PickleError> {
+        self.input.split_off(..count).ok_or(PickleError::Corrupt)
     }
 
-    fn line(&mut self) -> Result<&'p [u8], Refusal> {
-        let end = memchr::memchr(b'\n', self.rest).ok_or(Refusal::Damaged)?;
-        Ok(&self.bytes(end + 1)?[..end])
+    fn read_line(&mut self) -> Result<&'p [u8], PickleError> {
+        let end = memchr::memchr(b'\n', self.input).ok_or(PickleError::Corrupt)?;
+        Ok(&self.read_bytes(end + 1)?[..end])
     }
 
     /// Reads a little-endian unsigned integer of `width` bytes.
-    fn unsigned(&mut self, width: usize) -> Result<usize, Refusal> {
-        Ok(self.bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
+    fn read_unsigned(&mut self, width: usize) -> Result<usize, PickleError> {
+        Ok(self.read_bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
     }
 
     /// Reads a byte string with a length prefix of `width` bytes.
-    fn counted(&mut self, width: usize) -> Result<&'p [u8], Refusal> {
-        let count = self.unsigned(width)?;
-        self.bytes(count)
+    fn read_length_prefixed(&mut self, width: usize) -> Result<&'p [u8], PickleError> {
+        let count = self.read_unsigned(width)?;
+        self.read_bytes(count)
     }
 
-    fn memo_key(&mut self, opcode: u8) -> Result<usize, Refusal> {
+    fn read_memo_key(&mut self, opcode: u8) -> Result<usize, PickleError> {
         match opcode {
-            opcode::BINPUT | opcode::BINGET => self.unsigned(1),
-            opcode::LONG_BINPUT | opcode::LONG_BINGET => self.unsigned(4),
+            opcode::BINPUT | opcode::BINGET => self.read_unsigned(1),
+            opcode::LONG_BINPUT | opcode::LONG_BINGET => self.read_unsigned(4),
             _ => {
-                let digits = str::from_utf8(self.line()?).map_err(|_| Refusal::Damaged)?;
-                digits.parse().map_err(|_| Refusal::Damaged)
+                let digits = str::from_utf8(self.read_line()?).map_err(|_| PickleError::Corrupt)?;
+                digits.parse().map_err(|_| PickleError::Corrupt)
             }
         }
     }
 
     /// Puts the top value into the memo.
-    fn remember(&mut self, key: usize) -> Result<(), Refusal> {
-        if key > MESSAGE_BYTES_MAX {
-            return Err(Refusal::Damaged);
+    fn memoize_top(&mut self, key: usize) -> Result<(), PickleError> {
+        if key > MAX_MESSAGE_BYTES {
+            return Err(PickleError::Corrupt);
         }
-        if self.memo.len() == MEMO_MAX {
-            return Err(Refusal::Form);
+        if self.memo.len() == MAX_MEMO_ENTRIES {
+            return Err(PickleError::WrongStructure);
         }
 
-        self.memo.insert(small(key)?, self.top()?);
+        self.memo.insert(index_to_u32(key)?, self.top_value()?);
         Ok(())
     }
 
-    fn top(&self) -> Result<Value, Refusal> {
-        self.stack.last().copied().ok_or(Refusal::Damaged)
+    fn top_value(&self) -> Result<PickleValue, PickleError> {
+        self.stack.last().copied().ok_or(PickleError::Corrupt)
     }
 
     /// Removes the last mark, and counts the values above it.
-    fn since_mark(&mut self) -> Result<usize, Refusal> {
-        let mark = self.marks.pop().ok_or(Refusal::Damaged)?;
-        self.stack.len().checked_sub(mark).ok_or(Refusal::Damaged)
+    fn pop_mark(&mut self) -> Result<usize, PickleError> {
+        let mark = self.marks.pop().ok_or(PickleError::Corrupt)?;
+        self.stack.len().checked_sub(mark).ok_or(PickleError::Corrupt)
     }
 
-    fn pop(&mut self, count: usize) -> Result<Vec<Value>, Refusal> {
-        let start = self.stack.len().checked_sub(count).ok_or(Refusal::Damaged)?;
+    fn pop_values(&mut self, count: usize) -> Result<Vec<PickleValue>, PickleError> {
+        let start = self.stack.len().checked_sub(count).ok_or(PickleError::Corrupt)?;
         Ok(self.stack.drain(start..).collect())
     }
 
     /// Replaces the top `count` values with a sequence that contains them.
-    fn collect(&mut self, count: usize) -> Result<(), Refusal> {
-        if self.sequences.len() == SEQUENCES_MAX {
-            return Err(Refusal::Form);
+    fn build_sequence(&mut self, count: usize) -> Result<(), PickleError> {
+        if self.sequences.len() == MAX_SEQUENCES {
+            return Err(PickleError::WrongStructure);
         }
 
-        let items = self.pop(count)?;
-        self.stack.push(Value::Sequence(small(self.sequences.len())?));
+        let items = self.pop_values(count)?;
+        self.stack.push(PickleValue::Sequence(index_to_u32(self.sequences.len())?));
         self.sequences.push(items);
         Ok(())
     }
 
     /// Moves the top `count` values to the sequence below them.
-    fn append(&mut self, count: usize) -> Result<(), Refusal> {
-        let items = self.pop(count)?;
-        let Value::Sequence(index) = self.top()? else { return Err(Refusal::Damaged) };
+    fn extend_sequence(&mut self, count: usize) -> Result<(), PickleError> {
+        let items = self.pop_values(count)?;
+        let PickleValue::Sequence(index) = self.top_value()? else { return Err(PickleError::Corrupt) };
         self.sequences[index as usize].extend(items);
         Ok(())
     }
 
     /// The name, value and timestamp of a metric.
-    fn fields(&self, metric: Value) -> Result<[&[u8]; 3], Refusal> {
-        let [name @ Value::Text(..), point] = self.pair(metric)? else { return Err(Refusal::Form) };
-        let [timestamp, value] = self.pair(point)?;
-        Ok([self.text(name)?, self.text(value)?, self.text(timestamp)?])
+    fn metric_fields(&self, metric: PickleValue) -> Result<[&[u8]; 3], PickleError> {
+        let [name @ PickleValue::Text(..), point] = self.pair_items(metric)? else {
+            return Err(PickleError::WrongStructure);
+        };
+        let [timestamp, value] = self.pair_items(point)?;
+        Ok([self.scalar_text(name)?, self.scalar_text(value)?, self.scalar_text(timestamp)?])
     }
 
-    fn items(&self, value: Value) -> Result<&[Value], Refusal> {
-        let Value::Sequence(index) = value else { return Err(Refusal::Form) };
+    fn sequence_items(&self, value: PickleValue) -> Result<&[PickleValue], PickleError> {
+        let PickleValue::Sequence(index) = value else { return Err(PickleError::WrongStructure) };
         Ok(&self.sequences[index as usize])
     }
 
-    fn pair(&self, value: Value) -> Result<[Value; 2], Refusal> {
-        self.items(value)?.try_into().map_err(|_| Refusal::Form)
+    fn pair_items(&self, value: PickleValue) -> Result<[PickleValue; 2], PickleError> {
+        self.sequence_items(value)?.try_into().map_err(|_| PickleError::WrongStructure)
     }
 
-    fn text(&self, value: Value) -> Result<&[u8], Refusal> {
-        let (Value::Text(start, end) | Value::Number(start, end)) = value else { return Err(Refusal::Form) };
+    fn scalar_text(&self, value: PickleValue) -> Result<&[u8], PickleError> {
+        let (PickleValue::Text(start, end) | PickleValue::Number(start, end)) = value else {
+            return Err(PickleError::WrongStructure);
+        };
         Ok(&self.texts[start as usize..end as usize])
     }
 }
 
-fn small(index: usize) -> Result<u32, Refusal> {
-    index.try_into().map_err(|_| Refusal::TooLong)
+fn index_to_u32(index: usize) -> Result<u32, PickleError> {
+    index.try_into().map_err(|_| PickleError::TooLong)
 }
 
 /// Consumes `count` hexadecimal digits from `text`.
-fn hex(text: &mut &[u8], count: usize) -> Result<u32, Refusal> {
-    let digits = text.split_off(..count).ok_or(Refusal::Damaged)?;
-    let digits = str::from_utf8(digits).map_err(|_| Refusal::Damaged)?;
-    u32::from_str_radix(digits, 16).map_err(|_| Refusal::Damaged)
+fn read_hex_digits(text: &mut &[u8], count: usize) -> Result<u32, PickleError> {
+    let digits = text.split_off(..count).ok_or(PickleError::Corrupt)?;
+    let digits = str::from_utf8(digits).map_err(|_| PickleError::Corrupt)?;
+    u32::from_str_radix(digits, 16).map_err(|_| PickleError::Corrupt)
 }
 
 /// Decodes a Python 2 `str` in `repr` form.
-fn unescape(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), Refusal> {
+fn unescape_python_string(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), PickleError> {
     while let Some(&byte) = text.split_off_first() {
         match (byte, text.split_first()) {
             (b'\\', Some((&escape @ (b'x' | b'n' | b'r' | b't' | b'\\' | b'\'' | b'"'), rest))) => {
                 text = rest;
                 output.push(match escape {
-                    b'x' => hex(&mut text, 2)?.to_le_bytes()[0],
+                    b'x' => read_hex_digits(&mut text, 2)?.to_le_bytes()[0],
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
@@ -472,13 +482,13 @@ fn unescape(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), Refusal> {
 }
 
 /// Reads Python's `raw-unicode-escape`: Latin-1 with `\uXXXX` and `\UXXXXXXXX`.
-fn unescape_unicode(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), Refusal> {
+fn unescape_unicode(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), PickleError> {
     while let Some(&byte) = text.split_off_first() {
         let character = match (byte, text.split_first()) {
             (b'\\', Some((&escape @ (b'u' | b'U'), rest))) => {
                 text = rest;
                 let digits = if escape == b'u' { 4 } else { 8 };
-                let code_point = hex(&mut text, digits)?;
+                let code_point = read_hex_digits(&mut text, digits)?;
                 // A lone surrogate becomes a control character, which is invalid in a name.
                 char::from_u32(code_point).unwrap_or('\x1a')
             }
@@ -497,9 +507,9 @@ mod tests {
 
     use super::*;
 
-    fn lines(pickle: &[u8]) -> Result<String, Refusal> {
+    fn decode_to_text(pickle: &[u8]) -> Result<String, PickleError> {
         let mut lines = Vec::new();
-        let result = to_lines(pickle, &Rules::default(), &mut lines);
+        let result = pickle_to_lines(pickle, &NodeRules::default(), &mut lines);
         assert!(result.is_ok() || lines.is_empty());
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
@@ -517,26 +527,26 @@ mod tests {
             ("Go", b"\x80\x02((U\x01a(J\x00\xf1SeG@\x04\0\0\0\0\0\0ttl.", "a 2.5 1700000000\n"),
             ("none", b"].", ""),
         ] {
-            assert_eq!(lines(pickle).as_deref(), Ok(line), "{sender}");
+            assert_eq!(decode_to_text(pickle).as_deref(), Ok(line), "{sender}");
         }
     }
 
     #[test]
     fn a_field_cannot_pass_for_another() {
-        assert_eq!(lines(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty string) 1 2\n");
-        assert_eq!(lines(b"]U\x07a 1 2\nbK\x02K\x01\x86\x86a.").unwrap(), "a 1 2 b 1 2\n");
-        assert_eq!(lines(b"]U\x02a K\x02K\x01\x86\x86a.").unwrap(), "(space in name) a  1 2\n");
+        assert_eq!(decode_to_text(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty string) 1 2\n");
+        assert_eq!(decode_to_text(b"]U\x07a 1 2\nbK\x02K\x01\x86\x86a.").unwrap(), "a 1 2 b 1 2\n");
+        assert_eq!(decode_to_text(b"]U\x02a K\x02K\x01\x86\x86a.").unwrap(), "(space in name) a  1 2\n");
     }
 
     #[test]
     fn only_the_malformed_item_is_rejected() {
-        let dead_letter = format!("({})\n", Refusal::Form);
+        let dead_letter = format!("({})\n", PickleError::WrongStructure);
         assert_eq!(
-            lines(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
+            decode_to_text(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
             Ok(format!("{dead_letter}a 1 2\n"))
         );
-        assert_eq!(lines(b"]NK\x02K\x01\x86\x86a.").as_ref(), Ok(&dead_letter));
-        assert_eq!(lines(b"]q\0h\0a."), Ok(dead_letter));
+        assert_eq!(decode_to_text(b"]NK\x02K\x01\x86\x86a.").as_ref(), Ok(&dead_letter));
+        assert_eq!(decode_to_text(b"]q\0h\0a."), Ok(dead_letter));
     }
 
     #[test]
@@ -547,27 +557,27 @@ mod tests {
         };
 
         for (pickle, error) in [
-            (&b"cos\nsystem\n(S'true'\ntR."[..], Refusal::Instruction(b'c')),
-            (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", Refusal::Instruction(0x93)),
-            (b"}.", Refusal::Instruction(b'}')),
-            (b"K\x01.", Refusal::Form),
-            (b"", Refusal::Damaged),
-            (b"X\xff\xff\xff\xff.", Refusal::Damaged),
-            (b"h\x01.", Refusal::Damaged),
-            (b"]r\xff\xff\xff\xff.", Refusal::Damaged),
-            (&[b')'; SEQUENCES_MAX + 1], Refusal::Form),
-            (&[&b")"[..], &vec![0x94; MEMO_MAX + 1]].concat(), Refusal::Form),
-            (&with_repeated_name(b'a'), Refusal::TooLong),
-            (&with_repeated_name(b' '), Refusal::TooLong),
+            (&b"cos\nsystem\n(S'true'\ntR."[..], PickleError::UnsupportedOpcode(b'c')),
+            (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", PickleError::UnsupportedOpcode(0x93)),
+            (b"}.", PickleError::UnsupportedOpcode(b'}')),
+            (b"K\x01.", PickleError::WrongStructure),
+            (b"", PickleError::Corrupt),
+            (b"X\xff\xff\xff\xff.", PickleError::Corrupt),
+            (b"h\x01.", PickleError::Corrupt),
+            (b"]r\xff\xff\xff\xff.", PickleError::Corrupt),
+            (&[b')'; MAX_SEQUENCES + 1], PickleError::WrongStructure),
+            (&[&b")"[..], &vec![0x94; MAX_MEMO_ENTRIES + 1]].concat(), PickleError::WrongStructure),
+            (&with_repeated_name(b'a'), PickleError::TooLong),
+            (&with_repeated_name(b' '), PickleError::TooLong),
         ] {
-            assert_eq!(lines(pickle), Err(error));
+            assert_eq!(decode_to_text(pickle), Err(error));
         }
     }
 
     #[test]
     fn a_high_key_costs_no_more_memory_than_a_low_one() {
         let memo_capacity = |pickle| {
-            let mut decoder = Machine { rest: pickle, ..Machine::default() };
+            let mut decoder = PickleDecoder { input: pickle, ..PickleDecoder::default() };
             decoder.run().unwrap();
             decoder.memo.capacity()
         };
@@ -578,8 +588,8 @@ mod tests {
     #[test]
     fn deep_nesting_needs_no_stack() {
         assert_eq!(
-            lines(&[&b")"[..], &[0x85; SEQUENCES_MAX - 1], b"."].concat()),
-            Ok(format!("({})\n", Refusal::Form))
+            decode_to_text(&[&b")"[..], &[0x85; MAX_SEQUENCES - 1], b"."].concat()),
+            Ok(format!("({})\n", PickleError::WrongStructure))
         );
     }
 
@@ -588,17 +598,18 @@ mod tests {
         fn no_program_panics(
             program in vec(select(&b"(])ltae\x85\x86\x87\x94qhKJ\x8aUSVG\\ux'\n\0\x01\x02\xff."[..]), 0..40),
         ) {
-            drop(lines(&program));
+            drop(decode_to_text(&program));
         }
     }
 
     #[test]
     fn a_clean_rule_replaces_spaces() {
         let mesh = topology::Topology::parse("mesh: m\nagents: { a: { rules: [{ clean: a** }] } }").unwrap();
-        let rules = Rules::new(&mesh.agents[0].rules);
+        let rules = NodeRules::new(&mesh.agents[0].rules);
         let mut lines = Vec::new();
 
-        to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines).unwrap();
+        pickle_to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines)
+            .unwrap();
 
         assert_eq!(lines, b"a_b_ 1 2\nb a 1 2\n");
     }

@@ -11,16 +11,16 @@ use tokio::net::UnixStream;
 use super::*;
 
 /// Adds a Unix socket to `agent`.
-async fn with_socket(agent: &mut Agent, limits: Limits) -> PathBuf {
+async fn add_unix_listener(agent: &mut GraphiteTestAgent, limits: ClientLimits) -> PathBuf {
     let path = agent.dir.path().join("edge.sock");
     let socket = UnixSocket::bind(&path).await.unwrap();
-    let shared = agent.shared();
-    agent.tasks.spawn(serve_unix(socket, Clients::new(limits), shared));
+    let shared = agent.listener_state();
+    agent.tasks.spawn(serve_unix(socket, ClientLimiter::new(limits), shared));
     path
 }
 
 /// Sends `lines`, and half-closes the connection.
-async fn sent(path: &Path, lines: &[u8]) -> UnixStream {
+async fn send_and_half_close(path: &Path, lines: &[u8]) -> UnixStream {
     let mut client = UnixStream::connect(path).await.unwrap();
     client.write_all(lines).await.unwrap();
     client.shutdown().await.unwrap();
@@ -28,94 +28,107 @@ async fn sent(path: &Path, lines: &[u8]) -> UnixStream {
 }
 
 /// Returns everything that the agent sends before it closes the connection.
-async fn heard(mut client: UnixStream) -> String {
+async fn read_response(mut client: UnixStream) -> String {
     let mut response = String::new();
-    timeout(LIMIT, client.read_to_string(&mut response))
+    timeout(STEP_TIMEOUT, client.read_to_string(&mut response))
         .await
         .expect("the agent closes the connection")
         .unwrap();
     response
 }
 
-async fn assert_nothing_is_heard(client: &mut UnixStream) {
-    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not respond yet");
+async fn assert_no_unix_response(client: &mut UnixStream) {
+    assert!(
+        timeout(NO_RESPONSE_TIMEOUT, client.read(&mut [0; 16])).await.is_err(),
+        "the agent must not respond yet"
+    );
 }
 
 #[tokio::test]
 async fn ok_comes_once_all_lines_are_committed() {
-    let mut agent = Agent::new().await;
-    let path = with_socket(&mut agent, Limits::default()).await;
+    let mut agent = GraphiteTestAgent::new().await;
+    let path = add_unix_listener(&mut agent, ClientLimits::default()).await;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o666);
 
-    let mut client = sent(&path, b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await;
-    assert_nothing_is_heard(&mut client).await;
+    let mut client =
+        send_and_half_close(&path, b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await;
+    assert_no_unix_response(&mut client).await;
 
-    agent.commit();
-    assert_eq!(heard(client).await, "ok\n");
-    assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
+    agent.start_committing();
+    assert_eq!(read_response(client).await, "ok\n");
+    assert_eq!(
+        agent.committed_lines().await,
+        "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n"
+    );
 }
 
 #[tokio::test]
 async fn rejected_lines_are_counted_and_kept_under_the_name_of_their_user() {
-    let mut agent = Agent::new().await;
-    let path = with_socket(&mut agent, Limits::default()).await;
-    agent.commit();
+    let mut agent = GraphiteTestAgent::new().await;
+    let path = add_unix_listener(&mut agent, ClientLimits::default()).await;
+    agent.start_committing();
 
-    let response = heard(sent(&path, b"a 1 1700000001\nbad\nsensor nan 1700000001\n").await).await;
+    let response =
+        read_response(send_and_half_close(&path, b"a 1 1700000001\nbad\nsensor nan 1700000001\n").await)
+            .await;
 
     assert_eq!(response, "1 lines refused, the others are on disk; see `packetboat spool dead-letters`\n");
-    let client_errors = agent.intake.troubled_clients().shown();
+    let client_errors = agent.intake.client_errors().current_errors();
     assert_eq!(client_errors[0].client, format!("uid {}", getuid().as_raw()));
 }
 
 #[tokio::test]
 async fn if_a_commit_fails_the_client_gets_an_error() {
-    let mut agent = Agent::new().await;
-    let path = with_socket(&mut agent, Limits::default()).await;
-    let closed = sent(&path, b"a 1 1700000001\n").await;
+    let mut agent = GraphiteTestAgent::new().await;
+    let path = add_unix_listener(&mut agent, ClientLimits::default()).await;
+    let closed = send_and_half_close(&path, b"a 1 1700000001\n").await;
     let mut open = UnixStream::connect(&path).await.unwrap();
     open.write_all(b"b 1 1700000001\n").await.unwrap();
-    assert_nothing_is_heard(&mut open).await;
+    assert_no_unix_response(&mut open).await;
 
-    agent.fail();
+    agent.fail_all_commits();
 
     for client in [closed, open] {
-        let response = heard(client).await;
+        let response = read_response(client).await;
         assert!(response.starts_with("error: the lines were not committed: "), "{response}");
     }
 }
 
 #[tokio::test]
 async fn when_the_agent_stops_only_half_closed_connections_get_ok() {
-    let mut agent = Agent::new().await;
-    let path = with_socket(&mut agent, Limits::default()).await;
-    let closed = sent(&path, b"a 1 1700000001\n").await;
+    let mut agent = GraphiteTestAgent::new().await;
+    let path = add_unix_listener(&mut agent, ClientLimits::default()).await;
+    let closed = send_and_half_close(&path, b"a 1 1700000001\n").await;
     let mut open = UnixStream::connect(&path).await.unwrap();
     open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
-    assert_nothing_is_heard(&mut open).await;
+    assert_no_unix_response(&mut open).await;
 
     agent.stop.cancel();
-    agent.commit();
+    agent.start_committing();
 
-    assert_eq!(heard(closed).await, "ok\n");
-    assert_eq!(heard(open).await, "error: the agent is shutting down\n");
+    assert_eq!(read_response(closed).await, "ok\n");
+    assert_eq!(read_response(open).await, "error: the agent is shutting down\n");
     assert!(!path.exists());
 }
 
 /// Unread lines would turn the close into a reset, which hides the response from `nc`.
 #[tokio::test]
 async fn a_client_whose_lines_are_not_read_gets_an_error() {
-    let mut agent = Agent::with(Limits::default(), Some(1));
+    let mut agent = GraphiteTestAgent::with_limits(ClientLimits::default(), Some(1));
     agent.commit_until_full().await;
-    let path = with_socket(&mut agent, Limits { connections: 1, ..Limits::default() }).await;
+    let path =
+        add_unix_listener(&mut agent, ClientLimits { connections: 1, ..ClientLimits::default() }).await;
 
-    let mut first = sent(&path, b"a 1 1700000001\n").await;
-    assert_nothing_is_heard(&mut first).await;
-    assert_eq!(heard(sent(&path, b"").await).await, "error: the connection limit of 1 has been reached\n");
+    let mut first = send_and_half_close(&path, b"a 1 1700000001\n").await;
+    assert_no_unix_response(&mut first).await;
+    assert_eq!(
+        read_response(send_and_half_close(&path, b"").await).await,
+        "error: the connection limit of 1 has been reached\n"
+    );
 
     agent.stop.cancel();
-    assert_eq!(heard(first).await, "error: the agent is shutting down\n");
-    assert_eq!(agent.committed().await, "");
+    assert_eq!(read_response(first).await, "error: the agent is shutting down\n");
+    assert_eq!(agent.committed_lines().await, "");
 }
 
 #[tokio::test]
@@ -135,6 +148,6 @@ async fn only_the_socket_of_a_dead_process_is_replaced() {
 
     fs::write(&path, "precious").unwrap();
     let error = UnixSocket::bind(&path).await.unwrap_err();
-    assert!(matches!(error, UnixSocketError::NoSocket(_)), "{error}");
+    assert!(matches!(error, UnixSocketError::NotASocket(_)), "{error}");
     assert_eq!(fs::read(&path).unwrap(), b"precious");
 }

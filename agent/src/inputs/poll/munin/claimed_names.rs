@@ -8,15 +8,15 @@ use topology::model::NameTemplate;
 
 /// Maps metric names to the munin-node that owns them. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClaimedNames(Arc<Mutex<HashMap<String, String>>>);
+pub(crate) struct ClaimedMetricNames(Arc<Mutex<HashMap<String, String>>>);
 
-impl ClaimedNames {
+impl ClaimedMetricNames {
     /// Reserves the names that `template` generates for `host`, replacing any earlier claim by `node`. If another node
     /// owns the names, returns that node as the error.
     pub(super) fn claim(&self, template: &NameTemplate, host: &str, node: &str) -> Result<(), String> {
         // With the host filled in, the template stands for all metric names of the node.
         let mut pattern = String::new();
-        template.write(host, &mut pattern, |placeholder, pattern| pattern.push_str(placeholder));
+        template.write_name(host, &mut pattern, |placeholder, pattern| pattern.push_str(placeholder));
 
         let mut owners = self.0.lock();
         owners.retain(|claimed_pattern, owner| owner != node || *claimed_pattern == pattern);
@@ -47,7 +47,7 @@ mod tests {
                 PollTarget::Prometheus(_) => panic!("not munin"),
             }
         };
-        let claims = ClaimedNames::default();
+        let claims = ClaimedMetricNames::default();
         let full = template("a.{host}.{plugin}.{field}");
         let short = template("a.{short_host}.{plugin}.{field}");
 

@@ -16,17 +16,17 @@ const FILE_NAME: &str = "munin.json";
 
 /// The positions by node, in seconds since the Unix epoch. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Positions(Arc<Inner>);
+pub(crate) struct MuninHistoryPositions(Arc<MuninPositionFile>);
 
 #[derive(Debug)]
-struct Inner {
+struct MuninPositionFile {
     path: PathBuf,
-    known: Mutex<BTreeMap<String, i64>>,
+    positions: Mutex<BTreeMap<String, i64>>,
 }
 
-impl Positions {
+impl MuninHistoryPositions {
     /// Reads the file from the spool directory `dir`.
-    pub(crate) async fn read(dir: &Path) -> Self {
+    pub(crate) async fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let positions = match read_positions(&path).await {
             Ok(positions) => positions,
@@ -37,19 +37,19 @@ impl Positions {
             }
         };
 
-        Self(Arc::new(Inner { path, known: positions.into() }))
+        Self(Arc::new(MuninPositionFile { path, positions: positions.into() }))
     }
 
     /// Returns how far the history of `node` has been fetched, or `None` if it never was.
     pub(super) async fn get(&self, node: &str) -> Option<i64> {
-        self.0.known.lock().await.get(node).copied()
+        self.0.positions.lock().await.get(node).copied()
     }
 
     /// Records that everything up to `seconds` is committed.
     pub(super) async fn set(&self, node: &str, seconds: i64) {
-        let mut positions = self.0.known.lock().await;
+        let mut positions = self.0.positions.lock().await;
         positions.insert(node.to_owned(), seconds);
-        if let Err(error) = write(&self.0.path, &positions).await {
+        if let Err(error) = write_positions(&self.0.path, &positions).await {
             tracing::debug!(%error, "cannot save a munin-node's history position");
         }
     }
@@ -65,8 +65,8 @@ async fn read_positions(path: &Path) -> io::Result<BTreeMap<String, i64>> {
 }
 
 /// Replaces the file atomically.
-async fn write(path: &Path, positions: &BTreeMap<String, i64>) -> io::Result<()> {
-    state_file::replace(path, serde_json::to_vec(positions)?).await
+async fn write_positions(path: &Path, positions: &BTreeMap<String, i64>) -> io::Result<()> {
+    state_file::replace_atomically(path, serde_json::to_vec(positions)?).await
 }
 
 #[cfg(test)]
@@ -76,15 +76,15 @@ mod tests {
     #[tokio::test]
     async fn positions_survive_a_restart_and_a_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let positions = Positions::read(dir.path()).await;
+        let positions = MuninHistoryPositions::load(dir.path()).await;
         assert_eq!(positions.get("web1:4949").await, None);
 
         positions.set("web1:4949", 5).await;
         positions.set("web2:4949", 7).await;
-        assert_eq!(Positions::read(dir.path()).await.get("web1:4949").await, Some(5));
+        assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, Some(5));
 
         fs::write(dir.path().join(FILE_NAME), "{ damaged").await.unwrap();
-        assert_eq!(Positions::read(dir.path()).await.get("web1:4949").await, None);
+        assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, None);
     }
 
     /// Other releases read this file after an upgrade or a rollback.
@@ -94,7 +94,7 @@ mod tests {
         let path = dir.path().join("munin.json");
         fs::write(&path, r#"{"web2:4949":1700000300}"#).await.unwrap();
 
-        let positions = Positions::read(dir.path()).await;
+        let positions = MuninHistoryPositions::load(dir.path()).await;
         assert_eq!(positions.get("web2:4949").await, Some(1_700_000_300));
 
         positions.set("web1:4949", 1_700_000_000).await;

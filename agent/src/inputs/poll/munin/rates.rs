@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 /// The last runs of the plugins that have an `update_rate`, by host and plugin.
 #[derive(Debug, Default)]
-pub(super) struct UpdateRates(HashMap<(String, String), Run>);
+pub(super) struct PluginSchedule(HashMap<(String, String), PluginRun>);
 
 #[derive(Debug, Clone, Copy)]
-struct Run {
+struct PluginRun {
     /// Since the Unix epoch.
     at_seconds: i64,
     rate_seconds: i64,
@@ -15,19 +15,19 @@ struct Run {
 
 /// Extracts a plugin's update rate from its `config` response. The most frequently updated graph sets the rate.
 #[derive(Debug, Default)]
-pub(super) struct RateReader {
+pub(super) struct UpdateRateParser {
     /// The current graph of a multigraph plugin. Nested graphs belong to their parent.
     graph: Option<String>,
-    of_graph: Option<i64>,
+    graph_rate: Option<i64>,
     /// The rate declared before the first graph.
-    of_plugin: Option<i64>,
+    plugin_rate: Option<i64>,
     /// The fastest rate among the graphs before the current one.
-    fastest: Option<i64>,
+    fastest_rate: Option<i64>,
 }
 
-impl RateReader {
+impl UpdateRateParser {
     /// Reads a line such as `update_rate 86400 aligned`.
-    pub(super) fn read(&mut self, line: &str) {
+    pub(super) fn parse_line(&mut self, line: &str) {
         let mut words = line.split_whitespace();
         match (words.next(), words.next()) {
             (Some("update_rate"), Some(seconds)) => {
@@ -41,7 +41,7 @@ impl RateReader {
     }
 
     fn on_update_rate(&mut self, seconds: i64) {
-        let rate = if self.graph.is_some() { &mut self.of_graph } else { &mut self.of_plugin };
+        let rate = if self.graph.is_some() { &mut self.graph_rate } else { &mut self.plugin_rate };
         if rate.is_none_or(|earlier_rate| seconds < earlier_rate) {
             *rate = Some(seconds);
         }
@@ -54,26 +54,26 @@ impl RateReader {
         }
 
         if self.graph.is_some() {
-            self.fastest = Some(self.seconds());
+            self.fastest_rate = Some(self.interval_seconds());
         }
         self.graph = Some(root_graph.to_owned());
-        self.of_graph = None;
+        self.graph_rate = None;
     }
 
     /// Returns the interval between runs, or 0 if the plugin runs on every poll.
-    pub(super) fn seconds(&self) -> i64 {
-        let default_rate = self.of_plugin.unwrap_or(0);
-        let graph_rate = self.of_graph.unwrap_or(default_rate);
-        match self.fastest {
+    pub(super) fn interval_seconds(&self) -> i64 {
+        let default_rate = self.plugin_rate.unwrap_or(0);
+        let graph_rate = self.graph_rate.unwrap_or(default_rate);
+        match self.fastest_rate {
             Some(fastest_rate) => graph_rate.min(fastest_rate),
             None => graph_rate,
         }
     }
 }
 
-impl UpdateRates {
+impl PluginSchedule {
     /// Removes the plugins that are due at `now_seconds`, or whose last run is in the future after a clock step.
-    pub(super) fn forget_due(&mut self, now_seconds: i64) {
+    pub(super) fn remove_due_plugins(&mut self, now_seconds: i64) {
         self.0.retain(|_, run| {
             let elapsed_seconds = now_seconds - run.at_seconds;
             (0..run.rate_seconds).contains(&elapsed_seconds)
@@ -81,13 +81,13 @@ impl UpdateRates {
     }
 
     /// Whether a plugin is not due yet.
-    pub(super) fn rests(&self, host: &str, plugin: &str) -> bool {
+    pub(super) fn has_run_recently(&self, host: &str, plugin: &str) -> bool {
         self.0.contains_key(&(host.to_owned(), plugin.to_owned()))
     }
 
     /// Records that a plugin has returned its values.
-    pub(super) fn ran(&mut self, host: &str, plugin: &str, at_seconds: i64, rate_seconds: i64) {
-        self.0.insert((host.to_owned(), plugin.to_owned()), Run { at_seconds, rate_seconds });
+    pub(super) fn record_run(&mut self, host: &str, plugin: &str, at_seconds: i64, rate_seconds: i64) {
+        self.0.insert((host.to_owned(), plugin.to_owned()), PluginRun { at_seconds, rate_seconds });
     }
 }
 
@@ -97,16 +97,16 @@ mod tests {
 
     #[test]
     fn a_daily_plugin_runs_once_a_day() {
-        let mut rates = UpdateRates::default();
+        let mut rates = PluginSchedule::default();
         let mut runs = Vec::new();
 
         for now_seconds in (0..200_000).step_by(60).chain([5]) {
-            rates.forget_due(now_seconds);
-            if !rates.rests("web1", "apt") {
+            rates.remove_due_plugins(now_seconds);
+            if !rates.has_run_recently("web1", "apt") {
                 runs.push(now_seconds);
-                rates.ran("web1", "apt", now_seconds, 86_400);
+                rates.record_run("web1", "apt", now_seconds, 86_400);
             }
-            assert!(!rates.rests("web2", "apt"));
+            assert!(!rates.has_run_recently("web2", "apt"));
         }
 
         assert_eq!(runs, [0, 86_400, 172_800, 5]);
@@ -121,11 +121,11 @@ mod tests {
             ("multigraph a\nupdate_rate 600\nmultigraph a.x\nmultigraph b\nupdate_rate 900", 600),
             ("update_rate 600\nmultigraph a\nmultigraph b", 600),
         ] {
-            let mut reader = RateReader::default();
+            let mut reader = UpdateRateParser::default();
             for line in config.lines() {
-                reader.read(line);
+                reader.parse_line(line);
             }
-            assert_eq!(reader.seconds(), seconds, "{config}");
+            assert_eq!(reader.interval_seconds(), seconds, "{config}");
         }
     }
 }

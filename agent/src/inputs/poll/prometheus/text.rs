@@ -4,9 +4,9 @@ use std::borrow::Cow;
 
 /// One parsed sample.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Sample<'a> {
+pub(super) struct ScrapedSample<'a> {
     pub(super) name: &'a str,
-    pub(super) labels: Labels<'a>,
+    pub(super) labels: ScrapedLabels<'a>,
     /// The value as written.
     pub(super) value: &'a str,
     /// Most exporters leave the timestamp to the scraper.
@@ -15,13 +15,13 @@ pub(super) struct Sample<'a> {
 
 /// The names and values of labels.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Labels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
+pub(super) struct ScrapedLabels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
 
 /// A line that does not follow the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct NoSample;
+pub(super) struct InvalidSampleError;
 
-impl Labels<'_> {
+impl ScrapedLabels<'_> {
     /// Sorts the labels by name. `le` and `quantile` come last, where most exporters write them.
     pub(super) fn sort(&mut self) {
         self.0.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
@@ -34,40 +34,40 @@ impl Labels<'_> {
 }
 
 /// Parses one line. Returns `None` for comments and empty lines.
-pub(super) fn read(line: &str) -> Result<Option<Sample<'_>>, NoSample> {
+pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, InvalidSampleError> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
 
-    let (name, rest) = name(line).ok_or(NoSample)?;
+    let (name, rest) = parse_name(line).ok_or(InvalidSampleError)?;
     let rest = rest.trim_start();
     let (labels, rest) = match rest.strip_prefix('{') {
-        Some(rest) => labels(rest).ok_or(NoSample)?,
-        None => (Labels::default(), rest),
+        Some(rest) => parse_labels(rest).ok_or(InvalidSampleError)?,
+        None => (ScrapedLabels::default(), rest),
     };
 
     // OpenMetrics may add an exemplar after a `#`.
     let mut fields = rest.split('#').next().unwrap_or_default().split_whitespace();
-    let value = fields.next().ok_or(NoSample)?;
+    let value = fields.next().ok_or(InvalidSampleError)?;
     if value.parse::<f64>().is_err() {
-        return Err(NoSample);
+        return Err(InvalidSampleError);
     }
 
     let timestamp_ms = match fields.next() {
-        Some(time) => Some(milliseconds(time).ok_or(NoSample)?),
+        Some(time) => Some(parse_timestamp_ms(time).ok_or(InvalidSampleError)?),
         None => None,
     };
     if fields.next().is_some() {
-        return Err(NoSample);
+        return Err(InvalidSampleError);
     }
 
-    Ok(Some(Sample { name, labels, value, timestamp_ms }))
+    Ok(Some(ScrapedSample { name, labels, value, timestamp_ms }))
 }
 
 /// Parses a timestamp, which is in milliseconds, or in seconds for OpenMetrics. Small numbers are treated as seconds,
 /// because as milliseconds they would mean 1973 or earlier.
-fn milliseconds(text: &str) -> Option<i64> {
+fn parse_timestamp_ms(text: &str) -> Option<i64> {
     const MAX_SECONDS: f64 = 1e11;
 
     let time: f64 = text.parse().ok()?;
@@ -81,7 +81,7 @@ fn milliseconds(text: &str) -> Option<i64> {
 }
 
 /// Splits a name from the rest of the line.
-fn name(line: &str) -> Option<(&str, &str)> {
+fn parse_name(line: &str) -> Option<(&str, &str)> {
     let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b':');
     let end = line.bytes().take_while(is_name_byte).count();
     if end == 0 {
@@ -91,18 +91,18 @@ fn name(line: &str) -> Option<(&str, &str)> {
 }
 
 /// Reads everything between the braces. Returns the rest of the line, too.
-fn labels(mut rest: &str) -> Option<(Labels<'_>, &str)> {
+fn parse_labels(mut rest: &str) -> Option<(ScrapedLabels<'_>, &str)> {
     let mut labels = Vec::new();
     loop {
         rest = rest.trim_start();
         if let Some(rest) = rest.strip_prefix('}') {
-            return Some((Labels(labels), rest));
+            return Some((ScrapedLabels(labels), rest));
         }
 
-        let (label, after_label) = name(rest)?;
+        let (label, after_label) = parse_name(rest)?;
         let after_equals = after_label.trim_start().strip_prefix('=')?;
         let after_quote = after_equals.trim_start().strip_prefix('"')?;
-        let (value, after_value) = value(after_quote)?;
+        let (value, after_value) = parse_label_value(after_quote)?;
         labels.push((label, value));
 
         // The comma is optional after the last label.
@@ -114,7 +114,7 @@ fn labels(mut rest: &str) -> Option<(Labels<'_>, &str)> {
 }
 
 /// Reads the value of a label up to its closing quote. Returns the rest of the line, too.
-fn value(text: &str) -> Option<(Cow<'_, str>, &str)> {
+fn parse_label_value(text: &str) -> Option<(Cow<'_, str>, &str)> {
     // A value without escapes needs no copy.
     let end = text.find(['"', '\\'])?;
     if text[end..].starts_with('"') {
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn a_line_has_a_name_labels_a_value_and_an_optional_timestamp() {
         let check = |line, expected: (&str, &[(&str, &str)], &str, Option<i64>)| {
-            let Sample { name, labels, value, timestamp_ms } = read(line).unwrap().unwrap();
+            let ScrapedSample { name, labels, value, timestamp_ms } = parse_sample(line).unwrap().unwrap();
             let labels: Vec<_> = labels.0.iter().map(|(label, value)| (*label, &**value)).collect();
             assert_eq!((name, &*labels, value, timestamp_ms), expected);
         };
@@ -159,8 +159,8 @@ mod tests {
         check(r#"x{user="domain\anna"} 1"#, ("x", &[("user", r"domain\anna")], "1", None));
         check(r#"b{le="1"} 2 # {trace="x"} 0.5"#, ("b", &[("le", "1")], "2", None));
 
-        assert_eq!(read("# HELP x y"), Ok(None));
-        assert_eq!(read(" "), Ok(None));
+        assert_eq!(parse_sample("# HELP x y"), Ok(None));
+        assert_eq!(parse_sample(" "), Ok(None));
     }
 
     #[test]
@@ -176,14 +176,14 @@ mod tests {
             "x 1 later",
             "x{a=\"\\",
         ] {
-            assert_eq!(read(line), Err(NoSample), "{line}");
+            assert_eq!(parse_sample(line), Err(InvalidSampleError), "{line}");
         }
     }
 
     proptest! {
         #[test]
         fn no_line_makes_it_panic(line in "\\PC{0,40}|[a{}=\",\\\\ #1-]{0,40}") {
-            drop(read(&line));
+            drop(parse_sample(&line));
         }
 
         #[test]
@@ -192,7 +192,7 @@ mod tests {
             let labels: String = values.iter().map(|value| format!("l=\"{}\",", escape(value))).collect();
             let line = format!("m{{{labels}}} 1");
 
-            let sample = read(&line).unwrap().unwrap();
+            let sample = parse_sample(&line).unwrap().unwrap();
             prop_assert_eq!(sample.labels.0.iter().map(|(_, value)| value.to_string()).collect::<Vec<_>>(), values);
         }
     }

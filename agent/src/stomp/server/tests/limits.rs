@@ -4,18 +4,18 @@ use super::*;
 
 #[tokio::test]
 async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
-    let limits = SessionLimits { body_bytes: 300_000, ..SessionLimits::default() };
-    with_server(with_limits(limits), async |rig: Rig| {
+    let limits = SessionLimits { max_body_bytes: 300_000, ..SessionLimits::default() };
+    with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let body = format!("{}\n", "a 1 1700000002\n".repeat(300_000 / 15 - 1) + "a 1 1700000002");
         assert_eq!(body.len(), 300_000);
 
-        client.say(&send(1, &body)).await;
-        client.hears(&receipt(1)).await;
+        client.write(&send_frame(1, &body)).await;
+        client.read_until(&receipt_frame(1)).await;
         assert_eq!(rig.report().await.accepted.lines, 20_000);
 
-        client.say(&send(2, &(body + "\n"))).await;
-        assert!(error_text(&client.hears_the_end().await).contains("longer than 300000 bytes"));
+        client.write(&send_frame(2, &(body + "\n"))).await;
+        assert!(error_text(&client.read_to_end().await).contains("longer than 300000 bytes"));
         rig.stop();
     })
     .await;
@@ -24,22 +24,23 @@ async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
 /// The memory budget fits only one of two large frames. One is rejected and the other is accepted.
 #[tokio::test]
 async fn many_large_frames_share_a_bounded_memory() {
-    let limits = SessionLimits { body_bytes: 600_000, shared_bytes: 1_000_000, ..SessionLimits::default() };
-    with_server(with_limits(limits), async |rig: Rig| {
+    let limits =
+        SessionLimits { max_body_bytes: 600_000, memory_budget_bytes: 1_000_000, ..SessionLimits::default() };
+    with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut one = rig.connect().await;
         let mut other = rig.connect().await;
-        let frame = send(1, &"a 1 1700000002\n".repeat(40_000));
+        let frame = send_frame(1, &"a 1 1700000002\n".repeat(40_000));
         let partial_frame = &frame[..frame.len() - 10];
 
-        tokio::join!(one.say(partial_frame), other.say(partial_frame));
+        tokio::join!(one.write(partial_frame), other.write(partial_frame));
         let (response, survivor) = tokio::select! {
-            response = one.hears_the_end() => (response, &mut other),
-            response = other.hears_the_end() => (response, &mut one),
+            response = one.read_to_end() => (response, &mut other),
+            response = other.read_to_end() => (response, &mut one),
         };
         assert!(error_text(&response).contains("the memory for large frames and transactions"), "{response}");
 
-        survivor.say(&frame[frame.len() - 10..]).await;
-        assert_eq!(survivor.hears(&receipt(1)).await, "");
+        survivor.write(&frame[frame.len() - 10..]).await;
+        assert_eq!(survivor.read_until(&receipt_frame(1)).await, "");
         rig.stop();
     })
     .await;
@@ -48,10 +49,10 @@ async fn many_large_frames_share_a_bounded_memory() {
 /// An unauthenticated client cannot use the shared memory budget.
 #[tokio::test]
 async fn large_frames_are_rejected_before_login() {
-    with_server(settings(), async |rig: Rig| {
-        let mut client = Client::connect_tcp(rig.address).await;
-        client.say("CONNECT\naccept-version:1.2\ncontent-length:1000000\n\n").await;
-        let response = client.hears_the_end().await;
+    with_server(default_settings(), async |rig: TestStompServer| {
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
+        client.write("CONNECT\naccept-version:1.2\ncontent-length:1000000\n\n").await;
+        let response = client.read_to_end().await;
         assert!(
             error_text(&response).contains("the first frame must be CONNECT, which has no body"),
             "{response}"
@@ -63,11 +64,11 @@ async fn large_frames_are_rejected_before_login() {
 
 #[tokio::test]
 async fn the_time_to_connect_is_limited() {
-    let limits = SessionLimits { connect_time: Duration::from_millis(50), ..SessionLimits::default() };
-    with_server(with_limits(limits), async |rig: Rig| {
-        let mut client = Client::connect_tcp(rig.address).await;
-        client.say("\n\nCONN").await;
-        assert!(error_text(&client.hears_the_end().await).contains("no CONNECT within 50ms"));
+    let limits = SessionLimits { connect_timeout: Duration::from_millis(50), ..SessionLimits::default() };
+    with_server(settings_with_limits(limits), async |rig: TestStompServer| {
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
+        client.write("\n\nCONN").await;
+        assert!(error_text(&client.read_to_end().await).contains("no CONNECT within 50ms"));
         rig.stop();
     })
     .await;
@@ -76,22 +77,22 @@ async fn the_time_to_connect_is_limited() {
 /// A client that trickles a frame is disconnected even though data keeps arriving. An idle client stays connected.
 #[tokio::test]
 async fn the_time_of_a_frame_is_limited() {
-    let limits = SessionLimits { frame_time: Duration::from_millis(60), ..SessionLimits::default() };
-    with_server(with_limits(limits), async |rig: Rig| {
+    let limits = SessionLimits { frame_timeout: Duration::from_millis(60), ..SessionLimits::default() };
+    with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut idle = rig.connect().await;
         let mut slow = rig.connect().await;
 
-        slow.say("SEND\n").await;
+        slow.write("SEND\n").await;
         while slow.stream.write_all(b"a:b\n").await.is_ok() {
             if let Ok(is_open) = timeout(Duration::from_millis(10), slow.read()).await {
                 assert!(is_open);
                 break;
             }
         }
-        assert!(error_text(&slow.hears_the_end().await).contains("a frame took more than 0.06 s"));
+        assert!(error_text(&slow.read_to_end().await).contains("a frame took more than 0.06 s"));
 
-        idle.say(&send(1, "a 1 1700000002")).await;
-        idle.hears(&receipt(1)).await;
+        idle.write(&send_frame(1, "a 1 1700000002")).await;
+        idle.read_until(&receipt_frame(1)).await;
         rig.stop();
     })
     .await;
@@ -100,22 +101,22 @@ async fn the_time_of_a_frame_is_limited() {
 /// STOMP 1.2, "Heart-beating".
 #[tokio::test]
 async fn the_server_sends_heartbeats_and_notices_missing_ones() {
-    let heartbeat_settings = Settings {
-        beats_offered: Duration::from_millis(20),
-        beats_wished: Duration::from_secs(2),
-        ..settings()
+    let heartbeat_settings = StompServerSettings {
+        offered_heartbeat_interval: Duration::from_millis(20),
+        requested_heartbeat_interval: Duration::from_secs(2),
+        ..default_settings()
     };
-    with_server(heartbeat_settings, async |rig: Rig| {
-        let mut client = Client::connect_tcp(rig.address).await;
-        client.say("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
-        client.hears("\n\n\0\n").await;
+    with_server(heartbeat_settings, async |rig: TestStompServer| {
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
+        client.write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
+        client.read_until("\n\n\0\n").await;
 
         for _ in 0..10 {
-            client.say("\n").await;
-            client.hears("\n").await;
+            client.write("\n").await;
+            client.read_until("\n").await;
         }
 
-        let response = client.hears_the_end().await;
+        let response = client.read_to_end().await;
         assert!(error_text(&response).contains("no data or heartbeat received for 5 s"), "{response}");
         rig.stop();
     })
@@ -124,31 +125,31 @@ async fn the_server_sends_heartbeats_and_notices_missing_ones() {
 
 #[tokio::test]
 async fn a_connection_over_the_limit_gets_an_error() {
-    with_guests(settings(), at_most(2), async |rig: Rig| {
+    with_access_control(default_settings(), access_with_connection_limit(2), async |rig: TestStompServer| {
         let mut first = rig.connect().await;
         let _second = rig.connect().await;
 
-        let mut third = Client::connect_tcp(rig.address).await;
-        third.say(CONNECT).await;
+        let mut third = RawStompClient::connect_tcp(rig.address).await;
+        third.write(CONNECT).await;
         assert!(
-            error_text(&third.hears_the_end().await).contains("the connection limit of 2 has been reached")
+            error_text(&third.read_to_end().await).contains("the connection limit of 2 has been reached")
         );
 
-        first.say("DISCONNECT\n\n\0").await;
-        first.hears_the_end().await;
+        first.write("DISCONNECT\n\n\0").await;
+        first.read_to_end().await;
         drop(first);
         // The slot is freed once the server notices the disconnect.
         let reconnect = async {
             loop {
-                let mut client = Client::connect_tcp(rig.address).await;
-                client.say(CONNECT).await;
+                let mut client = RawStompClient::connect_tcp(rig.address).await;
+                client.write(CONNECT).await;
                 client.read().await;
-                if client.heard.starts_with("CONNECTED") {
+                if client.received_text.starts_with("CONNECTED") {
                     break;
                 }
             }
         };
-        timeout(TIME_LIMIT, reconnect).await.expect("the closed connection still counts");
+        timeout(TEST_TIMEOUT, reconnect).await.expect("the closed connection still counts");
         rig.stop();
     })
     .await;
@@ -157,13 +158,15 @@ async fn a_connection_over_the_limit_gets_an_error() {
 /// Only a limited number of clients over the limit get an ERROR at a time. Further ones are reset.
 #[tokio::test]
 async fn a_client_that_keeps_connecting_does_not_block_others() {
-    let clients =
-        Clients::new(topology::model::Limits { connections_per_client: Some(1), ..Default::default() });
-    let access = AccessControl { users: Users::everybody(), clients };
-    with_guests(settings(), access, async |rig: Rig| {
+    let clients = ClientLimiter::new(topology::model::ClientLimits {
+        connections_per_client: Some(1),
+        ..Default::default()
+    });
+    let access = AccessControl { users: Users::without_authentication(), clients };
+    with_access_control(default_settings(), access, async |rig: TestStompServer| {
         let _first = rig.connect().await;
         let mut excess_streams = Vec::new();
-        for _ in 0..2 * TURNED_AWAY_MAX {
+        for _ in 0..2 * MAX_CONCURRENT_REJECTIONS {
             // The server may reset the connection before the client knows that it is open.
             if let Ok(stream) = TcpStream::connect(rig.address).await {
                 excess_streams.push(stream);
@@ -172,21 +175,24 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
 
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.9:0".parse().unwrap()).unwrap();
-        let mut other = Client { stream: socket.connect(rig.address).await.unwrap(), heard: String::new() };
-        other.say(CONNECT).await;
-        other.hears("CONNECTED\n").await;
+        let mut other = RawStompClient {
+            stream: socket.connect(rig.address).await.unwrap(),
+            received_text: String::new(),
+        };
+        other.write(CONNECT).await;
+        other.read_until("CONNECTED\n").await;
 
         let mut error_count = 0;
         for stream in &mut excess_streams {
             let mut response = Vec::new();
-            let result = timeout(TIME_LIMIT, stream.read_to_end(&mut response))
+            let result = timeout(TEST_TIMEOUT, stream.read_to_end(&mut response))
                 .await
                 .expect("the connection stays open");
             if result.is_ok_and(|bytes_read| bytes_read > 0) {
                 error_count += 1;
             }
         }
-        assert!(error_count > 0 && error_count < 2 * TURNED_AWAY_MAX, "{error_count}");
+        assert!(error_count > 0 && error_count < 2 * MAX_CONCURRENT_REJECTIONS, "{error_count}");
         rig.stop();
     })
     .await;
@@ -196,30 +202,34 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
 /// producer's timeouts are paused, and the server continues to send heartbeats.
 #[tokio::test]
 async fn a_full_spool_applies_backpressure_to_producers() {
-    let heartbeat_settings = Settings {
-        beats_offered: Duration::from_millis(10),
-        beats_wished: Duration::from_millis(10),
-        ..settings()
+    let heartbeat_settings = StompServerSettings {
+        offered_heartbeat_interval: Duration::from_millis(10),
+        requested_heartbeat_interval: Duration::from_millis(10),
+        ..default_settings()
     };
-    with_server(heartbeat_settings, async |rig: Rig| {
-        rig.fill().await;
-        let mut client = Client::connect_tcp(rig.address).await;
-        client.say("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
+    with_server(heartbeat_settings, async |rig: TestStompServer| {
+        rig.fill_spool().await;
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
+        client.write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
 
-        let frame = send(1, "a 1 1700000002");
-        client.say(&frame[..frame.len() - 5]).await;
-        client.hears("\n\n\0\n").await;
+        let frame = send_frame(1, "a 1 1700000002");
+        client.write(&frame[..frame.len() - 5]).await;
+        client.read_until("\n\n\0\n").await;
         for _ in 0..20 {
-            assert_eq!(client.hears("\n").await, "", "the server does not close a client without heartbeats");
+            assert_eq!(
+                client.read_until("\n").await,
+                "",
+                "the server does not close a client without heartbeats"
+            );
         }
 
-        client.say(&frame[frame.len() - 5..]).await;
+        client.write(&frame[frame.len() - 5..]).await;
         for _ in 0..20 {
-            assert_eq!(client.hears("\n").await, "", "only heartbeats arrive, no RECEIPT and no ERROR");
+            assert_eq!(client.read_until("\n").await, "", "only heartbeats arrive, no RECEIPT and no ERROR");
         }
 
-        rig.drain().await;
-        client.hears(&receipt(1)).await;
+        rig.empty_spool().await;
+        client.read_until(&receipt_frame(1)).await;
         rig.stop();
     })
     .await;
@@ -228,25 +238,29 @@ async fn a_full_spool_applies_backpressure_to_producers() {
 /// A client that has closed its side may be gone, and others need its connection slot.
 #[tokio::test]
 async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
-    with_server(settings(), async |rig: Rig| {
-        rig.fill().await;
+    with_server(default_settings(), async |rig: TestStompServer| {
+        rig.fill_spool().await;
         let mut client = rig.connect().await;
-        client.say(&send(1, "a 1 1700000002").repeat(1000)).await;
+        client.write(&send_frame(1, "a 1 1700000002").repeat(1000)).await;
         client.stream.shutdown().await.unwrap();
-        assert!(error_text(&client.hears_the_end().await).contains("the spool is full"));
+        assert!(error_text(&client.read_to_end().await).contains("the spool is full"));
 
         let mut idle = rig.connect().await;
         idle.stream.shutdown().await.unwrap();
-        assert_eq!(idle.hears_the_end().await, "");
-        assert_eq!(rig.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap(), []);
+        assert_eq!(idle.read_to_end().await, "");
+        assert_eq!(
+            rig.spool.run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap()).await.unwrap(),
+            []
+        );
 
         let mut client = rig.connect().await;
         client
-            .say(&"SEND\ndestination:/queue/graphite\n\na 1 1700000002\nb 1 1700000002\n\0".repeat(1000))
+            .write(&"SEND\ndestination:/queue/graphite\n\na 1 1700000002\nb 1 1700000002\n\0".repeat(1000))
             .await;
         client.stream.shutdown().await.unwrap();
-        client.hears_the_end().await;
-        let losses = rig.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
+        client.read_to_end().await;
+        let losses =
+            rig.spool.run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap()).await.unwrap();
         assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 2000, "nobody will send them again");
         rig.stop();
     })
@@ -255,15 +269,17 @@ async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
 
 #[tokio::test]
 async fn a_full_spool_rejects_sends_in_a_transaction() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
-        client.say("BEGIN\ntransaction:t\nreceipt:1\n\n\0").await;
-        client.hears(&receipt(1)).await;
+        client.write("BEGIN\ntransaction:t\nreceipt:1\n\n\0").await;
+        client.read_until(&receipt_frame(1)).await;
 
-        rig.fill().await;
-        client.say("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\n\0").await;
+        rig.fill_spool().await;
+        client
+            .write("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\n\0")
+            .await;
 
-        let response = client.hears_the_end().await;
+        let response = client.read_to_end().await;
         assert!(response.contains("\nreceipt-id:2\n"), "{response}");
         assert!(error_text(&response).contains("the spool is full"), "{response}");
         rig.stop();
@@ -275,16 +291,16 @@ async fn a_full_spool_rejects_sends_in_a_transaction() {
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected() {
     let limits = SessionLimits {
-        write_time: Duration::from_millis(100),
-        outstanding_bytes: 10_000,
+        write_timeout: Duration::from_millis(100),
+        max_outstanding_bytes: 10_000,
         ..SessionLimits::default()
     };
-    with_server(with_limits(limits), async |rig: Rig| {
+    with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
-        let frames = send("x".repeat(1000), "a 1 1700000002").repeat(1000);
+        let frames = send_frame("x".repeat(1000), "a 1 1700000002").repeat(1000);
 
         let writing = async { while client.stream.write_all(frames.as_bytes()).await.is_ok() {} };
-        timeout(TIME_LIMIT, writing).await.expect("the client is never disconnected");
+        timeout(TEST_TIMEOUT, writing).await.expect("the client is never disconnected");
         rig.stop();
     })
     .await;
@@ -293,26 +309,27 @@ async fn a_client_that_does_not_read_is_disconnected() {
 /// The queue of frames waiting for a commit or for the client is bounded. When it is full, the server stops reading.
 #[tokio::test]
 async fn a_session_with_many_receipts_outstanding_is_not_read() {
-    let limits = SessionLimits { outstanding_bytes: 10_000, ..SessionLimits::default() };
-    with_server(settings(), async |rig: Rig| {
-        let (_, backend) = watch::channel(Arc::new(Backend {
-            settings: Arc::new(with_limits(limits)),
-            users: Users::everybody(),
+    let limits = SessionLimits { max_outstanding_bytes: 10_000, ..SessionLimits::default() };
+    with_server(default_settings(), async |rig: TestStompServer| {
+        let (_, backend) = watch::channel(Arc::new(StompBackend {
+            settings: Arc::new(settings_with_limits(limits)),
+            users: Users::without_authentication(),
             intake: rig.intake.clone(),
             subscribers: Arc::new([]),
         }));
-        let context = Arc::new(Common {
+        let context = Arc::new(StompServerContext {
             limits,
-            budget: Budget::new(0),
-            subscriber_places: Budget::new(0),
+            memory_budget: ResourceBudget::new(0),
+            subscriber_slots: ResourceBudget::new(0),
             backend,
-            clients: everybody().clients,
+            clients: open_access().clients,
             clock: Clock::system(),
             stop: CancellationToken::new(),
         });
 
-        let client = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
-        let frames = CONNECT.to_owned() + &send("x".repeat(1000), "a 1 1700000002").repeat(1000);
+        let client =
+            ClientIdentity { address: [127, 0, 0, 1].into(), certificate_names: Vec::new(), permit: None };
+        let frames = CONNECT.to_owned() + &send_frame("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let mut session_reader =
             SessionReader::new(frames.as_bytes(), context, client, 1, oneshot::channel().0);
         let (commands, _command_queue) = mpsc::channel(1000);

@@ -4,13 +4,13 @@ use super::*;
 
 #[tokio::test]
 async fn a_receipt_means_that_the_lines_are_on_disk() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         for number in 1..=20 {
-            client.say(&send(number, "a 1 1700000002\nb 2 1700000003\nbad\n")).await;
-            assert_eq!(client.hears(&receipt_refusing(number, 1)).await, "");
+            client.write(&send_frame(number, "a 1 1700000002\nb 2 1700000003\nbad\n")).await;
+            assert_eq!(client.read_until(&receipt_with_rejected_lines(number, 1)).await, "");
             assert_eq!(rig.report().await.accepted.lines, 2 * number);
-            assert_eq!(rig.report().await.rejects, number);
+            assert_eq!(rig.report().await.dead_letters, number);
         }
         rig.stop();
     })
@@ -21,18 +21,18 @@ async fn a_receipt_means_that_the_lines_are_on_disk() {
 #[tokio::test]
 async fn receipts_are_pipelined_in_order() {
     const FRAMES: usize = 20_000;
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let client = rig.connect().await;
         let (mut reader, mut writer) = client.stream.into_split();
 
         let send_frames = async {
-            let frames: String = (0..FRAMES).map(|number| send(number, "a 1 1700000002")).collect();
+            let frames: String = (0..FRAMES).map(|number| send_frame(number, "a 1 1700000002")).collect();
             writer.write_all(frames.as_bytes()).await.unwrap();
         };
         let receive_receipts = async {
-            let expected: String = (0..FRAMES).map(receipt).collect();
+            let expected: String = (0..FRAMES).map(receipt_frame).collect();
             let mut response = vec![0; expected.len()];
-            timeout(TIME_LIMIT, reader.read_exact(&mut response)).await.unwrap().unwrap();
+            timeout(TEST_TIMEOUT, reader.read_exact(&mut response)).await.unwrap().unwrap();
             assert!(response == expected.as_bytes(), "receipts are missing or out of order");
         };
         tokio::join!(send_frames, receive_receipts);
@@ -48,25 +48,25 @@ async fn receipts_are_pipelined_in_order() {
 /// A receipt is never sent before its commit. Replies that do not depend on the disk are sent immediately.
 #[tokio::test]
 async fn no_receipt_leaves_before_its_commit() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let (unblock_sender, unblock_receiver) = sync_channel::<()>(1);
         let (blocked_sender, blocked_receiver) = tokio::sync::oneshot::channel();
-        let block_spool = rig.spool.inspect(move |_| {
+        let block_spool = rig.spool.run_on_thread(move |_| {
             blocked_sender.send(()).unwrap();
             unblock_receiver.recv()
         });
 
         let test = async {
             blocked_receiver.await.unwrap();
-            client.say(&send(1, "a 1 1700000002")).await;
-            client.say("BEGIN\ntransaction:t\nreceipt:2\n\n\0").await;
-            assert_eq!(client.hears(&receipt(2)).await, "");
-            client.say("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0").await;
-            assert_eq!(client.hears(&receipt(3)).await, "");
+            client.write(&send_frame(1, "a 1 1700000002")).await;
+            client.write("BEGIN\ntransaction:t\nreceipt:2\n\n\0").await;
+            assert_eq!(client.read_until(&receipt_frame(2)).await, "");
+            client.write("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0").await;
+            assert_eq!(client.read_until(&receipt_frame(3)).await, "");
 
             unblock_sender.send(()).unwrap();
-            assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(4));
+            assert_eq!(client.read_to_end().await, receipt_frame(1) + &receipt_frame(4));
         };
         tokio::join!(async { block_spool.await.unwrap().unwrap() }, test);
         rig.stop();
@@ -78,35 +78,40 @@ async fn no_receipt_leaves_before_its_commit() {
 #[tokio::test]
 async fn each_receipt_waits_for_its_own_commit() {
     let start_sealing = CancellationToken::new();
-    with_server_that_seals(settings(), start_sealing.clone(), false, async |rig: Rig| {
-        let mut client = rig.connect().await;
-        let (blocked_sender, blocked_receiver) = tokio::sync::oneshot::channel();
-        let (unblock_sender, unblock_receiver) = sync_channel::<()>(1);
-        let block_spool = rig.spool.inspect(move |_| {
-            blocked_sender.send(()).unwrap();
-            unblock_receiver.recv()
-        });
+    with_controlled_sealing(
+        default_settings(),
+        start_sealing.clone(),
+        false,
+        async |rig: TestStompServer| {
+            let mut client = rig.connect().await;
+            let (blocked_sender, blocked_receiver) = tokio::sync::oneshot::channel();
+            let (unblock_sender, unblock_receiver) = sync_channel::<()>(1);
+            let block_spool = rig.spool.run_on_thread(move |_| {
+                blocked_sender.send(()).unwrap();
+                unblock_receiver.recv()
+            });
 
-        let test = async {
-            blocked_receiver.await.unwrap();
-            // A transaction has a commit of its own; the other line waits in the open batch.
-            client.say("BEGIN\ntransaction:t\n\n\0").await;
-            client.say("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0").await;
-            client.say("COMMIT\ntransaction:t\nreceipt:whole\n\n\0").await;
-            client.say(&send("open", "b 1 1700000002")).await;
-            assert_eq!(client.is_answered("1").await, "");
-            assert_eq!(client.is_answered("2").await, "");
+            let test = async {
+                blocked_receiver.await.unwrap();
+                // A transaction has a commit of its own; the other line waits in the open batch.
+                client.write("BEGIN\ntransaction:t\n\n\0").await;
+                client.write("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0").await;
+                client.write("COMMIT\ntransaction:t\nreceipt:whole\n\n\0").await;
+                client.write(&send_frame("open", "b 1 1700000002")).await;
+                assert_eq!(client.round_trip("1").await, "");
+                assert_eq!(client.round_trip("2").await, "");
 
-            unblock_sender.send(()).unwrap();
-            assert_eq!(client.hears(&receipt("whole")).await, "");
-            assert_eq!(client.is_answered("3").await, "");
+                unblock_sender.send(()).unwrap();
+                assert_eq!(client.read_until(&receipt_frame("whole")).await, "");
+                assert_eq!(client.round_trip("3").await, "");
 
-            start_sealing.cancel();
-            assert_eq!(client.hears(&receipt("open")).await, "");
-        };
-        tokio::join!(async { block_spool.await.unwrap().unwrap() }, test);
-        rig.stop();
-    })
+                start_sealing.cancel();
+                assert_eq!(client.read_until(&receipt_frame("open")).await, "");
+            };
+            tokio::join!(async { block_spool.await.unwrap().unwrap() }, test);
+            rig.stop();
+        },
+    )
     .await;
 }
 
@@ -114,24 +119,24 @@ async fn each_receipt_waits_for_its_own_commit() {
 /// ERROR even while it is still sending.
 #[tokio::test]
 async fn an_error_comes_after_the_receipts_and_before_the_end() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
-        let mut frames = send(1, "a 1 1700000002")
-            + &send(2, "b 1 1700000002")
+        let mut frames = send_frame(1, "a 1 1700000002")
+            + &send_frame(2, "b 1 1700000002")
             + "SEND\nreceipt:3\ndestination:/queue/x\n\na 1 1700000002\0\n";
-        frames += &send(4, "never 1 1700000002").repeat(1000);
+        frames += &send_frame(4, "never 1 1700000002").repeat(1000);
 
-        client.say(&frames).await;
-        let earlier_text = client.hears("\nmessage:").await;
-        assert_eq!(earlier_text, receipt(1) + &receipt(2) + "ERROR");
-        assert!(client.hears("\nreceipt-id:3\n").await.contains("unknown destination"));
-        assert!(client.hears("\0\n").await.contains("use /queue/graphite"));
+        client.write(&frames).await;
+        let earlier_text = client.read_until("\nmessage:").await;
+        assert_eq!(earlier_text, receipt_frame(1) + &receipt_frame(2) + "ERROR");
+        assert!(client.read_until("\nreceipt-id:3\n").await.contains("unknown destination"));
+        assert!(client.read_until("\0\n").await.contains("use /queue/graphite"));
 
         for _ in 0..50 {
-            client.say(&send(5, "never 1 1700000002")).await;
+            client.write(&send_frame(5, "never 1 1700000002")).await;
             tokio::task::yield_now().await;
         }
-        assert_eq!(client.hears_the_end().await, "");
+        assert_eq!(client.read_to_end().await, "");
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
     })
@@ -141,19 +146,23 @@ async fn an_error_comes_after_the_receipts_and_before_the_end() {
 /// Telegraf sends an empty body in every interval.
 #[tokio::test]
 async fn a_send_without_a_valid_line_does_not_end_the_session() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
-        client.say(&send(1, "")).await;
-        assert_eq!(client.hears(&receipt(1)).await, "");
+        client.write(&send_frame(1, "")).await;
+        assert_eq!(client.read_until(&receipt_frame(1)).await, "");
 
-        client.say(&send(2, "a b c d\n")).await;
-        assert_eq!(client.hears(&receipt_refusing(2, 1)).await, "");
-        assert_eq!(rig.report().await.rejects, 1, "the dead letter is on disk before the RECEIPT leaves");
+        client.write(&send_frame(2, "a b c d\n")).await;
+        assert_eq!(client.read_until(&receipt_with_rejected_lines(2, 1)).await, "");
+        assert_eq!(
+            rig.report().await.dead_letters,
+            1,
+            "the dead letter is on disk before the RECEIPT leaves"
+        );
 
-        client.say(&(send(3, "\n \n") + &send(4, "a 1 1700000002") + &send(5, ""))).await;
-        assert_eq!(client.hears(&(receipt(3) + &receipt(4) + &receipt(5))).await, "");
+        client.write(&(send_frame(3, "\n \n") + &send_frame(4, "a 1 1700000002") + &send_frame(5, ""))).await;
+        assert_eq!(client.read_until(&(receipt_frame(3) + &receipt_frame(4) + &receipt_frame(5))).await, "");
         let report = rig.report().await;
-        assert_eq!((report.accepted.lines, report.rejects), (1, 1));
+        assert_eq!((report.accepted.lines, report.dead_letters), (1, 1));
         rig.stop();
     })
     .await;
@@ -162,12 +171,12 @@ async fn a_send_without_a_valid_line_does_not_end_the_session() {
 /// STOMP 1.2, "DISCONNECT": its receipt confirms that all earlier frames were received.
 #[tokio::test]
 async fn disconnect_is_receipted_after_all_is_on_disk() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let frames = "SEND\ndestination:/queue/graphite\n\na 1 1700000002\0".repeat(3000);
-        client.say(&(frames + "DISCONNECT\nreceipt:bye\n\n\0")).await;
+        client.write(&(frames + "DISCONNECT\nreceipt:bye\n\n\0")).await;
 
-        assert_eq!(client.hears_the_end().await, receipt("bye"));
+        assert_eq!(client.read_to_end().await, receipt_frame("bye"));
         assert_eq!(rig.report().await.accepted.lines, 3000);
         rig.stop();
     })
@@ -176,31 +185,31 @@ async fn disconnect_is_receipted_after_all_is_on_disk() {
 
 #[tokio::test]
 async fn a_transaction_is_committed_whole_or_dropped() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let in_transaction =
             |body| format!("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:s\n\n{body}\0");
 
         let frames =
             "BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002\nb 1 1700000002");
-        client.say(&frames).await;
-        assert_eq!(client.hears("\0\n").await, "RECEIPT\nreceipt-id:s\npacketboat-receipt:buffered\n\n");
+        client.write(&frames).await;
+        assert_eq!(client.read_until("\0\n").await, "RECEIPT\nreceipt-id:s\npacketboat-receipt:buffered\n\n");
         assert_eq!(rig.report().await.accepted.lines, 0);
 
-        client.say("COMMIT\ntransaction:t\nreceipt:c\n\n\0").await;
-        assert_eq!(client.hears(&receipt("c")).await, "");
+        client.write("COMMIT\ntransaction:t\nreceipt:c\n\n\0").await;
+        assert_eq!(client.read_until(&receipt_frame("c")).await, "");
         assert_eq!(rig.report().await.accepted.lines, 2);
 
-        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
-        client.say("ABORT\ntransaction:t\nreceipt:a\n\n\0").await;
-        client.hears(&receipt("a")).await;
+        client.write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
+        client.write("ABORT\ntransaction:t\nreceipt:a\n\n\0").await;
+        client.read_until(&receipt_frame("a")).await;
 
-        client.say("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0").await;
-        assert_eq!(client.hears(&receipt("empty")).await, "");
+        client.write("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0").await;
+        assert_eq!(client.read_until(&receipt_frame("empty")).await, "");
 
-        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
-        client.say("DISCONNECT\nreceipt:d\n\n\0").await;
-        client.hears(&receipt("d")).await;
+        client.write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
+        client.write("DISCONNECT\nreceipt:d\n\n\0").await;
+        client.read_until(&receipt_frame("d")).await;
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
     })
@@ -210,7 +219,7 @@ async fn a_transaction_is_committed_whole_or_dropped() {
 /// A producer using the Ruby gem sends no accept-version, requests no receipt, sends no DISCONNECT, and does not wait.
 #[tokio::test]
 async fn complete_frames_are_kept_after_their_client_has_disconnected() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut stream = TcpStream::connect(rig.address).await.unwrap();
         let send = "SEND\ncontent-length:14\ndestination:/queue/graphite\n\na 1 1700000002\0\n";
         let frames =
@@ -218,7 +227,7 @@ async fn complete_frames_are_kept_after_their_client_has_disconnected() {
 
         stream.write_all(frames.as_bytes()).await.unwrap();
         drop(stream);
-        rig.has_accepted(100).await;
+        rig.wait_for_accepted_lines(100).await;
         rig.stop();
     })
     .await;
@@ -226,14 +235,18 @@ async fn complete_frames_are_kept_after_their_client_has_disconnected() {
 
 #[tokio::test]
 async fn a_client_that_half_closes_still_gets_its_receipts() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         client
-            .say(&(send(1, "a 1 1700000002") + &send(2, "a 1 1700000002") + "SEND\nreceipt:3\n\ncut"))
+            .write(
+                &(send_frame(1, "a 1 1700000002")
+                    + &send_frame(2, "a 1 1700000002")
+                    + "SEND\nreceipt:3\n\ncut"),
+            )
             .await;
         client.stream.shutdown().await.unwrap();
 
-        assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(2));
+        assert_eq!(client.read_to_end().await, receipt_frame(1) + &receipt_frame(2));
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
     })
@@ -243,13 +256,13 @@ async fn a_client_that_half_closes_still_gets_its_receipts() {
 /// The client sends the whole session byte by byte.
 #[tokio::test]
 async fn frames_may_be_cut_anywhere() {
-    with_server(settings(), async |rig: Rig| {
-        let mut client = Client::connect_tcp(rig.address).await;
+    with_server(default_settings(), async |rig: TestStompServer| {
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
         client.stream.set_nodelay(true).unwrap();
         let session = format!(
             "\n\r\nSTOMP\r\naccept-version:1.2\r\n\r\n\0\n\n{}SEND\r\nreceipt:2\r\ndestination:/queue/graphite\r\n\
              content-length:16\r\n\r\na 1 1700000002\r\n\0DISCONNECT\nreceipt:3\n\n\0",
-            send(1, "a 1 1700000002")
+            send_frame(1, "a 1 1700000002")
         );
 
         for byte in session.bytes() {
@@ -257,8 +270,8 @@ async fn frames_may_be_cut_anywhere() {
             tokio::task::yield_now().await;
         }
 
-        client.hears("\n\n\0\n").await;
-        assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(2) + &receipt(3));
+        client.read_until("\n\n\0\n").await;
+        assert_eq!(client.read_to_end().await, receipt_frame(1) + &receipt_frame(2) + &receipt_frame(3));
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
     })
@@ -268,47 +281,54 @@ async fn frames_may_be_cut_anywhere() {
 #[tokio::test]
 async fn a_failed_commit_is_an_error_for_its_frame() {
     let start_sealing = CancellationToken::new();
-    with_server_that_seals(settings(), start_sealing.clone(), false, async |rig: Rig| {
-        let mut client = rig.connect().await;
-        client.say(&(send("first", "a 1 1700000002") + &send("second", "a 1 1700000002"))).await;
-        // After these round trips, the lines are in the open batch.
-        client.is_answered("1").await;
-        client.is_answered("2").await;
+    with_controlled_sealing(
+        default_settings(),
+        start_sealing.clone(),
+        false,
+        async |rig: TestStompServer| {
+            let mut client = rig.connect().await;
+            client
+                .write(&(send_frame("first", "a 1 1700000002") + &send_frame("second", "a 1 1700000002")))
+                .await;
+            // After these round trips, the lines are in the open batch.
+            client.round_trip("1").await;
+            client.round_trip("2").await;
 
-        let crash = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
-        rig.spool.inspect(crash).await.unwrap_err();
-        while rig.spool.tick().await.is_ok() {
-            tokio::task::yield_now().await;
-        }
-        start_sealing.cancel();
+            let crash = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
+            rig.spool.run_on_thread(crash).await.unwrap_err();
+            while rig.spool.tick().await.is_ok() {
+                tokio::task::yield_now().await;
+            }
+            start_sealing.cancel();
 
-        let response = client.hears_the_end().await;
-        assert!(response.starts_with("ERROR\n"), "{response}");
-        assert!(response.contains("\nreceipt-id:first\n"), "{response}");
-        assert!(
-            error_text(&response).contains("the metrics could not be stored (the spool failed"),
-            "{response}"
-        );
-        rig.stop();
-    })
+            let response = client.read_to_end().await;
+            assert!(response.starts_with("ERROR\n"), "{response}");
+            assert!(response.contains("\nreceipt-id:first\n"), "{response}");
+            assert!(
+                error_text(&response).contains("the metrics could not be stored (the spool failed"),
+                "{response}"
+            );
+            rig.stop();
+        },
+    )
     .await;
 }
 
 /// Lines that were received are committed and get their receipts before the final ERROR.
 #[tokio::test]
 async fn a_stopping_server_sends_receipts_for_all_received_frames() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut idle = rig.connect().await;
         let mut busy = rig.connect().await;
-        busy.say(&(0..1000).map(|number| send(number, "a 1 1700000002")).collect::<String>()).await;
+        busy.write(&(0..1000).map(|number| send_frame(number, "a 1 1700000002")).collect::<String>()).await;
 
         // All frames have reached the server's socket, but how many it has read depends on timing.
         rig.stop.cancel();
 
-        let response = busy.hears_the_end().await;
+        let response = busy.read_to_end().await;
         assert_eq!(response.matches("RECEIPT\n").count(), 1000);
         assert!(error_text(&response).contains("the agent is stopping"), "{response}");
-        assert!(error_text(&idle.hears_the_end().await).contains("the agent is stopping"));
+        assert!(error_text(&idle.read_to_end().await).contains("the agent is stopping"));
         assert_eq!(rig.report().await.accepted.lines, 1000);
         assert!(TcpStream::connect(rig.address).await.is_err(), "no new connections");
     })
@@ -318,15 +338,15 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
 /// In this test, only the transaction seals batches.
 #[tokio::test]
 async fn a_transaction_does_not_overtake_earlier_sends() {
-    with_server_that_seals(settings(), CancellationToken::new(), false, async |rig: Rig| {
+    with_controlled_sealing(default_settings(), CancellationToken::new(), false, async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         let transaction = "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 2 1700000002\0\n\
                            COMMIT\ntransaction:t\nreceipt:2\n\n\0";
 
-        client.say(&(send(1, "a 1 1700000002") + transaction)).await;
-        assert_eq!(client.hears(&receipt(2)).await, receipt(1));
+        client.write(&(send_frame(1, "a 1 1700000002") + transaction)).await;
+        assert_eq!(client.read_until(&receipt_frame(2)).await, receipt_frame(1));
 
-        let lines = rig.spool.inspect(|spool| {
+        let lines = rig.spool.run_on_thread(|spool| {
             let mut lines = Vec::new();
             for leased in spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap() {
                 leased.batch.append_lines(&mut lines).unwrap();

@@ -2,41 +2,41 @@
 
 use super::*;
 
-pub(super) fn serving() -> Settings {
-    Settings { serves: true, ..settings() }
+pub(super) fn serving_settings() -> StompServerSettings {
+    StompServerSettings { accepts_subscribers: true, ..default_settings() }
 }
 
-pub(super) fn subscribe(id: &str, headers: &str) -> String {
+pub(super) fn subscribe_frame(id: &str, headers: &str) -> String {
     format!("SUBSCRIBE\nid:{id}\ndestination:/queue/graphite\nreceipt:sub-{id}\n{headers}\n\0")
 }
 
 /// The headers and the body of the next MESSAGE.
-async fn message(client: &mut Client) -> (String, String) {
-    client.hears("MESSAGE\n").await;
-    let head = client.hears("\n\n").await;
-    let body = client.hears("\0\n").await;
+async fn read_message(client: &mut RawStompClient) -> (String, String) {
+    client.read_until("MESSAGE\n").await;
+    let head = client.read_until("\n\n").await;
+    let body = client.read_until("\0\n").await;
     (head, body)
 }
 
-fn header<'a>(head: &'a str, name: &str) -> &'a str {
+fn header_value<'a>(head: &'a str, name: &str) -> &'a str {
     let prefix = format!("{name}:");
     head.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_else(|| panic!("no {name} in {head}"))
 }
 
-impl Rig {
+impl TestStompServer {
     /// A client with one confirmed subscription.
-    async fn subscriber(&self, headers: &str) -> Client {
+    async fn connect_subscriber(&self, headers: &str) -> RawStompClient {
         let mut client = self.connect().await;
-        client.say(&subscribe("s", headers)).await;
-        client.is_told("sub-s").await;
+        client.write(&subscribe_frame("s", headers)).await;
+        client.wait_for_receipt("sub-s").await;
         client
     }
 
     /// Appends one batch that is not merged with others.
-    pub(super) async fn append(&self, name: &str) {
+    pub(super) async fn append_batch(&self, name: &str) {
         let mut producer = self.connect().await;
-        producer.say(&send("sent", &format!("{name} 1 1700000000"))).await;
-        producer.hears(&receipt("sent")).await;
+        producer.write(&send_frame("sent", &format!("{name} 1 1700000000"))).await;
+        producer.read_until(&receipt_frame("sent")).await;
     }
 
     /// Waits until the report on the subscribers' link is as `expected`.
@@ -46,25 +46,25 @@ impl Rig {
                 tokio::task::yield_now().await;
             }
         };
-        let result = timeout(TIME_LIMIT, counters).await;
+        let result = timeout(TEST_TIMEOUT, counters).await;
         assert!(result.is_ok(), "{:?}", self.report().await.links);
     }
 }
 
-async fn ack(client: &mut Client, head: &str) {
-    client.say(&format!("ACK\nid:{}\nreceipt:acked\n\n\0", header(head, "ack"))).await;
-    client.is_told("acked").await;
+async fn ack_message(client: &mut RawStompClient, head: &str) {
+    client.write(&format!("ACK\nid:{}\nreceipt:acked\n\n\0", header_value(head, "ack"))).await;
+    client.wait_for_receipt("acked").await;
 }
 
 /// STOMP 1.2, "MESSAGE": destination, message-id, subscription, and ack where one is awaited.
 #[tokio::test]
 async fn a_message_is_plain_lines_without_a_final_line_end() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client-individual\n").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client-individual\n").await;
         let mut producer = rig.connect().await;
 
-        producer.say(&send(1, "a 1 1700000000\nb 2 1700000001\n")).await;
-        let (head, body) = message(&mut client).await;
+        producer.write(&send_frame(1, "a 1 1700000000\nb 2 1700000001\n")).await;
+        let (head, body) = read_message(&mut client).await;
         assert_eq!(
             head,
             "subscription:s\nmessage-id:0-0\ndestination:/queue/graphite\nack:0-0\ncontent-type:text/plain\n\
@@ -77,7 +77,7 @@ async fn a_message_is_plain_lines_without_a_final_line_end() {
             "a sent batch stays until it is acknowledged"
         );
 
-        ack(&mut client, &head).await;
+        ack_message(&mut client, &head).await;
         let counters = rig.report().await.links.remove(0);
         assert_eq!(
             (counters.backlog.lines, counters.delivered.lines),
@@ -91,10 +91,10 @@ async fn a_message_is_plain_lines_without_a_final_line_end() {
 
 #[tokio::test]
 async fn without_acks_a_written_message_counts_as_delivered() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("").await;
-        rig.append("a").await;
-        let (head, body) = message(&mut client).await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("").await;
+        rig.append_batch("a").await;
+        let (head, body) = read_message(&mut client).await;
         assert!(!head.contains("ack:"), "{head}");
         assert_eq!(body, "a 1 1700000000");
         rig.wait_for_counters(|counters| counters.delivered.lines == 1 && counters.backlog.lines == 0).await;
@@ -106,15 +106,15 @@ async fn without_acks_a_written_message_counts_as_delivered() {
 /// STOMP 1.2, "SUBSCRIBE ack Header": "the client mode [...] all messages".
 #[tokio::test]
 async fn a_cumulative_ack_confirms_all_messages_before_it() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client\n").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client\n").await;
         let mut last_head = String::new();
         for name in ["a", "b", "c"] {
-            rig.append(name).await;
-            last_head = message(&mut client).await.0;
+            rig.append_batch(name).await;
+            last_head = read_message(&mut client).await.0;
         }
 
-        ack(&mut client, &last_head).await;
+        ack_message(&mut client, &last_head).await;
         assert_eq!(rig.report().await.links[0].delivered.lines, 3);
         rig.stop();
     })
@@ -123,22 +123,22 @@ async fn a_cumulative_ack_confirms_all_messages_before_it() {
 
 #[tokio::test]
 async fn unacknowledged_batches_go_to_others_when_the_session_is_lost() {
-    with_server(serving(), async |rig: Rig| {
-        let mut first = rig.subscriber("ack:client\n").await;
-        rig.append("a").await;
-        assert!(!message(&mut first).await.0.contains("redelivered"));
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut first = rig.connect_subscriber("ack:client\n").await;
+        rig.append_batch("a").await;
+        assert!(!read_message(&mut first).await.0.contains("redelivered"));
 
-        let mut second = rig.subscriber("ack:client\n").await;
+        let mut second = rig.connect_subscriber("ack:client\n").await;
         drop(first);
-        let (head, body) = message(&mut second).await;
+        let (head, body) = read_message(&mut second).await;
         assert!(head.contains("\nredelivered:true"), "{head}");
         assert_eq!(body, "a 1 1700000000");
 
-        second.say("UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0").await;
-        second.is_told("u").await;
-        let mut third = rig.subscriber("ack:client\n").await;
-        let (head, _) = message(&mut third).await;
-        ack(&mut third, &head).await;
+        second.write("UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0").await;
+        second.wait_for_receipt("u").await;
+        let mut third = rig.connect_subscriber("ack:client\n").await;
+        let (head, _) = read_message(&mut third).await;
+        ack_message(&mut third, &head).await;
         assert_eq!(rig.report().await.links[0].delivered.lines, 1);
         rig.stop();
     })
@@ -148,27 +148,28 @@ async fn unacknowledged_batches_go_to_others_when_the_session_is_lost() {
 /// The retry backoff grows with each NACK, so repeated rejections do not become a busy loop.
 #[tokio::test]
 async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client-individual\n").await;
-        rig.append("refused").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client-individual\n").await;
+        rig.append_batch("refused").await;
 
         for delivery in 0..20 {
-            let (head, _) = message(&mut client).await;
+            let (head, _) = read_message(&mut client).await;
             assert_eq!(head.contains("redelivered:true"), delivery > 0);
-            client.say(&format!("NACK\nid:{}\n\n\0", header(&head, "ack"))).await;
+            client.write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
         }
 
-        rig.append("good").await;
+        rig.append_batch("good").await;
         let mut bodies = Vec::new();
         for _ in 0..2 {
-            let (head, body) = message(&mut client).await;
-            ack(&mut client, &head).await;
+            let (head, body) = read_message(&mut client).await;
+            ack_message(&mut client, &head).await;
             bodies.push(body);
         }
 
         bodies.sort_unstable();
         assert_eq!(bodies, ["good 1 1700000000", "refused 1 1700000000"]);
-        rig.wait_for_counters(|counters| counters.delivered.lines == 2 && counters.aside.lines == 0).await;
+        rig.wait_for_counters(|counters| counters.delivered.lines == 2 && counters.set_aside.lines == 0)
+            .await;
         rig.stop();
     })
     .await;
@@ -178,24 +179,25 @@ async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
 #[tokio::test]
 async fn a_subscriber_that_crashes_loses_no_batch() {
     const BATCHES: usize = 20;
-    with_server(serving(), async |rig: Rig| {
+    with_server(serving_settings(), async |rig: TestStompServer| {
         for number in 0..BATCHES {
-            rig.append(&format!("m{number}")).await;
+            rig.append_batch(&format!("m{number}")).await;
         }
 
         for _ in 0..30 {
-            let mut crashing = rig.subscriber("ack:client-individual\n").await;
-            message(&mut crashing).await;
+            let mut crashing = rig.connect_subscriber("ack:client-individual\n").await;
+            read_message(&mut crashing).await;
         }
 
-        let mut healthy = rig.subscriber("ack:client-individual\n").await;
+        let mut healthy = rig.connect_subscriber("ack:client-individual\n").await;
         let mut lines = 0;
         while lines < BATCHES {
-            let (head, body) = message(&mut healthy).await;
-            ack(&mut healthy, &head).await;
+            let (head, body) = read_message(&mut healthy).await;
+            ack_message(&mut healthy, &head).await;
             lines += body.lines().count();
         }
-        rig.wait_for_counters(|counters| counters.delivered.lines == 20 && counters.aside.lines == 0).await;
+        rig.wait_for_counters(|counters| counters.delivered.lines == 20 && counters.set_aside.lines == 0)
+            .await;
         rig.stop();
     })
     .await;
@@ -204,22 +206,22 @@ async fn a_subscriber_that_crashes_loses_no_batch() {
 /// A subscriber at its prefetch limit gets no more batches, and does not block others.
 #[tokio::test]
 async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
-    with_server(serving(), async |rig: Rig| {
-        let mut greedy = rig.subscriber("ack:client\nprefetch-count:2\n").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut greedy = rig.connect_subscriber("ack:client\nprefetch-count:2\n").await;
         for name in ["a", "b"] {
-            rig.append(name).await;
-            message(&mut greedy).await;
+            rig.append_batch(name).await;
+            read_message(&mut greedy).await;
         }
 
-        let mut other = rig.subscriber("ack:client-individual\nprefetch-count:1\n").await;
+        let mut other = rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await;
         for name in ["c", "d", "e"] {
-            rig.append(name).await;
-            let (head, body) = message(&mut other).await;
+            rig.append_batch(name).await;
+            let (head, body) = read_message(&mut other).await;
             assert_eq!(body, format!("{name} 1 1700000000"));
-            ack(&mut other, &head).await;
+            ack_message(&mut other, &head).await;
         }
 
-        assert_eq!(greedy.is_answered("t").await, "", "no message came");
+        assert_eq!(greedy.round_trip("t").await, "", "no message came");
         rig.stop();
     })
     .await;
@@ -228,21 +230,24 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
 /// After a client host loses power, writes to its socket still succeed for a while.
 #[tokio::test]
 async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
-    let heartbeat_settings = Settings { beats_wished: Duration::from_millis(100), ..serving() };
-    with_server(heartbeat_settings, async |rig: Rig| {
+    let heartbeat_settings = StompServerSettings {
+        requested_heartbeat_interval: Duration::from_millis(100),
+        ..serving_settings()
+    };
+    with_server(heartbeat_settings, async |rig: TestStompServer| {
         // An fsync may take longer than the session lasts.
-        rig.append("m").await;
-        let mut client = Client::connect_tcp(rig.address).await;
-        client.say("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0").await;
-        client.say(&subscribe("s", "")).await;
+        rig.append_batch("m").await;
+        let mut client = RawStompClient::connect_tcp(rig.address).await;
+        client.write("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0").await;
+        client.write(&subscribe_frame("s", "")).await;
 
         let appending = async {
             loop {
-                rig.append("m").await;
+                rig.append_batch("m").await;
             }
         };
         let response = tokio::select! {
-            response = client.hears_the_end() => response,
+            response = client.read_to_end() => response,
             never = appending => never,
         };
 
@@ -255,18 +260,18 @@ async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
 
 #[tokio::test]
 async fn subscribers_take_turns() {
-    with_server(serving(), async |rig: Rig| {
+    with_server(serving_settings(), async |rig: TestStompServer| {
         let mut clients = [
-            rig.subscriber("ack:client-individual\nprefetch-count:1\n").await,
-            rig.subscriber("ack:client-individual\nprefetch-count:1\n").await,
+            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await,
+            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await,
         ];
 
         for _ in 0..10 {
-            rig.append("a").await;
-            rig.append("b").await;
+            rig.append_batch("a").await;
+            rig.append_batch("b").await;
             for client in &mut clients {
-                let (head, _) = message(client).await;
-                ack(client, &head).await;
+                let (head, _) = read_message(client).await;
+                ack_message(client, &head).await;
             }
         }
         rig.stop();
@@ -277,28 +282,28 @@ async fn subscribers_take_turns() {
 /// STOMP 1.2, "BEGIN": "any messages sent or acknowledged during a transaction will be processed atomically".
 #[tokio::test]
 async fn sends_and_acks_of_a_transaction_take_effect_together() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client-individual\nprefetch-count:1\n").await;
-        rig.append("a").await;
-        let (head, _) = message(&mut client).await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await;
+        rig.append_batch("a").await;
+        let (head, _) = read_message(&mut client).await;
         let transaction_frames = |receipt: &str| {
-            let id = header(&head, "ack");
+            let id = header_value(&head, "ack");
             format!(
                 "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\nb 1 1700000000\0\
                  ACK\nid:{id}\ntransaction:t\nreceipt:{receipt}\n\n\0"
             )
         };
 
-        client.say(&format!("{}ABORT\ntransaction:t\nreceipt:aborted\n\n\0", transaction_frames("1"))).await;
-        assert!(client.hears(&receipt("aborted")).await.contains("packetboat-receipt:buffered"));
+        client.write(&format!("{}ABORT\ntransaction:t\nreceipt:aborted\n\n\0", transaction_frames("1"))).await;
+        assert!(client.read_until(&receipt_frame("aborted")).await.contains("packetboat-receipt:buffered"));
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.links[0].delivered.lines), (1, 0), "an aborted transaction has no effect");
 
-        client.say(&format!("{}COMMIT\ntransaction:t\nreceipt:done\n\n\0", transaction_frames("2"))).await;
-        client.is_told("done").await;
+        client.write(&format!("{}COMMIT\ntransaction:t\nreceipt:done\n\n\0", transaction_frames("2"))).await;
+        client.wait_for_receipt("done").await;
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.links[0].delivered.lines), (2, 1));
-        assert_eq!(message(&mut client).await.1, "b 1 1700000000");
+        assert_eq!(read_message(&mut client).await.1, "b 1 1700000000");
         rig.stop();
     })
     .await;
@@ -307,17 +312,17 @@ async fn sends_and_acks_of_a_transaction_take_effect_together() {
 /// STOMP 1.2, "UNSUBSCRIBE": it ends one subscription. The others of the session and of the queue stay open.
 #[tokio::test]
 async fn unsubscribe_leaves_the_other_subscriptions() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("").await;
-        client.say(&subscribe("t", "")).await;
-        client.is_told("sub-t").await;
-        client.say("UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0").await;
-        client.is_told("u").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("").await;
+        client.write(&subscribe_frame("t", "")).await;
+        client.wait_for_receipt("sub-t").await;
+        client.write("UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0").await;
+        client.wait_for_receipt("u").await;
 
         for name in ["a", "b"] {
-            rig.append(name).await;
-            let (head, body) = message(&mut client).await;
-            assert_eq!((header(&head, "subscription"), body), ("t", format!("{name} 1 1700000000")));
+            rig.append_batch(name).await;
+            let (head, body) = read_message(&mut client).await;
+            assert_eq!((header_value(&head, "subscription"), body), ("t", format!("{name} 1 1700000000")));
         }
         rig.stop();
     })
@@ -326,67 +331,78 @@ async fn unsubscribe_leaves_the_other_subscriptions() {
 
 #[tokio::test]
 async fn nodes_get_batches_as_they_are_stored() {
-    with_server(Settings { serves: true, ..nodes::trusting() }, async |rig: Rig| {
-        let mut client = rig.node().await;
-        client.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
-        client.is_told("sub-s").await;
+    with_server(
+        StompServerSettings { accepts_subscribers: true, ..nodes::settings_with_peers() },
+        async |rig: TestStompServer| {
+            let mut client = rig.connect_as_dmz().await;
+            client.write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n")).await;
+            client.wait_for_receipt("sub-s").await;
 
-        rig.append("a").await;
-        client.hears("MESSAGE\n").await;
-        let head = client.hears("\n\n").await;
-        assert_eq!(header(&head, "packetboat-origin"), "us-east");
-        assert_eq!(header(&head, "packetboat-mesh"), "acme");
-        assert_eq!(header(&head, "packetboat-hops"), "us-east");
-        assert_eq!(header(&head, "packetboat-seq"), "1-1");
-        assert_eq!(header(&head, "content-encoding"), "zstd");
+            rig.append_batch("a").await;
+            client.read_until("MESSAGE\n").await;
+            let head = client.read_until("\n\n").await;
+            assert_eq!(header_value(&head, "packetboat-origin"), "us-east");
+            assert_eq!(header_value(&head, "packetboat-mesh"), "acme");
+            assert_eq!(header_value(&head, "packetboat-hops"), "us-east");
+            assert_eq!(header_value(&head, "packetboat-seq"), "1-1");
+            assert_eq!(header_value(&head, "content-encoding"), "zstd");
 
-        // When a node rejects a batch with a reason, the batch is set aside immediately.
-        let id = header(&head, "ack").to_owned();
-        let reason = format!("loop: it has passed `eu` before {}", "and so on ".repeat(200));
-        client.say(&format!("NACK\nid:{id}\npacketboat-reason:{}\n\n\0", reason.replace(':', "\\c"))).await;
-        rig.wait_for_counters(|counters| counters.aside.lines == 1 && counters.backlog.lines == 0).await;
-        rig.stop();
-    })
+            // When a node rejects a batch with a reason, the batch is set aside immediately.
+            let id = header_value(&head, "ack").to_owned();
+            let reason = format!("loop: it has passed `eu` before {}", "and so on ".repeat(200));
+            client
+                .write(&format!("NACK\nid:{id}\npacketboat-reason:{}\n\n\0", reason.replace(':', "\\c")))
+                .await;
+            rig.wait_for_counters(|counters| counters.set_aside.lines == 1 && counters.backlog.lines == 0)
+                .await;
+            rig.stop();
+        },
+    )
     .await;
 }
 
 /// The `packetboat-*` headers are trusted only from nodes (I24).
 #[tokio::test]
 async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
-    with_server(Settings { serves: true, ..nodes::trusting() }, async |rig: Rig| {
-        let mut stranger = rig.subscriber("ack:client-individual\npacketboat-wire:1\n").await;
-        rig.append("a").await;
-        let (head, body) = message(&mut stranger).await;
-        assert!(!head.contains("packetboat-"), "{head}");
-        assert_eq!(body, "a 1 1700000000");
+    with_server(
+        StompServerSettings { accepts_subscribers: true, ..nodes::settings_with_peers() },
+        async |rig: TestStompServer| {
+            let mut stranger = rig.connect_subscriber("ack:client-individual\npacketboat-wire:1\n").await;
+            rig.append_batch("a").await;
+            let (head, body) = read_message(&mut stranger).await;
+            assert!(!head.contains("packetboat-"), "{head}");
+            assert_eq!(body, "a 1 1700000000");
 
-        stranger.say(&format!("NACK\nid:{}\npacketboat-reason:because\n\n\0", header(&head, "ack"))).await;
-        assert!(message(&mut stranger).await.0.contains("redelivered:true"));
-        drop(stranger);
+            stranger
+                .write(&format!("NACK\nid:{}\npacketboat-reason:because\n\n\0", header_value(&head, "ack")))
+                .await;
+            assert!(read_message(&mut stranger).await.0.contains("redelivered:true"));
+            drop(stranger);
 
-        let mut node = rig.node().await;
-        node.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
-        let (head, _) = message(&mut node).await;
-        node.say(&format!("NACK\nid:{}\n\n\0", header(&head, "ack"))).await;
-        assert!(message(&mut node).await.0.contains("redelivered:true"));
-        assert_eq!(rig.report().await.links[0].aside.lines, 0);
-        rig.stop();
-    })
+            let mut node = rig.connect_as_dmz().await;
+            node.write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n")).await;
+            let (head, _) = read_message(&mut node).await;
+            node.write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
+            assert!(read_message(&mut node).await.0.contains("redelivered:true"));
+            assert_eq!(rig.report().await.links[0].set_aside.lines, 0);
+            rig.stop();
+        },
+    )
     .await;
 }
 
 #[tokio::test]
 async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client-individual\n").await;
-        rig.append("a").await;
-        let (head, _) = message(&mut client).await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client-individual\n").await;
+        rig.append_batch("a").await;
+        let (head, _) = read_message(&mut client).await;
 
-        rig.fill().await;
-        ack(&mut client, &head).await;
+        rig.fill_spool().await;
+        ack_message(&mut client, &head).await;
 
-        client.say(&send("no", "b 1 1700000000")).await;
-        let response = client.hears_the_end().await;
+        client.write(&send_frame("no", "b 1 1700000000")).await;
+        let response = client.read_to_end().await;
         assert!(error_text(&response).contains("the spool is full"), "{response}");
         rig.stop();
     })
@@ -396,21 +412,21 @@ async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
 /// Only a subscriber can free space, and it may connect after the spool has filled up.
 #[tokio::test]
 async fn a_full_spool_serves_a_new_subscriber() {
-    with_server(serving(), async |rig: Rig| {
-        rig.fill().await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        rig.fill_spool().await;
         let mut producer = rig.connect().await;
-        producer.say(&send(1, "late 1 1700000000")).await;
+        producer.write(&send_frame(1, "late 1 1700000000")).await;
 
-        let mut client = rig.subscriber("ack:client\n").await;
+        let mut client = rig.connect_subscriber("ack:client\n").await;
         loop {
-            let (head, body) = message(&mut client).await;
-            client.say(&format!("ACK\nid:{}\n\n\0", header(&head, "ack"))).await;
+            let (head, body) = read_message(&mut client).await;
+            client.write(&format!("ACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
             if body.contains("late ") {
                 break;
             }
         }
 
-        producer.hears(&receipt(1)).await;
+        producer.read_until(&receipt_frame(1)).await;
         rig.stop();
     })
     .await;
@@ -418,21 +434,22 @@ async fn a_full_spool_serves_a_new_subscriber() {
 
 #[tokio::test]
 async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_space() {
-    with_server(serving(), async |rig: Rig| {
-        rig.fill().await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        rig.fill_spool().await;
         let mut former_subscribers = Vec::new();
         for _ in 0..20 {
             let mut former_subscriber = rig.connect().await;
-            let frames =
-                subscribe("s", "") + "UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0" + &send(1, "a 1 1700000002");
-            former_subscriber.say(&frames).await;
-            former_subscriber.is_told("u").await;
+            let frames = subscribe_frame("s", "")
+                + "UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0"
+                + &send_frame(1, "a 1 1700000002");
+            former_subscriber.write(&frames).await;
+            former_subscriber.wait_for_receipt("u").await;
             former_subscribers.push(former_subscriber);
         }
 
-        let mut client = rig.subscriber("").await;
+        let mut client = rig.connect_subscriber("").await;
         while rig.report().await.links[0].backlog.lines > 0 {
-            message(&mut client).await;
+            read_message(&mut client).await;
         }
         rig.stop();
     })
@@ -442,8 +459,8 @@ async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_spac
 /// If the subscriber waited for free space, it would hold its leases forever.
 #[tokio::test]
 async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
-    with_server(serving(), async |rig: Rig| {
-        let mut client = rig.subscriber("ack:client\nprefetch-count:1\n").await;
+    with_server(serving_settings(), async |rig: TestStompServer| {
+        let mut client = rig.connect_subscriber("ack:client\nprefetch-count:1\n").await;
         let (mut reader, mut writer) = client.stream.split();
 
         let send_transactions = async {
@@ -476,7 +493,7 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
                 () = async { send_transactions.await; std::future::pending().await } => {}
             }
         };
-        timeout(TIME_LIMIT, exchange).await.expect("the client is not read and gets no error");
+        timeout(TEST_TIMEOUT, exchange).await.expect("the client is not read and gets no error");
 
         let response = String::from_utf8_lossy(&response);
         assert!(error_text(&response).contains("the spool is full"), "{}", response.len());
@@ -487,16 +504,16 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
 
 #[tokio::test]
 async fn an_agent_that_does_not_serve_rejects_subscriptions() {
-    with_server(settings(), async |rig: Rig| {
+    with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
-        client.say(&subscribe("s", "")).await;
-        let response = client.hears_the_end().await;
+        client.write(&subscribe_frame("s", "")).await;
+        let response = client.read_to_end().await;
         assert!(error_text(&response).contains("set `serve: true`"), "{response}");
         assert!(response.contains("receipt-id:sub-s\n"), "{response}");
 
         let mut client = rig.connect().await;
-        client.say("SUBSCRIBE\nid:1\ndestination:/topic/graphite\n\n\0").await;
-        let response = client.hears_the_end().await;
+        client.write("SUBSCRIBE\nid:1\ndestination:/topic/graphite\n\n\0").await;
+        let response = client.read_to_end().await;
         assert!(error_text(&response).contains("is a topic, but only queues are supported"), "{response}");
         rig.stop();
     })
@@ -505,17 +522,17 @@ async fn an_agent_that_does_not_serve_rejects_subscriptions() {
 
 /// Each session that is not reading holds a few batches in memory, so the number of subscribers is bounded.
 #[tokio::test]
-async fn only_so_many_sessions_may_subscribe() {
-    let limits = SessionLimits { subscribers: 1, ..SessionLimits::default() };
-    with_server(Settings { limits, ..serving() }, async |rig: Rig| {
-        let mut first = rig.subscriber("").await;
+async fn the_number_of_subscriber_sessions_is_limited() {
+    let limits = SessionLimits { max_subscribers: 1, ..SessionLimits::default() };
+    with_server(StompServerSettings { limits, ..serving_settings() }, async |rig: TestStompServer| {
+        let mut first = rig.connect_subscriber("").await;
         let mut second = rig.connect().await;
-        second.say(&subscribe("s", "")).await;
-        second.hears("subscribe in fewer sessions").await;
+        second.write(&subscribe_frame("s", "")).await;
+        second.read_until("subscribe in fewer sessions").await;
 
-        first.say("UNSUBSCRIBE\nid:s\nreceipt:closed\n\n\0").await;
-        first.is_told("closed").await;
-        rig.subscriber("").await;
+        first.write("UNSUBSCRIBE\nid:s\nreceipt:closed\n\n\0").await;
+        first.wait_for_receipt("closed").await;
+        rig.connect_subscriber("").await;
         rig.stop();
     })
     .await;
@@ -524,24 +541,26 @@ async fn only_so_many_sessions_may_subscribe() {
 /// After an outage, a node may reconnect before the agent notices that its previous session is dead.
 #[tokio::test]
 async fn a_node_gets_no_batch_ahead_of_those_of_its_last_session() {
-    with_server(serving(), async |rig: Rig| {
+    with_server(serving_settings(), async |rig: TestStompServer| {
         let subscribe_as = async |node: &str| {
-            let mut client = rig.node_called(node).await;
-            client.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\nprefetch-count:1\n")).await;
-            client.is_told("sub-s").await;
+            let mut client = rig.connect_as_node(node).await;
+            client
+                .write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\nprefetch-count:1\n"))
+                .await;
+            client.wait_for_receipt("sub-s").await;
             client
         };
-        let next_seq = async |client: &mut Client| {
-            client.hears("MESSAGE\n").await;
-            header(&client.hears("\n\n").await, "packetboat-seq").to_owned()
+        let next_seq = async |client: &mut RawStompClient| {
+            client.read_until("MESSAGE\n").await;
+            header_value(&client.read_until("\n\n").await, "packetboat-seq").to_owned()
         };
 
         let mut stale_session = subscribe_as("hub").await;
-        rig.append("a").await;
+        rig.append_batch("a").await;
         let first = next_seq(&mut stale_session).await;
 
         let mut new_session = subscribe_as("hub").await;
-        rig.append("b").await;
+        rig.append_batch("b").await;
         let mut other = subscribe_as("other").await;
         assert_ne!(next_seq(&mut other).await, first, "other nodes do not wait");
 

@@ -5,19 +5,24 @@ use std::collections::BTreeMap;
 use super::*;
 
 /// All stored samples, by name and timestamp in seconds.
-type Stored = BTreeMap<String, BTreeMap<i64, String>>;
+type SampleStorage = BTreeMap<String, BTreeMap<i64, String>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manner {
+enum DatabaseFlavor {
     /// Accepts a whole request or nothing.
     Prometheus,
     /// Stores the valid samples of a rejected request.
     Mimir,
 }
 
-impl Manner {
+impl DatabaseFlavor {
     /// Writes one request to `storage`, and returns the first error. Timestamps before `oldest` are too old.
-    fn write_samples(self, storage: &mut Stored, samples: &[String], oldest: i64) -> Option<&'static str> {
+    fn write_samples(
+        self,
+        storage: &mut SampleStorage,
+        samples: &[String],
+        oldest: i64,
+    ) -> Option<&'static str> {
         let mut first_error = None;
         let mut valid_samples = Vec::new();
         for sample in samples {
@@ -53,22 +58,22 @@ impl Manner {
     }
 }
 
-struct Database {
-    fixture: Fixture,
-    stored: Arc<Mutex<Stored>>,
+struct OrderCheckingDatabase {
+    server: ScriptedWriteServer,
+    storage: Arc<Mutex<SampleStorage>>,
     /// The number of upcoming write requests whose responses are lost.
-    loses_answer: Arc<AtomicUsize>,
+    responses_to_lose: Arc<AtomicUsize>,
 }
 
-impl Database {
+impl OrderCheckingDatabase {
     /// Starts a database that rejects timestamps before `oldest`, in seconds.
-    async fn new(flavor: Manner, oldest: i64) -> Self {
-        let storage = Arc::<Mutex<Stored>>::default();
+    async fn new(flavor: DatabaseFlavor, oldest: i64) -> Self {
+        let storage = Arc::<Mutex<SampleStorage>>::default();
         let responses_to_lose = Arc::<AtomicUsize>::default();
 
         let server_storage = Arc::clone(&storage);
         let remaining_losses = Arc::clone(&responses_to_lose);
-        let server = Fixture::database(move |samples| {
+        let server = ScriptedWriteServer::start_database(move |samples| {
             let first_error = flavor.write_samples(&mut server_storage.lock(), &samples, oldest);
 
             if remaining_losses.load(Ordering::Relaxed) > 0 {
@@ -77,55 +82,55 @@ impl Database {
             }
 
             match first_error {
-                Some(text) => answer(400, "", text),
-                None => TAKEN.to_owned(),
+                Some(text) => http_response(400, "", text),
+                None => SUCCESS_RESPONSE.to_owned(),
             }
         })
         .await;
 
-        Self { fixture: server, stored: storage, loses_answer: responses_to_lose }
+        Self { server, storage, responses_to_lose }
     }
 
-    fn samples(&self) -> usize {
-        self.stored.lock().values().map(BTreeMap::len).sum()
+    fn sample_count(&self) -> usize {
+        self.storage.lock().values().map(BTreeMap::len).sum()
     }
 
     /// Sends `batches` together in a new session. Returns the set-aside lines and the number of requests used.
-    async fn send(&self, batches: &[String]) -> (Vec<String>, usize) {
-        let mut sink = self.fixture.open().await.unwrap();
-        let earlier_requests = self.fixture.request_count();
-        let rejected_lines = set_aside(&mut sink, batches).await.unwrap();
-        (rejected_lines, self.fixture.request_count() - earlier_requests)
+    async fn send_in_new_session(&self, batches: &[String]) -> (Vec<String>, usize) {
+        let mut sink = self.server.open_sink().await.unwrap();
+        let earlier_requests = self.server.request_count();
+        let rejected_lines = send_batches(&mut sink, batches).await.unwrap();
+        (rejected_lines, self.server.request_count() - earlier_requests)
     }
 }
 
-fn scrape(series: usize, second: i64) -> String {
+fn scrape_lines(series: usize, second: i64) -> String {
     (0..series).map(|number| format!("m{number} 1 {second}\n")).collect()
 }
 
 /// One batch for each timestamp.
 fn scrape_batches(series: usize, seconds: impl Iterator<Item = i64>) -> Vec<String> {
-    seconds.map(|second| scrape(series, second)).collect()
+    seconds.map(|second| scrape_lines(series, second)).collect()
 }
 
 #[tokio::test]
 async fn a_backlog_of_few_series_goes_in_one_request_and_the_last_value_counts() {
-    let database = Database::new(Manner::Prometheus, 0).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
     let mut batches = scrape_batches(5, (1..=200).rev());
     batches.push("m0 2 7\n".to_owned());
 
     let probes_after_first_success = 2;
-    assert_eq!(database.send(&batches).await, (Vec::new(), 1 + probes_after_first_success));
-    assert_eq!(database.samples(), 1000);
-    assert_eq!(database.stored.lock()["m0"][&7], "2");
+    assert_eq!(database.send_in_new_session(&batches).await, (Vec::new(), 1 + probes_after_first_success));
+    assert_eq!(database.sample_count(), 1000);
+    assert_eq!(database.storage.lock()["m0"][&7], "2");
 }
 
 #[tokio::test]
 async fn samples_out_of_order_cost_requests_by_the_batch_and_not_by_the_sample() {
-    let database = Database::new(Manner::Prometheus, 0).await;
-    database.send(&[scrape(1900, 100)]).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
+    database.send_in_new_session(&[scrape_lines(1900, 100)]).await;
 
-    let (rejected_lines, requests) = database.send(&scrape_batches(1900, 1..=13)).await;
+    let (rejected_lines, requests) = database.send_in_new_session(&scrape_batches(1900, 1..=13)).await;
 
     assert_eq!(rejected_lines.len(), 24_700);
     assert!(requests < 70, "{requests}");
@@ -133,41 +138,41 @@ async fn samples_out_of_order_cost_requests_by_the_batch_and_not_by_the_sample()
 
 #[tokio::test]
 async fn a_series_that_is_always_late_does_not_affect_others() {
-    for flavor in [Manner::Prometheus, Manner::Mimir] {
-        let database = Database::new(flavor, 0).await;
-        database.send(&["m7 1 1000\n".to_owned()]).await;
-        database.send(&[scrape(500, 1)]).await;
+    for flavor in [DatabaseFlavor::Prometheus, DatabaseFlavor::Mimir] {
+        let database = OrderCheckingDatabase::new(flavor, 0).await;
+        database.send_in_new_session(&["m7 1 1000\n".to_owned()]).await;
+        database.send_in_new_session(&[scrape_lines(500, 1)]).await;
 
         let (rejected_lines, requests) =
-            database.send(&[(2..5).map(|second| scrape(500, second)).collect()]).await;
+            database.send_in_new_session(&[(2..5).map(|second| scrape_lines(500, second)).collect()]).await;
 
         assert_eq!(rejected_lines, ["m7 1 2", "m7 1 3", "m7 1 4"], "{flavor:?}");
         assert!(requests <= 6, "{requests}");
-        assert_eq!(database.samples(), 1 + 4 * 499);
+        assert_eq!(database.sample_count(), 1 + 4 * 499);
     }
 }
 
 #[tokio::test]
 async fn current_samples_are_delivered_despite_a_backlog_that_is_too_old() {
     let now = Clock::system().now_seconds();
-    let database = Database::new(Manner::Prometheus, now - 3600).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, now - 3600).await;
     let batches = scrape_batches(20, (0..180).rev().map(|minutes| now - 60 * minutes));
 
-    let (rejected_lines, requests) = database.send(&batches).await;
+    let (rejected_lines, requests) = database.send_in_new_session(&batches).await;
 
     assert!((119 * 20..128 * 20).contains(&rejected_lines.len()), "{}", rejected_lines.len());
     assert!(requests < 15, "{requests}");
-    assert_eq!(database.samples() + rejected_lines.len(), 180 * 20);
+    assert_eq!(database.sample_count() + rejected_lines.len(), 180 * 20);
 }
 
 /// Each rejection removes only a few samples, so there are many consecutive rejections.
 #[tokio::test]
 async fn a_long_search_needs_no_deep_stack() {
     let now = Clock::system().now_seconds();
-    let database = Database::new(Manner::Prometheus, now + 3600).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, now + 3600).await;
     let batches = scrape_batches(1, (1..=300).map(|seconds| now + 60 + seconds));
 
-    let (rejected_lines, requests) = database.send(&batches).await;
+    let (rejected_lines, requests) = database.send_in_new_session(&batches).await;
 
     assert_eq!(rejected_lines.len(), 300, "after {requests} requests");
 }
@@ -175,37 +180,40 @@ async fn a_long_search_needs_no_deep_stack() {
 /// The database would reject the resent samples as out of order.
 #[tokio::test]
 async fn a_request_whose_response_is_lost_is_not_rejected_afterwards() {
-    for (flavor, lost_responses) in
-        [(Manner::Prometheus, 1), (Manner::Prometheus, 4), (Manner::Mimir, 1), (Manner::Mimir, 4)]
-    {
-        let database = Database::new(flavor, 0).await;
+    for (flavor, lost_responses) in [
+        (DatabaseFlavor::Prometheus, 1),
+        (DatabaseFlavor::Prometheus, 4),
+        (DatabaseFlavor::Mimir, 1),
+        (DatabaseFlavor::Mimir, 4),
+    ] {
+        let database = OrderCheckingDatabase::new(flavor, 0).await;
         let batches = scrape_batches(30, 1..=8);
-        let mut sink = database.fixture.open().await.unwrap();
+        let mut sink = database.server.open_sink().await.unwrap();
 
-        database.loses_answer.store(lost_responses, Ordering::Relaxed);
-        let first_result = set_aside(&mut sink, &batches[..5]).await;
+        database.responses_to_lose.store(lost_responses, Ordering::Relaxed);
+        let first_result = send_batches(&mut sink, &batches[..5]).await;
         drop(sink);
         assert_eq!(first_result.is_ok(), lost_responses == 1);
 
         let unconfirmed_batches = if first_result.is_ok() { &batches[5..] } else { &batches };
-        let (rejected_lines, _) = database.send(unconfirmed_batches).await;
+        let (rejected_lines, _) = database.send_in_new_session(unconfirmed_batches).await;
 
         assert_eq!(first_result.unwrap_or_default(), [""; 0]);
         assert_eq!(rejected_lines, [""; 0]);
-        assert_eq!(database.samples(), 8 * 30);
+        assert_eq!(database.sample_count(), 8 * 30);
     }
 }
 
 /// An agent that was killed does not know which batches the database has.
 #[tokio::test]
 async fn new_batches_are_not_rejected_with_duplicates() {
-    let database = Database::new(Manner::Prometheus, 0).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
     let batches = scrape_batches(50, 1..=40);
 
-    database.send(&batches[..17]).await;
-    database.send(&batches).await;
+    database.send_in_new_session(&batches[..17]).await;
+    database.send_in_new_session(&batches).await;
 
-    assert_eq!(database.samples(), 40 * 50);
+    assert_eq!(database.sample_count(), 40 * 50);
 }
 
 /// The agent is killed after the database has stored some batches. The next response may be lost as well.
@@ -213,18 +221,18 @@ async fn new_batches_are_not_rejected_with_duplicates() {
 async fn no_sample_is_skipped_after_a_restart() {
     for series in [3, 50] {
         for (stored_batches, lost_responses) in [(17, 0), (17, 1), (2, 1), (38, 1)] {
-            let mut database = Database::new(Manner::Prometheus, 0).await;
+            let mut database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
             let batches = scrape_batches(series, 1..=40);
-            database.send(&batches[..stored_batches]).await;
+            database.send_in_new_session(&batches[..stored_batches]).await;
 
-            database.fixture.memory = LinkMemory::default();
-            database.send(&["unrelated 1 1\n".to_owned()]).await;
-            let mut sink = database.fixture.open().await.unwrap();
-            database.loses_answer.store(lost_responses, Ordering::Relaxed);
-            set_aside(&mut sink, &batches).await.unwrap();
+            database.server.database_state = SharedDatabaseState::default();
+            database.send_in_new_session(&["unrelated 1 1\n".to_owned()]).await;
+            let mut sink = database.server.open_sink().await.unwrap();
+            database.responses_to_lose.store(lost_responses, Ordering::Relaxed);
+            send_batches(&mut sink, &batches).await.unwrap();
 
             assert_eq!(
-                database.samples(),
+                database.sample_count(),
                 40 * series + 1,
                 "{stored_batches} batches stored, {lost_responses} responses lost"
             );
@@ -234,35 +242,36 @@ async fn no_sample_is_skipped_after_a_restart() {
 
 #[tokio::test]
 async fn a_lost_response_to_hundreds_of_batches_sets_nothing_aside() {
-    let database = Database::new(Manner::Prometheus, 0).await;
-    let mut sink = database.fixture.open().await.unwrap();
-    database.loses_answer.store(1, Ordering::Relaxed);
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
+    let mut sink = database.server.open_sink().await.unwrap();
+    database.responses_to_lose.store(1, Ordering::Relaxed);
 
-    let rejected_lines = set_aside(&mut sink, &scrape_batches(10, 1..=300)).await.unwrap();
+    let rejected_lines = send_batches(&mut sink, &scrape_batches(10, 1..=300)).await.unwrap();
 
     assert_eq!(rejected_lines, [""; 0]);
-    assert_eq!(database.samples(), 3000);
+    assert_eq!(database.sample_count(), 3000);
 }
 
 #[test]
 fn a_retry_shares_no_request_with_fresh_batches() {
-    let mut scheduler = Waiting::default();
+    let mut scheduler = BatchScheduler::default();
     for (key, is_retry) in (0..).zip([true, true, false]) {
-        let mut lease = lease(key, &format!("m{key} 1 1\n"));
+        let mut lease = new_lease(key, &format!("m{key} 1 1\n"));
         lease.is_retry = is_retry;
         assert!(scheduler.push(lease, &[]).is_none());
     }
 
-    assert_eq!(scheduler.next_job(usize::MAX).len(), 2);
-    assert_eq!(scheduler.next_job(usize::MAX).len(), 1);
+    assert_eq!(scheduler.take_next_job(usize::MAX).len(), 2);
+    assert_eq!(scheduler.take_next_job(usize::MAX).len(), 1);
 }
 
 #[tokio::test]
 async fn every_sample_is_stored_or_set_aside() {
-    for (seed, flavor) in (0..12).zip([Manner::Prometheus, Manner::Mimir].into_iter().cycle()) {
+    for (seed, flavor) in (0..12).zip([DatabaseFlavor::Prometheus, DatabaseFlavor::Mimir].into_iter().cycle())
+    {
         let mut random = fastrand::Rng::with_seed(seed);
         let now = Clock::system().now_seconds();
-        let database = Database::new(flavor, now - 3600).await;
+        let database = OrderCheckingDatabase::new(flavor, now - 3600).await;
 
         for round in 0..4 {
             let mut line = |_| {
@@ -275,12 +284,12 @@ async fn every_sample_is_stored_or_set_aside() {
             };
             let batches: Vec<String> = (0..5).map(|_| (0..30).map(&mut line).collect()).collect();
 
-            let (rejected_lines, _) = database.send(&batches).await;
+            let (rejected_lines, _) = database.send_in_new_session(&batches).await;
 
             for line in batches.iter().flat_map(|batch| batch.lines()) {
                 let (name, second) = line.split_once(" 1 ").unwrap();
                 let is_stored = database
-                    .stored
+                    .storage
                     .lock()
                     .get(name)
                     .is_some_and(|series| series.contains_key(&second.parse().unwrap()));
@@ -293,51 +302,57 @@ async fn every_sample_is_stored_or_set_aside() {
 
 #[test]
 fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series() {
-    let mut scheduler = Waiting::default();
+    let mut scheduler = BatchScheduler::default();
     for (key, (id, lines)) in
         (0..).zip([(1, "a 1 1\n"), (2, "b 1 1\n"), (1, "a 1 2\nc 1 1\n"), (2, "c 1 2\n"), (2, "b 1 2\n")])
     {
-        let mut lease = lease(key, "");
-        lease.leave(
-            crate::remote_write::from_lines(&Sender { id, ..Sender::default() }, lines.as_bytes()).unwrap(),
+        let mut lease = new_lease(key, "");
+        lease.reduce_to(
+            crate::remote_write::chunk_from_lines(
+                &RemoteWriteSenderInfo { id, ..RemoteWriteSenderInfo::default() },
+                lines.as_bytes(),
+            )
+            .unwrap(),
         );
         assert!(scheduler.push(lease, &[]).is_none());
     }
-    let keys = |job: &[waiting::Load]| -> Vec<u64> { job.iter().map(|batch| batch.lease.key().0).collect() };
+    let keys = |job: &[scheduler::SampleBatch]| -> Vec<u64> {
+        job.iter().map(|batch| batch.lease.key().0).collect()
+    };
 
-    let first_job = scheduler.next_job(usize::MAX);
-    let second_job = scheduler.next_job(usize::MAX);
+    let first_job = scheduler.take_next_job(usize::MAX);
+    let second_job = scheduler.take_next_job(usize::MAX);
     assert_eq!(keys(&first_job), [0, 2]);
     assert_eq!(keys(&second_job), [1, 4]);
-    assert!(scheduler.next_job(usize::MAX).is_empty());
+    assert!(scheduler.take_next_job(usize::MAX).is_empty());
 
     for batch in &first_job {
-        scheduler.ended(batch);
+        scheduler.on_batch_finished(batch);
     }
-    assert_eq!(keys(&scheduler.next_job(usize::MAX)), [3]);
+    assert_eq!(keys(&scheduler.take_next_job(usize::MAX)), [3]);
 }
 
 /// A late sample is indistinguishable from a duplicate.
 #[tokio::test]
-async fn a_late_sample_vouches_for_no_other_series() {
-    let database = Database::new(Manner::Prometheus, 0).await;
-    database.send(&["late 1 5\n".to_owned()]).await;
-    let mut sink = database.fixture.open().await.unwrap();
-    database.loses_answer.store(1, Ordering::Relaxed);
+async fn a_late_sample_does_not_prove_that_other_series_are_stored() {
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
+    database.send_in_new_session(&["late 1 5\n".to_owned()]).await;
+    let mut sink = database.server.open_sink().await.unwrap();
+    database.responses_to_lose.store(1, Ordering::Relaxed);
 
-    let batch = format!("late 1 4\nlate 1 6\n{}{}", scrape(500, 6), scrape(500, 7));
-    assert_eq!(set_aside(&mut sink, &[batch]).await.unwrap(), ["late 1 4"]);
-    assert_eq!(database.samples(), 1002);
+    let batch = format!("late 1 4\nlate 1 6\n{}{}", scrape_lines(500, 6), scrape_lines(500, 7));
+    assert_eq!(send_batches(&mut sink, &[batch]).await.unwrap(), ["late 1 4"]);
+    assert_eq!(database.sample_count(), 1002);
 }
 
 #[tokio::test]
 async fn a_sender_whose_samples_are_all_rejected_gets_one_search() {
-    let database = Database::new(Manner::Prometheus, 0).await;
-    database.send(&[scrape(1900, 100)]).await;
+    let database = OrderCheckingDatabase::new(DatabaseFlavor::Prometheus, 0).await;
+    database.send_in_new_session(&[scrape_lines(1900, 100)]).await;
 
     let mut requests = 0;
     for second in 1..=13 {
-        requests += database.send(&[scrape(1900, second)]).await.1;
+        requests += database.send_in_new_session(&[scrape_lines(1900, second)]).await.1;
     }
 
     assert!(requests < 70, "{requests}");
@@ -345,20 +360,21 @@ async fn a_sender_whose_samples_are_all_rejected_gets_one_search() {
 
 #[test]
 fn a_series_that_changes_its_kind_continues_in_the_next_request() {
-    use crate::remote_write::Kind::{Float, FloatHistogram, Histogram};
+    use crate::remote_write::ChunkEntryKind::{Float, FloatHistogram, Histogram};
 
     let kinds = [(1, Histogram), (2, Float), (1, Histogram), (1, Float), (2, Float), (1, FloatHistogram)];
-    let sample = |(id, (series, kind))| waiting::Sample {
+    let sample = |(id, (series, kind))| scheduler::OutgoingSample {
         id,
         series,
         kind,
         time_ms: i64::try_from(id).unwrap(),
-        batch: (0, 0),
+        batch_part: (0, 0),
         entry: bytes::Bytes::new(),
     };
     let samples: Vec<_> = kinds.into_iter().enumerate().map(sample).collect();
 
-    let requests = search::requests(samples.iter().collect(), &mut [search::Fate::Open; 6], false);
+    let requests =
+        search::group_into_requests(samples.iter().collect(), &mut [search::SampleState::Pending; 6], false);
 
     let ids: Vec<Vec<_>> =
         requests.iter().map(|request| request.iter().map(|sample| sample.id).collect()).collect();
@@ -369,22 +385,27 @@ fn a_series_that_changes_its_kind_continues_in_the_next_request() {
 async fn a_rejected_tenant_does_not_block_others_for_long() {
     let is_rejecting = Arc::<AtomicBool>::default();
     let should_reject = Arc::clone(&is_rejecting);
-    let server = Fixture::database(move |_| {
-        if should_reject.load(Ordering::Relaxed) { answer(403, "", "") } else { TAKEN.to_owned() }
+    let server = ScriptedWriteServer::start_database(move |_| {
+        if should_reject.load(Ordering::Relaxed) {
+            http_response(403, "", "")
+        } else {
+            SUCCESS_RESPONSE.to_owned()
+        }
     })
     .await;
 
     let send = async |tenant: &str| {
         is_rejecting.store(false, Ordering::Relaxed);
-        let mut sink = server.open().await.unwrap();
+        let mut sink = server.open_sink().await.unwrap();
         is_rejecting.store(tenant == "bad", Ordering::Relaxed);
 
-        let mut lease = lease(1, "");
-        let sender = Sender { tenant: vec![tenant.into()], ..Sender::default() };
-        lease.leave(crate::remote_write::from_lines(&sender, b"a 1 1\n").unwrap());
+        let mut lease = new_lease(1, "");
+        let sender =
+            RemoteWriteSenderInfo { tenant: vec![tenant.into()], ..RemoteWriteSenderInfo::default() };
+        lease.reduce_to(crate::remote_write::chunk_from_lines(&sender, b"a 1 1\n").unwrap());
         sink.send(lease).await.unwrap();
 
-        let event = sink.event().await;
+        let event = sink.next_event().await;
         server.backdate_failures();
         event
     };
@@ -392,8 +413,8 @@ async fn a_rejected_tenant_does_not_block_others_for_long() {
     for _ in 0..2 {
         assert!(send("bad").await.is_err(), "the database may be rejecting every tenant");
     }
-    assert!(matches!(send("good").await, Ok(Event::Confirmed(..))));
+    assert!(matches!(send("good").await, Ok(SinkEvent::Confirmed(..))));
     assert!(
-        matches!(send("bad").await, Ok(Event::PutOff { reason, .. }) if reason == SampleFault::Tenant.reason())
+        matches!(send("bad").await, Ok(SinkEvent::PartiallyAccepted { reason, .. }) if reason == SampleError::Tenant.reason())
     );
 }

@@ -5,18 +5,18 @@ use super::*;
 /// The next hop may be briefly unreachable, and brokers limit redeliveries.
 #[tokio::test]
 async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    beside(driver, async {
-        peer.frame().await.unwrap();
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
+    run_with_driver(driver, async {
+        peer.read_frame().await.unwrap();
         for id in 1..=4 {
-            peer.say(message(id, "", format!("a {id} 1").as_bytes())).await;
+            peer.send_bytes(message_frame(id, "", format!("a {id} 1").as_bytes())).await;
         }
 
         for _ in 0..30 {
             let mut leases = Vec::new();
             for id in 1..=3 {
                 let lease = subscription.lease().await.unwrap();
-                assert_eq!(lines_of(&lease), format!("a {id} 1\n"));
+                assert_eq!(leased_lines(&lease), format!("a {id} 1\n"));
                 leases.push(lease);
             }
             leases.swap(0, 1);
@@ -25,7 +25,7 @@ async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
         for id in 1..=4 {
             let lease = subscription.lease().await.unwrap();
             confirm(&mut subscription, lease).await;
-            assert_eq!(acked(&mut peer).await, format!("a\\c{id}"));
+            assert_eq!(expect_ack(&mut peer).await, format!("a\\c{id}"));
         }
     })
     .await;
@@ -33,10 +33,10 @@ async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
 
 #[tokio::test]
 async fn a_dropped_lease_wakes_a_waiting_lease_request() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    beside(driver, async {
-        peer.frame().await.unwrap();
-        peer.say(message(1, "", b"a 1 1")).await;
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
+    run_with_driver(driver, async {
+        peer.read_frame().await.unwrap();
+        peer.send_bytes(message_frame(1, "", b"a 1 1")).await;
         let lease = subscription.lease().await.unwrap();
         let key = lease.key();
 
@@ -48,7 +48,7 @@ async fn a_dropped_lease_wakes_a_waiting_lease_request() {
 
 #[tokio::test]
 async fn closing_sends_the_last_acks_before_disconnect() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
     let pump = async {
         for _ in 0..3 {
             let lease = subscription.lease().await.unwrap();
@@ -58,15 +58,15 @@ async fn closing_sends_the_last_acks_before_disconnect() {
     };
     let broker = async {
         for id in 1..=4 {
-            peer.say(message(id, "", b"a 1 1")).await;
+            peer.send_bytes(message_frame(id, "", b"a 1 1")).await;
         }
         peer.confirm_all().await
     };
 
     let (exit, (), frames) = tokio::join!(driver.run(), pump, broker);
 
-    assert_eq!(exit, DriverEnd::Closed);
-    let commands: Vec<_> = frames.iter().map(Sent::command).collect();
+    assert_eq!(exit, SubscriptionExit::Closed);
+    let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
     assert_eq!(commands, ["SUBSCRIBE", "ACK", "ACK", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
 }
 
@@ -74,33 +74,36 @@ async fn closing_sends_the_last_acks_before_disconnect() {
 #[tokio::test(start_paused = true)]
 async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
     for hands_over in [false, true] {
-        let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
+        let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
         let start = Instant::now();
 
         let pump = async {
             let first = subscription.lease().await.unwrap();
             let second = subscription.lease().await.unwrap();
             if hands_over {
-                subscription.hand_over();
+                subscription.hand_over_batches();
             }
-            sleep(UNACKED_MAX * 100).await;
+            sleep(UNACKED_MESSAGE_TIMEOUT * 100).await;
 
             drop(second);
-            assert!(timeout(UNACKED_MAX, subscription.lease()).await.is_err(), "one at a time is enough");
+            assert!(
+                timeout(UNACKED_MESSAGE_TIMEOUT, subscription.lease()).await.is_err(),
+                "one at a time is enough"
+            );
 
             drop(first);
             let lease = subscription.lease().await.unwrap();
-            assert_eq!(lines_of(&lease), "a 1 1\n");
+            assert_eq!(leased_lines(&lease), "a 1 1\n");
             assert!(subscription.needs_receipts());
 
-            let receipt = Receipt::of(&lease);
+            let receipt = Receipt::for_lease(&lease);
             let error = subscription.confirm(lease, receipt).await.unwrap_err();
             drop(subscription);
             error.to_string()
         };
         let broker = async {
             for id in 1..=2 {
-                peer.say(message(id, "", b"a 1 1")).await;
+                peer.send_bytes(message_frame(id, "", b"a 1 1")).await;
             }
             (peer.confirm_all().await, start.elapsed())
         };
@@ -108,19 +111,26 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
         let (exit, source_error, (frames, session_duration)) = tokio::join!(driver.run(), pump, broker);
 
         assert_eq!(source_error, "the source was closed");
-        let commands: Vec<_> = frames.iter().map(Sent::command).collect();
+        let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
-        let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Overdue(UNACKED_MAX) };
+        let expected = if hands_over {
+            SubscriptionExit::HandedOver
+        } else {
+            SubscriptionExit::AckTimeout(UNACKED_MESSAGE_TIMEOUT)
+        };
         assert_eq!(exit, expected);
-        assert_eq!(session_duration.as_secs(), if hands_over { 0 } else { UNACKED_MAX.as_secs() });
+        assert_eq!(
+            session_duration.as_secs(),
+            if hands_over { 0 } else { UNACKED_MESSAGE_TIMEOUT.as_secs() }
+        );
     }
 }
 
 /// A batch in retry backoff cannot probe the next hop, and must not block other batches.
 #[tokio::test(start_paused = true)]
 async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    peer.say(message(1, "", b"a 1 1")).await;
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
+    peer.send_bytes(message_frame(1, "", b"a 1 1")).await;
     let pump = async {
         let error = loop {
             match subscription.lease().await {
@@ -134,27 +144,27 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
 
     let (exit, source_error, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
 
-    assert_eq!(exit, DriverEnd::Overdue(UNACKED_MAX));
+    assert_eq!(exit, SubscriptionExit::AckTimeout(UNACKED_MESSAGE_TIMEOUT));
     assert_eq!(source_error, "the source was closed");
 }
 
 /// Any broker client can set this header, so the message must not block others.
 #[tokio::test]
 async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
-    for fixture in [fixture().await, fixture_at_a_node().await] {
-        let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture;
+    for fixture in [broker_fixture().await, agent_fixture().await] {
+        let SubscriptionFixture { mut subscription, driver, mut peer, node } = fixture;
         for (id, headers) in [(1, ""), (2, "packetboat-wire:3\n"), (3, "")] {
-            peer.say(message(id, headers, b"a 1 1")).await;
+            peer.send_bytes(message_frame(id, headers, b"a 1 1")).await;
         }
 
-        beside(driver, async {
-            assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
+        run_with_driver(driver, async {
+            assert_eq!(peer.read_frame().await.unwrap().command(), "SUBSCRIBE");
             for id in ["a\\c1", "a\\c3"] {
                 let lease = subscription.lease().await.unwrap();
                 confirm(&mut subscription, lease).await;
-                assert_eq!(acked(&mut peer).await, id);
+                assert_eq!(expect_ack(&mut peer).await, id);
             }
-            assert_eq!(node.reasons(), [""; 0]);
+            assert_eq!(node.dead_letter_reasons(), [""; 0]);
         })
         .await;
     }
@@ -162,24 +172,24 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
 
 #[tokio::test]
 async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
-    let origin = Label::new("web", Epoch([7; 16]));
-    let part = Part { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
+    let origin = BatchOrigin::new("web", Epoch([7; 16]));
+    let part = BatchPart { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
     let batch =
-        Batch { label: Some(origin), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
-    let encoded = wire::encode(&batch, "other", "web", model::Encoding::Plain).unwrap();
+        Batch { origin: Some(origin), encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    let encoded = wire::encode(&batch, "other", "web", model::LinkEncoding::Plain).unwrap();
     let headers: String = encoded.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
 
-    for fixture in [fixture().await, fixture_at_a_node().await] {
-        let Fixture { mut subscription, driver, mut peer, keeper: node } = fixture;
-        peer.say(message(1, &headers, &encoded.body)).await;
-        beside(driver, async {
+    for fixture in [broker_fixture().await, agent_fixture().await] {
+        let SubscriptionFixture { mut subscription, driver, mut peer, node } = fixture;
+        peer.send_bytes(message_frame(1, &headers, &encoded.body)).await;
+        run_with_driver(driver, async {
             let lease = subscription.lease().await.unwrap();
-            assert_eq!((lines_of(&lease), &lease.batch().label), ("a 1 1\n".to_owned(), &None));
+            assert_eq!((leased_lines(&lease), &lease.batch().origin), ("a 1 1\n".to_owned(), &None));
 
             confirm(&mut subscription, lease).await;
-            assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
-            acked(&mut peer).await;
-            assert_eq!(node.reasons(), ["bad line"]);
+            assert_eq!(peer.read_frame().await.unwrap().command(), "SUBSCRIBE");
+            expect_ack(&mut peer).await;
+            assert_eq!(node.dead_letter_reasons(), ["bad line"]);
         })
         .await;
     }
@@ -187,37 +197,41 @@ async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
 
 #[tokio::test]
 async fn an_error_frame_closes_the_source_with_the_broker_message() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    peer.say("ERROR\nmessage:not_found\n\nno queue\0").await;
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
+    peer.send_bytes("ERROR\nmessage:not_found\n\nno queue\0").await;
 
     let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
 
-    assert_eq!(exit, DriverEnd::Stomp(crate::stomp::StompEnd::Error("not_found: no queue".into())));
+    assert_eq!(
+        exit,
+        SubscriptionExit::Stomp(crate::stomp::StompSessionError::ErrorFrame("not_found: no queue".into()))
+    );
     assert_eq!(
         lease.unwrap_err().to_string(),
         "the source failed: the upstream reported: not_found: no queue"
     );
-    assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
-    assert!(peer.frame().await.is_none(), "the connection is closed");
+    assert_eq!(peer.read_frame().await.unwrap().command(), "SUBSCRIBE");
+    assert!(peer.read_frame().await.is_none(), "the connection is closed");
 }
 
 #[tokio::test]
 async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
-    let node = LineKeeper { is_broken: true, ..LineKeeper::default() };
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture_with(node, CONNECTED, 1024).await;
-    peer.say(message(1, "", b"bad")).await;
+    let node = MockReaderNode { is_broken: true, ..MockReaderNode::default() };
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
+        fixture_with(node, CONNECTED, 1024).await;
+    peer.send_bytes(message_frame(1, "", b"bad")).await;
 
     let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
 
-    assert_eq!(exit, DriverEnd::Inspect(InspectError("the spool failed".to_owned())));
+    assert_eq!(exit, SubscriptionExit::SetAsideFailed(SetAsideError("the spool failed".to_owned())));
     assert!(lease.unwrap_err().to_string().contains("could not be set aside: the spool failed"));
-    assert_eq!(peer.frame().await.unwrap().command(), "SUBSCRIBE");
-    assert!(peer.frame().await.is_none());
+    assert_eq!(peer.read_frame().await.unwrap().command(), "SUBSCRIBE");
+    assert!(peer.read_frame().await.is_none());
 }
 
 #[tokio::test]
 async fn without_a_driver_the_source_is_lost() {
-    let Fixture { mut subscription, driver, .. } = fixture().await;
+    let SubscriptionFixture { mut subscription, driver, .. } = broker_fixture().await;
     drop(driver);
 
     let error = subscription.lease().await.unwrap_err();
@@ -226,18 +240,18 @@ async fn without_a_driver_the_source_is_lost() {
 
 #[tokio::test]
 async fn a_receipt_confirms_no_other_lease() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    beside(driver, async {
-        peer.say(message(1, "", b"a 1 1")).await;
-        peer.say(message(2, "", b"a 2 1")).await;
+    let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
+    run_with_driver(driver, async {
+        peer.send_bytes(message_frame(1, "", b"a 1 1")).await;
+        peer.send_bytes(message_frame(2, "", b"a 2 1")).await;
         let first = subscription.lease().await.unwrap();
         let second = subscription.lease().await.unwrap();
 
-        let receipt = Receipt::of(&second);
-        assert!(matches!(subscription.confirm(first, receipt).await, Err(SourceEnd::Lost(_))));
+        let receipt = Receipt::for_lease(&second);
+        assert!(matches!(subscription.confirm(first, receipt).await, Err(SourceError::Failed(_))));
 
         confirm(&mut subscription, second).await;
-        assert_eq!(lines_of(&subscription.lease().await.unwrap()), "a 1 1\n", "it was not confirmed");
+        assert_eq!(leased_lines(&subscription.lease().await.unwrap()), "a 1 1\n", "it was not confirmed");
     })
     .await;
 }
@@ -245,23 +259,23 @@ async fn a_receipt_confirms_no_other_lease() {
 /// The agent spawns both.
 #[tokio::test]
 async fn a_driver_and_a_pump_can_run_as_spawned_tasks() {
-    fn is_send<T: Send>(value: T) -> T {
+    fn assert_send<T: Send>(value: T) -> T {
         value
     }
 
-    let Fixture { subscription, driver, mut peer, .. } = fixture().await;
-    let pump = is_send(async move {
+    let SubscriptionFixture { subscription, driver, mut peer, .. } = broker_fixture().await;
+    let pump = assert_send(async move {
         let mut subscription = subscription;
         subscription.lease().await
     });
 
-    let (exit, lease, ()) = tokio::join!(is_send(driver.run()), pump, async {
-        peer.frame().await.unwrap();
+    let (exit, lease, ()) = tokio::join!(assert_send(driver.run()), pump, async {
+        peer.read_frame().await.unwrap();
         drop(peer);
     });
 
-    assert!(matches!(exit, DriverEnd::Stomp(crate::stomp::StompEnd::Closed(_))), "{exit}");
-    assert!(matches!(lease, Err(SourceEnd::Lost(_))));
+    assert!(matches!(exit, SubscriptionExit::Stomp(crate::stomp::StompSessionError::Closed(_))), "{exit}");
+    assert!(matches!(lease, Err(SourceError::Failed(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,23 +284,26 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
         [("RabbitMQ/3.10.8", true), ("RabbitMQ/4.0.5", false), ("ActiveMQ/5.17.2", false)]
     {
         let connected = format!("CONNECTED\nversion:1.2\nserver:{server}\n\n\0");
-        let Fixture { mut subscription, driver, mut peer, .. } =
-            fixture_with(LineKeeper::default(), &connected, 1024).await;
-        peer.say(message(1, "", b"a 1 1")).await;
+        let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
+            fixture_with(MockReaderNode::default(), &connected, 1024).await;
+        peer.send_bytes(message_frame(1, "", b"a 1 1")).await;
 
         let pump = async move {
             // A session that waits for the next hop is not idle.
             let lease = subscription.lease().await.unwrap();
-            sleep(2 * driver::RENEW_AFTER).await;
+            sleep(2 * driver::RABBITMQ_3_IDLE_TIMEOUT).await;
             confirm(&mut subscription, lease).await;
             assert!(timeout(Duration::from_secs(60), subscription.lease()).await.is_err());
-            matches!(timeout(UNACKED_MAX, subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
+            matches!(
+                timeout(UNACKED_MESSAGE_TIMEOUT, subscription.lease()).await,
+                Ok(Err(SourceError::Closed))
+            )
         };
 
         let (_, is_closed, frames) = tokio::join!(driver.run(), pump, peer.confirm_all());
 
         assert_eq!(is_closed, is_renewed, "{server}");
-        let commands: Vec<_> = frames.iter().map(Sent::command).collect();
+        let commands: Vec<_> = frames.iter().map(CapturedFrame::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
     }
 }
@@ -294,17 +311,21 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_session_is_renewed_only_after_it_has_carried_a_backlog() {
     for (lane, messages, is_renewed) in [("backlog", 1, true), ("backlog", 0, false), ("fresh", 1, false)] {
-        let subscribe_headers = vec![(crate::wire::LANE.to_owned(), lane.to_owned())];
-        let Fixture { mut subscription, driver, mut peer, .. } =
-            fixture_of(SubscriptionSettings { subscribe_headers, ..settings() }, 1024).await;
-        peer.say(message(1, "", b"a 1 1").repeat(messages)).await;
+        let subscribe_headers = vec![(crate::wire::LANE_HEADER.to_owned(), lane.to_owned())];
+        let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
+            fixture_with_settings(SubscriptionSettings { subscribe_headers, ..default_settings() }, 1024)
+                .await;
+        peer.send_bytes(message_frame(1, "", b"a 1 1").repeat(messages)).await;
 
         let pump = async move {
             for _ in 0..messages {
                 let lease = subscription.lease().await.unwrap();
                 confirm(&mut subscription, lease).await;
             }
-            matches!(timeout(Duration::from_secs(30), subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
+            matches!(
+                timeout(Duration::from_secs(30), subscription.lease()).await,
+                Ok(Err(SourceError::Closed))
+            )
         };
 
         let (_, is_closed, _) = tokio::join!(driver.run(), pump, peer.confirm_all());

@@ -6,11 +6,11 @@ use std::net::TcpStream;
 use anyhow::Result;
 use memchr::memrchr;
 
-use super::Shared;
+use super::RivalSinkState;
 
 const READ_BYTES: usize = 1024 * 1024;
 
-pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
+pub(super) fn serve(mut connection: TcpStream, state: &RivalSinkState) -> Result<()> {
     let mut buffer = vec![0; READ_BYTES];
     let mut filled = 0;
 
@@ -22,7 +22,7 @@ pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
         filled += read;
 
         let complete_bytes = memrchr(b'\n', &buffer[..filled]).map_or(0, |end| end + 1);
-        state.arrivals().take(&buffer[..complete_bytes]);
+        state.arrivals().record_lines(&buffer[..complete_bytes]);
         buffer.copy_within(complete_bytes..filled, 0);
         filled -= complete_bytes;
     }

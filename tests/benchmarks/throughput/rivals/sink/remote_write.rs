@@ -8,11 +8,11 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use memchr::memmem;
 
-use super::Shared;
-use crate::lines::number_of_point;
+use super::RivalSinkState;
+use crate::lines::line_number_of_sample;
 
 const READ_BYTES: usize = 1024 * 1024;
-const ANSWER: &[u8] = b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n";
+const NO_CONTENT_RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n";
 
 // Protobuf wire types.
 const WIRE_VARINT: u64 = 0;
@@ -20,7 +20,7 @@ const WIRE_FIXED_64: u64 = 1;
 const WIRE_LENGTH_DELIMITED: u64 = 2;
 const WIRE_FIXED_32: u64 = 5;
 
-pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
+pub(super) fn serve(mut connection: TcpStream, state: &RivalSinkState) -> Result<()> {
     let mut buffer = Vec::new();
     let mut block = vec![0; READ_BYTES];
     let mut decoder = snap::raw::Decoder::new();
@@ -28,9 +28,9 @@ pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
     loop {
         while let Some((body, request_length)) = first_request(&buffer)? {
             let points = decoder.decompress_vec(body)?;
-            enter(&points, state)?;
+            record_samples(&points, state)?;
             buffer.drain(..request_length);
-            connection.write_all(ANSWER)?;
+            connection.write_all(NO_CONTENT_RESPONSE)?;
         }
 
         match connection.read(&mut block)? {
@@ -55,18 +55,20 @@ fn first_request(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
 
 /// Records the points of a `WriteRequest`, which has this form:
 /// `WriteRequest { 1: TimeSeries { 1: Label { 1: name, 2: value }, 2: Sample { 2: milliseconds } } }`
-fn enter(write_request: &[u8], state: &Shared) -> Result<()> {
+fn record_samples(write_request: &[u8], state: &RivalSinkState) -> Result<()> {
     let mut arrivals = state.arrivals();
     let now = Instant::now();
 
-    for field in Fields(write_request) {
-        let (1, Value::Bytes(series)) = field? else { continue };
+    for field in ProtobufFieldIter(write_request) {
+        let (1, ProtobufFieldValue::Bytes(series)) = field? else { continue };
         let mut name: &[u8] = b"";
-        for field in Fields(series) {
+        for field in ProtobufFieldIter(series) {
             match field? {
-                (1, Value::Bytes(label)) => name = value_of_name(label)?.unwrap_or(name),
-                (2, Value::Bytes(sample)) => {
-                    arrivals.enter(number_of_point(name, seconds_of(sample)?), now);
+                (1, ProtobufFieldValue::Bytes(label)) => {
+                    name = metric_name_from_label(label)?.unwrap_or(name)
+                }
+                (2, ProtobufFieldValue::Bytes(sample)) => {
+                    arrivals.record_line(line_number_of_sample(name, sample_timestamp_seconds(sample)?), now);
                 }
                 _ => {}
             }
@@ -76,21 +78,21 @@ fn enter(write_request: &[u8], state: &Shared) -> Result<()> {
 }
 
 /// The value of a label, if the label holds the name of the series.
-fn value_of_name(label: &[u8]) -> Result<Option<&[u8]>> {
+fn metric_name_from_label(label: &[u8]) -> Result<Option<&[u8]>> {
     let mut is_name = false;
-    for field in Fields(label) {
+    for field in ProtobufFieldIter(label) {
         match field? {
-            (1, Value::Bytes(name)) => is_name = name == b"__name__",
-            (2, Value::Bytes(value)) if is_name => return Ok(Some(value)),
+            (1, ProtobufFieldValue::Bytes(name)) => is_name = name == b"__name__",
+            (2, ProtobufFieldValue::Bytes(value)) if is_name => return Ok(Some(value)),
             _ => {}
         }
     }
     Ok(None)
 }
 
-fn seconds_of(sample: &[u8]) -> Result<usize> {
-    for field in Fields(sample) {
-        if let (2, Value::Number(milliseconds)) = field? {
+fn sample_timestamp_seconds(sample: &[u8]) -> Result<usize> {
+    for field in ProtobufFieldIter(sample) {
+        if let (2, ProtobufFieldValue::Number(milliseconds)) = field? {
             return Ok(usize::try_from(milliseconds / 1000)?);
         }
     }
@@ -98,54 +100,54 @@ fn seconds_of(sample: &[u8]) -> Result<usize> {
 }
 
 /// Iterates over the fields of a protobuf message.
-struct Fields<'a>(&'a [u8]);
+struct ProtobufFieldIter<'a>(&'a [u8]);
 
-enum Value<'a> {
+enum ProtobufFieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
     /// A value of a fixed length, which is skipped.
     Other,
 }
 
-impl<'a> Iterator for Fields<'a> {
+impl<'a> Iterator for ProtobufFieldIter<'a> {
     /// The number of a field and its value.
-    type Item = Result<(u64, Value<'a>)>;
+    type Item = Result<(u64, ProtobufFieldValue<'a>)>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
             return None;
         }
-        Some(self.field().context("a protobuf message is cut"))
+        Some(self.read_field().context("a protobuf message is cut"))
     }
 }
 
-impl<'a> Fields<'a> {
-    fn field(&mut self) -> Option<(u64, Value<'a>)> {
-        let tag = self.number()?;
+impl<'a> ProtobufFieldIter<'a> {
+    fn read_field(&mut self) -> Option<(u64, ProtobufFieldValue<'a>)> {
+        let tag = self.read_varint()?;
         let value = match tag & 7 {
-            WIRE_VARINT => Value::Number(self.number()?),
-            WIRE_FIXED_64 => self.bytes(8).map(|_| Value::Other)?,
-            WIRE_FIXED_32 => self.bytes(4).map(|_| Value::Other)?,
+            WIRE_VARINT => ProtobufFieldValue::Number(self.read_varint()?),
+            WIRE_FIXED_64 => self.read_bytes(8).map(|_| ProtobufFieldValue::Other)?,
+            WIRE_FIXED_32 => self.read_bytes(4).map(|_| ProtobufFieldValue::Other)?,
             WIRE_LENGTH_DELIMITED => {
-                let length = usize::try_from(self.number()?).ok()?;
-                Value::Bytes(self.bytes(length)?)
+                let length = usize::try_from(self.read_varint()?).ok()?;
+                ProtobufFieldValue::Bytes(self.read_bytes(length)?)
             }
             _ => return None,
         };
         Some((tag >> 3, value))
     }
 
-    fn bytes(&mut self, length: usize) -> Option<&'a [u8]> {
+    fn read_bytes(&mut self, length: usize) -> Option<&'a [u8]> {
         let (bytes, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(bytes)
     }
 
     /// Reads a varint: seven bits in each byte, the lowest first.
-    fn number(&mut self) -> Option<u64> {
+    fn read_varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
-            let byte = self.bytes(1)?[0];
+            let byte = self.read_bytes(1)?[0];
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(number);
@@ -157,7 +159,7 @@ impl<'a> Fields<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::arrivals::Arrivals;
+    use super::super::super::arrivals::ArrivalTracker;
     use super::*;
 
     fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -186,14 +188,14 @@ mod tests {
 
     #[test]
     fn names_and_timestamps_are_read() {
-        let state = Shared::default();
-        *state.arrivals() = Arrivals::new(100_000);
+        let state = RivalSinkState::default();
+        *state.arrivals() = ArrivalTracker::new(100_000);
         let requests = [
             write_request("bench.c000007", 1_700_000_000_000),
             write_request("bench.c000007", 1_700_000_003_000),
         ];
 
-        enter(&requests.concat(), &state).unwrap();
+        record_samples(&requests.concat(), &state).unwrap();
 
         let arrivals = state.arrivals();
         assert_eq!((arrivals.lines, arrivals.foreign), (2, 0));
@@ -203,7 +205,7 @@ mod tests {
     fn a_truncated_request_is_an_error() {
         let request = write_request("bench.c000007", 1_700_000_000_000);
         for cut in 1..request.len() {
-            enter(&request[..cut], &Shared::default()).unwrap_err();
+            record_samples(&request[..cut], &RivalSinkState::default()).unwrap_err();
         }
     }
 

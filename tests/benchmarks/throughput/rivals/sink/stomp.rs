@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::{memchr, memmem};
 
-use super::Shared;
+use super::RivalSinkState;
 use crate::lines::QUEUE;
 
 const READ_BYTES: usize = 1024 * 1024;
@@ -16,26 +16,26 @@ const READ_BYTES: usize = 1024 * 1024;
 const ACK_DELAY: Duration = Duration::from_millis(20);
 
 /// Reads the frames of one connection.
-struct Frames {
+struct SinkFrameReader {
     connection: TcpStream,
     buffer: Vec<u8>,
     block: Vec<u8>,
 }
 
 /// One frame, as it is on the wire.
-struct Frame<'a> {
+struct SinkFrame<'a> {
     /// The command and the headers, each with its LF.
     head: &'a [u8],
     body: &'a [u8],
 }
 
-impl Frames {
-    fn of(connection: TcpStream) -> Self {
+impl SinkFrameReader {
+    fn new(connection: TcpStream) -> Self {
         Self { connection, buffer: Vec::new(), block: vec![0; READ_BYTES] }
     }
 
     /// Reads once and passes each complete frame to `on_frame`. Returns `false` at the end of the connection.
-    fn read(&mut self, mut on_frame: impl FnMut(&Frame<'_>) -> Result<()>) -> Result<bool> {
+    fn read(&mut self, mut on_frame: impl FnMut(&SinkFrame<'_>) -> Result<()>) -> Result<bool> {
         let read = self.connection.read(&mut self.block)?;
         self.buffer.extend_from_slice(&self.block[..read]);
 
@@ -50,14 +50,14 @@ impl Frames {
 }
 
 /// The first frame in `bytes` and its length. `None` while it is incomplete.
-fn first_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
+fn first_frame(bytes: &[u8]) -> Result<Option<(SinkFrame<'_>, usize)>> {
     let head_start = bytes.iter().take_while(|&&byte| matches!(byte, b'\n' | b'\r')).count();
     let frame = &bytes[head_start..];
     let Some(head_end) = memmem::find(frame, b"\n\n") else { return Ok(None) };
     let head = &frame[..=head_end];
     let rest = &frame[head_end + 2..];
 
-    let length = match header(head, "content-length") {
+    let length = match header_value(head, "content-length") {
         Some(length) => length.parse().context("a content-length is no number")?,
         None => match memchr(0, rest) {
             Some(length) => length,
@@ -67,30 +67,30 @@ fn first_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
 
     let Some(&end) = rest.get(length) else { return Ok(None) };
     ensure!(end == 0, "a frame does not end in NUL");
-    Ok(Some((Frame { head, body: &rest[..length] }, head_start + head_end + 2 + length + 1)))
+    Ok(Some((SinkFrame { head, body: &rest[..length] }, head_start + head_end + 2 + length + 1)))
 }
 
 /// The value of a header that needs no unescaping.
-fn header<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
+fn header_value<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
     let mut lines = head.split(|&byte| byte == b'\n');
     let value = lines.find_map(|line| line.strip_prefix(name.as_bytes())?.strip_prefix(b":"))?;
     std::str::from_utf8(value).ok()
 }
 
 /// Acts as a broker: records lines and sends receipts.
-pub(super) fn serve(connection: TcpStream, state: &Shared) -> Result<()> {
+pub(super) fn serve(connection: TcpStream, state: &RivalSinkState) -> Result<()> {
     let mut writer = connection.try_clone()?;
-    let mut frames = Frames::of(connection);
+    let mut frames = SinkFrameReader::new(connection);
     let mut responses = Vec::new();
 
     loop {
         let is_open = frames.read(|frame| {
             if frame.head.starts_with(b"SEND\n") {
-                state.arrivals().take(frame.body);
+                state.arrivals().record_lines(frame.body);
             } else if frame.head.starts_with(b"CONNECT\n") || frame.head.starts_with(b"STOMP\n") {
                 responses.extend_from_slice(b"CONNECTED\nversion:1.2\nheart-beat:0,0\n\n\0");
             }
-            if let Some(id) = header(frame.head, "receipt") {
+            if let Some(id) = header_value(frame.head, "receipt") {
                 write!(responses, "RECEIPT\nreceipt-id:{id}\n\n\0")?;
             }
             Ok(())
@@ -105,13 +105,13 @@ pub(super) fn serve(connection: TcpStream, state: &Shared) -> Result<()> {
 }
 
 /// Consumes until the broker or the sink closes the session.
-pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &Shared) -> Result<()> {
+pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &RivalSinkState) -> Result<()> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_nodelay(true)?;
     connection.set_read_timeout(Some(ACK_DELAY))?;
     let mut writer = connection.try_clone()?;
     connection.write_all(b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\n\n\0")?;
-    let mut frames = Frames::of(connection);
+    let mut frames = SinkFrameReader::new(connection);
 
     // The ACK of the last message covers all messages before it.
     let mut unacknowledged = 0;
@@ -125,10 +125,10 @@ pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &Shared) -> R
                 );
                 writer.write_all(subscribe.as_bytes())?;
             } else if frame.head.starts_with(b"RECEIPT\n") {
-                state.keep(&writer)?;
+                state.register_connection(&writer)?;
             } else if frame.head.starts_with(b"MESSAGE\n") {
-                state.arrivals().take(frame.body);
-                last_ack_id = header(frame.head, "ack").context("a MESSAGE without ack")?.to_owned();
+                state.arrivals().record_lines(frame.body);
+                last_ack_id = header_value(frame.head, "ack").context("a MESSAGE without ack")?.to_owned();
                 unacknowledged += 1;
                 if unacknowledged >= prefetch / 4 {
                     unacknowledged = 0;
@@ -143,8 +143,8 @@ pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &Shared) -> R
         match result {
             Ok(true) => {}
             Ok(false) => bail!("the broker ended it"),
-            Err(error) if is_silence(&error) && state.closed.is_cancelled() => return Ok(()),
-            Err(error) if is_silence(&error) => {
+            Err(error) if is_read_timeout(&error) && state.closed.is_cancelled() => return Ok(()),
+            Err(error) if is_read_timeout(&error) => {
                 if unacknowledged > 0 {
                     unacknowledged = 0;
                     acknowledge(&mut writer, &last_ack_id)?;
@@ -155,7 +155,7 @@ pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &Shared) -> R
     }
 }
 
-fn is_silence(error: &anyhow::Error) -> bool {
+fn is_read_timeout(error: &anyhow::Error) -> bool {
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
     matches!(kind, Some(ErrorKind::WouldBlock | ErrorKind::TimedOut))
 }
@@ -184,7 +184,7 @@ mod tests {
         }
 
         let (frame, _) = first_frame(b"MESSAGE\nack:7\ncontent-length:3\n\na\0b\0").unwrap().unwrap();
-        assert_eq!((frame.body, header(frame.head, "ack")), (&b"a\0b"[..], Some("7")));
+        assert_eq!((frame.body, header_value(frame.head, "ack")), (&b"a\0b"[..], Some("7")));
         assert!(first_frame(b"MESSAGE\ncontent-length:1\n\nabc\0").is_err());
     }
 }

@@ -1,0 +1,19 @@
+//! The state that a link with end-to-end acknowledgements shares with the spool thread.
+
+use forwarder::wire::SendSeq;
+use forwarder::{Epoch, Lane};
+
+/// A summary of a link's unacknowledged messages. The spool updates it once per second.
+#[derive(Debug, Clone, Default)]
+pub struct UnackedSummary {
+    /// The run that the link is sending. Set by the link.
+    pub(crate) run: Option<Epoch>,
+    /// Whether a reader in the topology is not replying. Set by the link.
+    pub(crate) has_silent_reader: bool,
+    /// The oldest unacknowledged message of each run.
+    pub oldest: Vec<SendSeq>,
+    /// The lanes that have unacknowledged messages.
+    pub lanes: Vec<Lane>,
+    /// Whether the backlog must go to the broker, because the spool would otherwise soon block or drop.
+    pub is_overflowing: bool,
+}

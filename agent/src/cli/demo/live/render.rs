@@ -1,0 +1,151 @@
+//! Draws the mesh: its links, a table of its nodes, the backlog of us-east, and the log.
+
+use forwarder::humanize::format_thousands;
+
+use super::view::DemoView;
+use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, OutputScreen, TableCell, TextTone};
+use crate::demo::link::ONE_WAY_LATENCY;
+use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
+use crate::demo::size::format_size;
+
+/// Height of the backlog graph, in rows.
+const GRAPH_ROWS: usize = 3;
+/// Bar characters, from empty to full.
+const BAR_CHARACTERS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+/// Renders the whole screen. The most recent lines of `log` fill the remaining rows.
+pub(super) fn render_screen(view: &DemoView, log: &[String], screen: &OutputScreen) -> String {
+    let (columns, rows) = screen.size.unwrap_or(DEFAULT_TERMINAL_SIZE);
+    let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http_address);
+    let parts = [
+        render_title(view, screen),
+        render_links(view, screen),
+        render_node_table(view, screen),
+        render_backlog_graph(view, columns, screen),
+    ];
+    let mut page = parts.join(&screen.separator()) + &screen.separator() + &log_title;
+
+    let free_rows = rows.saturating_sub(page.lines().count() + 1);
+    for line in &log[log.len().saturating_sub(free_rows)..] {
+        page += &screen.paint(TextTone::Faint, line.trim_start());
+        page.push('\n');
+    }
+    page
+}
+
+/// Renders the title and the key bindings.
+fn render_title(view: &DemoView, screen: &OutputScreen) -> String {
+    let seconds = view.elapsed().as_secs();
+    let title = match (view.is_finishing, view.latest_snapshot().outstanding) {
+        (false, _) => "packetboat demo: a mesh on loopback".to_owned(),
+        (true, None) => "finishing: producers are waiting for their last receipts".to_owned(),
+        (true, Some(in_transit)) => {
+            format!("finishing: {} metrics still in transit", format_thousands(in_transit))
+        }
+    };
+
+    let keys: &[(&str, &str)] = match (view.is_finishing, view.link_is_cut) {
+        (true, _) => &[("q", "quit now, without a result")],
+        (false, true) => &[("c", "restore the link"), ("q", "restore, drain and show the result")],
+        (false, false) => &[("c", "cut the link"), ("q", "drain and show the result")],
+    };
+    let keys: Vec<_> =
+        keys.iter().map(|(key, action)| screen.paint(TextTone::Strong, key) + " " + action).collect();
+
+    let title = screen.paint(TextTone::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
+    format!("{title}\n{}\n", keys.join("   "))
+}
+
+/// Renders the data flow and the state of the simulated link.
+fn render_links(view: &DemoView, screen: &OutputScreen) -> String {
+    let snapshot = view.latest_snapshot();
+    let (tone, state, link) = match (view.link_is_cut, &*snapshot.us.link) {
+        (true, _) => (TextTone::Bad, "CUT", "════ ╳ ═══"),
+        (false, "up") => (TextTone::Good, "up", "═════════▶"),
+        (false, _) => (TextTone::Warning, "retrying", "═ ═ ═ ═ ═▶"),
+    };
+
+    let link = screen.paint(tone, link);
+    let collects = screen.paint(link_tone(&snapshot.eu), "◀ collects ─┘");
+    let consumes = screen.paint(link_tone(&snapshot.consumer), "─▶ graphite-eu ─▶");
+
+    let speed = format_size(view.rate_per_second(|snapshot| snapshot.link_bytes));
+    let description = format!("us-east to eu: {speed}/s, {} ms each way", ONE_WAY_LATENCY.as_millis());
+    format!("us-east {link} eu {consumes} Graphite\ndmz-web {collects}\n")
+        + &screen.format_paragraph(tone, state, &description)
+}
+
+/// Returns the colour for a node's outbound link.
+fn link_tone(node: &NodeSnapshot) -> TextTone {
+    if node.link == "up" { TextTone::Good } else { TextTone::Warning }
+}
+
+fn render_node_table(view: &DemoView, screen: &OutputScreen) -> String {
+    let DemoSnapshot { us, eu, consumer, graphite, accepted, .. } = view.latest_snapshot();
+    let rows = [
+        agent_row("us-east", format!("sends to eu: {}", us.link), view, |snapshot| &snapshot.us),
+        agent_row("dmz-web", "no outbound links".to_owned(), view, |snapshot| &snapshot.dmz),
+        agent_row("eu", format!("collects dmz-web: {}", eu.link), view, |snapshot| &snapshot.eu),
+    ];
+
+    let graphite_summary = format!(
+        "{} metrics, {} per second, {} in transit, {} duplicates; consumer graphite-eu is {} and confirms about every 5 s",
+        format_thousands(graphite.metrics),
+        format_thousands(view.rate_per_second(|snapshot| snapshot.graphite.metrics)),
+        format_thousands(accepted.saturating_sub(graphite.metrics)),
+        format_thousands(graphite.duplicates),
+        consumer.link,
+    );
+
+    screen.format_table(&["AGENT", "TAKEN/S", "BACKLOG", "OLDEST", "SPOOL", "LINK"], &rows)
+        + &screen.format_paragraph(TextTone::Strong, "Graphite", &graphite_summary)
+}
+
+fn agent_row(
+    name: &str,
+    link: String,
+    view: &DemoView,
+    agent: fn(&DemoSnapshot) -> &NodeSnapshot,
+) -> Vec<TableCell> {
+    let snapshot = agent(view.latest_snapshot());
+    let tone = if ["up", ""].contains(&&*snapshot.link) { TextTone::Plain } else { TextTone::Warning };
+    vec![
+        TableCell::text(name),
+        TableCell::number(format_thousands(view.rate_per_second(|snapshot| agent(snapshot).accepted))),
+        TableCell::number(format_thousands(snapshot.backlog)).with_tone(tone),
+        TableCell::number(format!("{:.1} s", snapshot.oldest.as_secs_f64())).with_tone(tone),
+        TableCell::number(format_size(snapshot.spool_bytes)),
+        TableCell::text(link).with_tone(tone),
+    ]
+}
+
+/// The backlog of us-east over time, with the latest on the right.
+fn render_backlog_graph(view: &DemoView, columns: usize, screen: &OutputScreen) -> String {
+    let backlogs = view.recent_backlogs(columns);
+    let peak = backlogs.iter().copied().max().unwrap_or_default();
+
+    // A backlog of a few batches is normal. The minimum scale keeps it from looking large.
+    let scale = peak.max(u64::from(view.metrics_per_second));
+    let steps_per_row = BAR_CHARACTERS.len() - 1;
+    let max_height = (GRAPH_ROWS * steps_per_row) as u64;
+    let heights: Vec<usize> = backlogs
+        .iter()
+        .rev()
+        .map(|backlog| usize::try_from(backlog * max_height / scale).unwrap_or(0))
+        .collect();
+
+    let mut graph = format!("us-east backlog, peak {}\n", format_thousands(peak));
+    for row in (0..GRAPH_ROWS).rev() {
+        let steps_below = row * steps_per_row;
+        let bars: String = heights
+            .iter()
+            .map(|height| BAR_CHARACTERS[height.saturating_sub(steps_below).min(steps_per_row)])
+            .collect();
+        graph += &screen.paint(TextTone::Warning, format!("{bars:>columns$}").trim_end());
+        graph.push('\n');
+    }
+    graph
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,49 @@
+//! Tracks the pending commits for the lines that a connection has sent.
+
+use spool::CommitError;
+use tokio::sync::watch;
+
+use crate::ingest::intake::PendingCommit;
+
+/// The commits of one connection.
+pub(super) struct ConnectionCommits {
+    pending: PendingCommit,
+    /// Notified when any spool commit fails.
+    failures: watch::Receiver<()>,
+}
+
+impl ConnectionCommits {
+    pub(super) fn new(failures: watch::Receiver<()>) -> Self {
+        Self { pending: PendingCommit::default(), failures }
+    }
+
+    /// Adds `pending`. Fails if a commit has failed.
+    pub(super) fn add(&mut self, pending: PendingCommit) -> Result<(), CommitError> {
+        self.pending.merge(pending);
+        match self.pending.failure() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until every line is committed, or until a commit has failed. Cancel-safe.
+    pub(super) async fn wait_for_all(&self) -> Result<(), CommitError> {
+        self.pending.expedite_and_wait().await
+    }
+
+    /// Waits until a commit fails, possibly forever. Successful commits, hundreds per second, do not wake the task.
+    /// Cancel-safe.
+    pub(super) async fn wait_for_failure(&mut self) -> CommitError {
+        while self.failures.changed().await.is_ok() {
+            if let Some(error) = self.pending.failure() {
+                return error;
+            }
+        }
+
+        // The spool has stopped.
+        match self.wait_for_all().await {
+            Ok(()) => std::future::pending().await,
+            Err(error) => error,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Queries the kernel for the state of a TCP connection, independent of its payload. This is the only unsafe code in
+//! this crate.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
+
+/// A socket option from linux/tcp.h.
+const TCP_RTO_MAX_MS: libc::c_int = 44;
+
+/// The state of a connection at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TcpState {
+    /// The bytes that the peer's kernel has acknowledged.
+    pub acknowledged_bytes: u64,
+    /// The bytes in the send queue that the peer has not acknowledged. Our FIN counts as one byte.
+    pub unacknowledged_bytes: u64,
+    /// The bytes received from the peer.
+    pub received_bytes: u64,
+    /// Whether the peer's receive window is open.
+    pub is_window_open: bool,
+    /// The number of unacknowledged keepalive or zero window probes.
+    pub unacknowledged_probes: u8,
+    /// The time since the peer's kernel acknowledged anything, even a probe, or sent data.
+    pub since_acknowledged: Duration,
+    /// The time since data was last sent.
+    pub since_sent: Duration,
+}
+
+impl TcpState {
+    /// Whether the peer's kernel has acknowledged any data. Our SYN counts as one byte.
+    pub(crate) fn has_delivered_data(&self) -> bool {
+        self.acknowledged_bytes > 1
+    }
+
+    pub(crate) fn from_socket(socket: &impl AsFd) -> io::Result<Self> {
+        let info = query_tcp_info(socket)?;
+        let ms_since_received = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+
+        Ok(Self {
+            acknowledged_bytes: info.tcpi_bytes_acked,
+            unacknowledged_bytes: query_unacknowledged_bytes(socket)?,
+            received_bytes: info.tcpi_bytes_received,
+            // Linux reports the window since version 5.4.
+            is_window_open: info.tcpi_unacked > 0 || info.tcpi_snd_wnd >= info.tcpi_snd_mss,
+            unacknowledged_probes: info.tcpi_probes,
+            since_acknowledged: Duration::from_millis(ms_since_received.into()),
+            since_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),
+        })
+    }
+}
+
+fn query_tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
+    let mut length = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).map_err(io::Error::other)?;
+    let socket = socket.as_fd().as_raw_fd();
+
+    #[expect(
+        unsafe_code,
+        reason = "no crate wraps TCP_INFO; the struct has only integers, and the kernel writes at most `length` bytes"
+    )]
+    let (result, info) = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let result = libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        );
+        (result, info)
+    };
+
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(info)
+}
+
+/// Caps the interval between retransmissions and between zero window probes. Linux before 6.15 rejects this option and
+/// keeps its two-minute cap.
+pub(super) fn set_max_probe_interval(socket: &impl AsFd, ms: i32) {
+    let socket = socket.as_fd().as_raw_fd();
+    #[expect(unsafe_code, reason = "no crate wraps TCP_RTO_MAX_MS; the kernel reads the four bytes of `ms`")]
+    unsafe {
+        libc::setsockopt(socket, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, (&raw const ms).cast(), 4);
+    }
+}
+
+/// Number of bytes that were handed to the kernel and that the peer's kernel has not acknowledged. Our FIN
+/// counts as one byte (tcp(7), `SIOCOUTQ`).
+fn query_unacknowledged_bytes(socket: &impl AsFd) -> io::Result<u64> {
+    let mut bytes: libc::c_int = 0;
+    // SIOCOUTQ is TIOCOUTQ by another name (linux/sockios.h); libc only has the latter everywhere.
+    #[expect(
+        unsafe_code,
+        reason = "no crate wraps SIOCOUTQ; the descriptor is borrowed, so it is open, and the \
+                  kernel writes one int through a pointer to one"
+    )]
+    let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    u64::try_from(bytes).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn unacknowledged_bytes_are_counted_until_the_peer_reads_them() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+        let mut sender = TcpStream::connect(listener.local_addr().expect("address")).expect("connect");
+        let (mut reader, _) = listener.accept().expect("accept");
+        sender.set_nonblocking(true).expect("nonblocking");
+        assert_eq!(query_unacknowledged_bytes(&sender).expect("ask"), 0);
+
+        let mut written = 0;
+        while let Ok(bytes) = sender.write(&[b'x'; 65536]) {
+            written += bytes;
+        }
+        assert!(query_unacknowledged_bytes(&sender).expect("ask") > 0);
+
+        sender.shutdown(std::net::Shutdown::Write).expect("half-close");
+        let mut text = Vec::new();
+        reader.read_to_end(&mut text).expect("read");
+        assert_eq!(text.len(), written);
+        drop(reader);
+
+        // The reader has read our FIN; only its acknowledgement may still be in flight.
+        sender.set_nonblocking(false).expect("blocking");
+        assert_eq!(sender.read(&mut [0]).expect("the answering FIN"), 0);
+        assert_eq!(query_unacknowledged_bytes(&sender).expect("ask"), 0);
+    }
+
+    #[test]
+    fn a_socket_that_is_not_tcp_is_an_error_or_a_number_never_a_panic() {
+        let file = std::fs::File::open("/dev/null").expect("open");
+        assert!(query_unacknowledged_bytes(&file).is_err());
+    }
+}

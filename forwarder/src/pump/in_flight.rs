@@ -1,0 +1,212 @@
+//! Tracks a link's in-flight batches and how long the next hop has been unresponsive (its silence).
+//!
+//! Silence is counted only while a batch is in flight. It accumulates across lost batches and reconnects until the next
+//! hop responds.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::batch::{Lane, LeaseKey};
+
+/// The in-flight batches of one link, across all its sessions. Clones share state: the pumps update it, and the link's
+/// watch reports it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct InFlightTracker {
+    state: Arc<Mutex<InFlightState>>,
+    /// A lane has one session at a time.
+    lane: Lane,
+}
+
+#[derive(Debug, Default)]
+struct InFlightState {
+    /// Send times, kept per lane because two subscriptions use the same lease keys.
+    sent_at: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
+    /// When the current silence began. `None` while no batch is in flight.
+    silent_since: Option<Instant>,
+    /// Silence accumulated by earlier batches since the last response.
+    earlier_silence: Duration,
+    /// Indexed by lane.
+    sinks: [SinkBackpressure; Lane::ALL.len()],
+}
+
+/// What the sink of one lane last reported.
+#[derive(Debug, Default)]
+struct SinkBackpressure {
+    is_full: bool,
+    /// The length of recent pauses from which the next hop recovered.
+    usual_pause: Duration,
+}
+
+impl InFlightTracker {
+    /// Returns a handle to the same state for the sessions of one lane.
+    pub(crate) fn for_lane(&self, lane: Lane) -> Self {
+        Self { state: Arc::clone(&self.state), lane }
+    }
+
+    /// Records that the batch is sent now.
+    pub(crate) fn insert(&self, key: LeaseKey) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        state.sent_at[self.lane as usize].insert(key, now);
+        state.silent_since.get_or_insert(now);
+    }
+
+    /// Removes a batch that is no longer in flight. Returns when it was sent.
+    pub(crate) fn remove(&self, key: &LeaseKey) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let sent_at = state.sent_at[self.lane as usize].remove(key);
+        state.pause_silence_if_empty();
+        sent_at
+    }
+
+    /// Clears this lane's batches and sink state at the end of a session.
+    pub(super) fn end_session(&self) {
+        self.record_sink_state(false, Duration::ZERO);
+
+        let mut state = self.state.lock();
+        state.sent_at[self.lane as usize].clear();
+        state.pause_silence_if_empty();
+    }
+
+    /// Records the state of this lane's sink.
+    pub(super) fn record_sink_state(&self, is_full: bool, usual_pause: Duration) {
+        self.state.lock().sinks[self.lane as usize] = SinkBackpressure { is_full, usual_pause };
+    }
+
+    /// Number of batches in flight in this lane.
+    pub(super) fn len_in_lane(&self) -> usize {
+        self.state.lock().sent_at[self.lane as usize].len()
+    }
+
+    /// Resets the silence, because the next hop responded to a batch or is still receiving one over a slow path.
+    pub(crate) fn reset_silence(&self) {
+        let mut state = self.state.lock();
+        state.earlier_silence = Duration::ZERO;
+        if state.silent_since.is_some() {
+            state.silent_since = Some(Instant::now());
+        }
+    }
+
+    /// Number of batches in flight.
+    pub(crate) fn len(&self) -> usize {
+        self.state.lock().sent_at.iter().map(HashMap::len).sum()
+    }
+
+    /// Whether no batch is in flight.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether the sink of any lane is full.
+    pub(crate) fn is_any_sink_full(&self) -> bool {
+        self.state.lock().sinks.iter().any(|sink| sink.is_full)
+    }
+
+    /// The length of recent pauses from which the next hop recovered.
+    pub(crate) fn usual_pause(&self) -> Duration {
+        self.state.lock().sinks.iter().map(|sink| sink.usual_pause).max().unwrap_or_default()
+    }
+
+    /// How long the oldest batch has been in flight.
+    pub(crate) fn oldest_age(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let oldest_sent_at = state.sent_at.iter().flat_map(HashMap::values).min()?;
+        Some(oldest_sent_at.elapsed())
+    }
+
+    /// How long the next hop has been silent while a batch was in flight.
+    pub(crate) fn silence_duration(&self) -> Duration {
+        let state = self.state.lock();
+        let current_silence = state.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
+        state.earlier_silence + current_silence
+    }
+}
+
+impl InFlightState {
+    /// Stops counting silence if no batch is in flight.
+    fn pause_silence_if_empty(&mut self) {
+        if !self.sent_at.iter().all(HashMap::is_empty) {
+            return;
+        }
+
+        if let Some(since) = self.silent_since.take() {
+            self.earlier_silence += since.elapsed();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_accumulates_across_lost_batches_and_sessions_until_a_response() {
+        let flight = InFlightTracker::default();
+        flight.insert(LeaseKey(1));
+        advance(10 * SECOND).await;
+        flight.insert(LeaseKey(2));
+        assert_eq!(flight.len(), 2);
+        assert_eq!(flight.oldest_age(), Some(10 * SECOND));
+        assert_eq!(flight.silence_duration(), 10 * SECOND);
+
+        flight.remove(&LeaseKey(1));
+        flight.remove(&LeaseKey(2));
+        advance(3600 * SECOND).await;
+        assert!(flight.is_empty());
+        assert_eq!(flight.oldest_age(), None);
+        assert_eq!(flight.silence_duration(), 10 * SECOND);
+
+        flight.insert(LeaseKey(1));
+        advance(5 * SECOND).await;
+        assert!(flight.remove(&LeaseKey(1)).is_some());
+        flight.insert(LeaseKey(1));
+        advance(5 * SECOND).await;
+        assert_eq!(flight.silence_duration(), 20 * SECOND);
+
+        flight.insert(LeaseKey(2));
+        flight.remove(&LeaseKey(1));
+        flight.reset_silence();
+        assert_eq!(flight.silence_duration(), Duration::ZERO);
+
+        advance(SECOND).await;
+        assert_eq!(flight.silence_duration(), SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lanes_of_a_link_may_use_the_same_keys() {
+        let flight = InFlightTracker::default();
+        let backlog = flight.for_lane(Lane::Backlog);
+        let fresh = flight.for_lane(Lane::Fresh);
+
+        backlog.insert(LeaseKey(0));
+        advance(SECOND).await;
+        fresh.insert(LeaseKey(0));
+        assert_eq!(flight.len(), 2);
+
+        fresh.remove(&LeaseKey(0));
+        assert_eq!(flight.len(), 1);
+        assert_eq!(flight.oldest_age(), Some(SECOND));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_link_is_not_silent() {
+        let flight = InFlightTracker::default();
+        flight.insert(LeaseKey(1));
+        flight.remove(&LeaseKey(1));
+        flight.reset_silence();
+
+        advance(3600 * SECOND).await;
+        assert_eq!(flight.silence_duration(), Duration::ZERO);
+
+        flight.insert(LeaseKey(2));
+        assert_eq!(flight.silence_duration(), Duration::ZERO);
+    }
+}

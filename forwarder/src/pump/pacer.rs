@@ -1,0 +1,474 @@
+//! Schedules the two lanes of a link and enforces its `max_rate`.
+//!
+//! Fresh batches have priority. Backlog lines are not charged to the fresh lane, so a large backlog batch never delays
+//! it. The backlog gets the remaining rate, and at least a tenth of the total. While the next hop is applying
+//! backpressure to fresh batches, the backlog gets one batch in ten.
+
+mod catch_up;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until};
+
+use self::catch_up::CatchUpLimiter;
+use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
+use crate::source::{Source, SourceError};
+
+/// Burst allowance: how far fresh batches may run ahead of the rate limit.
+const BURST_ALLOWANCE: Duration = Duration::from_millis(250);
+/// While there is a backlog, it gets at least a tenth of the rate.
+const BACKLOG_SHARE_DIVISOR: u32 = 10;
+/// The backlog lane counts as active if it tried to send within this time.
+const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The next hop is applying backpressure if a fresh batch waits this much longer than the minimum receipt latency.
+const BACKPRESSURE_THRESHOLD: Duration = Duration::from_secs(1);
+/// How often the backlog lane checks whether it may send.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The minimum receipt latency decays over about this many receipts, because the path latency may have increased.
+const MIN_LATENCY_DECAY_RECEIPTS: u32 = 1024;
+
+/// The rate limiter and lane scheduler for one queue of a link. Clones share state.
+#[derive(Debug, Clone)]
+pub struct LinkPacer {
+    rate_limit: Arc<Mutex<LinkRateLimit>>,
+    scheduler: Arc<Mutex<LaneScheduler>>,
+}
+
+/// A link's `max_rate` and its usage, tracked by virtual scheduling. All queues of the link share it.
+#[derive(Debug)]
+struct LinkRateLimit {
+    /// Lines per second; `None` without a limit.
+    max_rate: Option<u32>,
+    /// When all lines sent so far would have finished sending at the allowed rate.
+    busy_until: Instant,
+    /// The same for fresh lines only, at a rate that reserves the backlog's share.
+    fresh_busy_until: Instant,
+    /// The same for backlog lines only, at the backlog's share of the rate.
+    backlog_busy_until: Instant,
+    /// When the backlog lane last tried to send.
+    backlog_polled_at: Option<Instant>,
+}
+
+/// Scheduling state for the two lanes of one queue.
+#[derive(Debug, Default)]
+struct LaneScheduler {
+    /// When the oldest fresh batch started waiting for the next hop.
+    fresh_waiting_since: Option<Instant>,
+    /// The minimum receipt latency of fresh batches. It is the baseline, because the path may have a high latency.
+    min_latency: Option<Duration>,
+    /// Number of fresh batches sent since the last backlog batch.
+    consecutive_fresh_batches: u32,
+    throttle: Option<BacklogThrottle>,
+}
+
+/// A rate limit for the next lines of the backlog lane.
+#[derive(Debug)]
+struct BacklogThrottle {
+    remaining_lines: u64,
+    lines_per_second: u64,
+    next_send_at: Instant,
+}
+
+impl LinkPacer {
+    /// Creates a limiter for a link that may send `max_rate` lines per second.
+    pub fn new(max_rate: Option<u32>) -> Self {
+        let now = Instant::now();
+        let rate = LinkRateLimit {
+            max_rate,
+            busy_until: now,
+            fresh_busy_until: now,
+            backlog_busy_until: now,
+            backlog_polled_at: None,
+        };
+        Self { rate_limit: Arc::new(Mutex::new(rate)), scheduler: Arc::default() }
+    }
+
+    /// Creates a limiter for another queue of the same link. Both share the rate limit.
+    pub fn for_another_queue(&self) -> Self {
+        Self { rate_limit: Arc::clone(&self.rate_limit), scheduler: Arc::default() }
+    }
+
+    /// Limits the next `lines` of this queue's backlog to `lines_per_second`.
+    pub fn throttle_backlog(&self, lines: u64, lines_per_second: u64) {
+        let mut scheduler = self.lock_scheduler();
+        let throttle = scheduler.throttle.get_or_insert(BacklogThrottle {
+            remaining_lines: 0,
+            lines_per_second: 1,
+            next_send_at: Instant::now(),
+        });
+
+        throttle.remaining_lines += lines;
+        throttle.lines_per_second = throttle.lines_per_second.max(lines_per_second);
+    }
+
+    /// When `lane` may send its next batch, or `None` if it may send now.
+    fn poll_send_time(&self, lane: Lane, now: Instant) -> Option<Instant> {
+        let mut rate = self.lock_rate_limit();
+        if lane == Lane::Fresh {
+            let next_send_at = rate.fresh_busy_until - BURST_ALLOWANCE;
+            return if next_send_at > now { Some(next_send_at) } else { None };
+        }
+
+        rate.backlog_polled_at = Some(now);
+        // Without this allowance, only one small batch would be sent per poll interval.
+        let has_spare_rate = rate.busy_until - POLL_INTERVAL <= now;
+        let is_share_due = rate.backlog_busy_until <= now;
+        let is_rate_limited = !has_spare_rate && !is_share_due;
+
+        let scheduler = self.lock_scheduler();
+        let next_poll_at = now + POLL_INTERVAL;
+        let is_throttled =
+            scheduler.throttle.as_ref().is_some_and(|throttle| throttle.next_send_at > next_poll_at);
+
+        if is_rate_limited || is_throttled || scheduler.must_backlog_yield(now) {
+            return Some(next_poll_at);
+        }
+        None
+    }
+
+    /// Charges a batch of `lines` to the lane scheduler and to the rate limit.
+    fn on_sent(&self, lane: Lane, lines: u64, now: Instant) {
+        self.lock_scheduler().on_sent(lane, lines, now);
+        self.lock_rate_limit().charge_lines(lane, lines, now);
+    }
+
+    fn lock_rate_limit(&self) -> MutexGuard<'_, LinkRateLimit> {
+        // The data is plain numbers and times, so a panic leaves it usable.
+        self.rate_limit.lock()
+    }
+
+    fn lock_scheduler(&self) -> MutexGuard<'_, LaneScheduler> {
+        self.scheduler.lock()
+    }
+}
+
+impl LinkRateLimit {
+    fn charge_lines(&mut self, lane: Lane, lines: u64, now: Instant) {
+        let Some(max_rate) = self.max_rate else { return };
+
+        let cost = Duration::from_secs_f64(lines as f64 / f64::from(max_rate.max(1)));
+        self.busy_until = self.busy_until.max(now) + cost;
+
+        match lane {
+            Lane::Backlog => {
+                self.backlog_busy_until = self.backlog_busy_until.max(now) + cost * BACKLOG_SHARE_DIVISOR
+            }
+            Lane::Fresh => {
+                // Fresh lines cost more while there is a backlog, which reserves its share of the rate.
+                let is_backlog_active =
+                    self.backlog_polled_at.is_some_and(|polled_at| now < polled_at + BACKLOG_IDLE_TIMEOUT);
+                let fresh_cost = if is_backlog_active {
+                    cost * BACKLOG_SHARE_DIVISOR / (BACKLOG_SHARE_DIVISOR - 1)
+                } else {
+                    cost
+                };
+                self.fresh_busy_until = self.fresh_busy_until.max(now) + fresh_cost;
+            }
+        }
+    }
+}
+
+impl LaneScheduler {
+    fn on_sent(&mut self, lane: Lane, lines: u64, now: Instant) {
+        match lane {
+            Lane::Fresh => self.consecutive_fresh_batches += 1,
+            Lane::Backlog => {
+                self.consecutive_fresh_batches = 0;
+                self.charge_throttle(lines, now);
+            }
+        }
+    }
+
+    fn charge_throttle(&mut self, lines: u64, now: Instant) {
+        match &mut self.throttle {
+            Some(throttle) if throttle.remaining_lines > lines => {
+                let cost = Duration::from_secs_f64(lines as f64 / throttle.lines_per_second as f64);
+                throttle.remaining_lines -= lines;
+                throttle.next_send_at = throttle.next_send_at.max(now) + cost;
+            }
+            _ => self.throttle = None,
+        }
+    }
+
+    /// Whether the backlog must yield to fresh batches.
+    fn must_backlog_yield(&self, now: Instant) -> bool {
+        let max_wait = self.min_latency.unwrap_or_default() + BACKPRESSURE_THRESHOLD;
+        let has_backpressure = self.fresh_waiting_since.is_some_and(|since| now >= since + max_wait);
+        has_backpressure && self.consecutive_fresh_batches < FRESH_BATCHES_PER_BACKLOG_BATCH
+    }
+
+    /// Records that the next hop confirmed a fresh batch, which is usually the oldest.
+    fn on_fresh_confirmed(&mut self, now: Instant) {
+        let Some(waiting_since) = self.fresh_waiting_since else { return };
+        let latency = now - waiting_since;
+
+        // The baseline falls immediately, but rises slowly.
+        self.min_latency = match self.min_latency {
+            Some(baseline) if latency > baseline => {
+                Some(baseline + (latency - baseline) / MIN_LATENCY_DECAY_RECEIPTS)
+            }
+            _ => Some(latency),
+        };
+    }
+}
+
+/// A source that is throttled by its link's [`LinkPacer`].
+pub struct PacedSource<S> {
+    source: S,
+    lane: Lane,
+    pacer: LinkPacer,
+    catch_up: Option<CatchUpLimiter>,
+}
+
+impl<S> PacedSource<S> {
+    /// Wraps `source`, which feeds `lane` of a link with this `pace`.
+    pub fn new(source: S, lane: Lane, pace: LinkPacer) -> Self {
+        Self { source, lane, pacer: pace, catch_up: None }
+    }
+
+    /// Also limits the catch-up rate of a remote write backlog, so that it does not pile up in a broker.
+    pub fn limit_catch_up_rate(&mut self) {
+        self.catch_up = Some(CatchUpLimiter::new(Instant::now()));
+    }
+}
+
+impl<S: Source> Source for PacedSource<S> {
+    async fn lease(&mut self) -> Result<Lease, SourceError> {
+        while let Some(next_send_at) = self.pacer.poll_send_time(self.lane, Instant::now()) {
+            sleep_until(next_send_at).await;
+        }
+
+        if let Some(catch_up) = &self.catch_up {
+            // Without this allowance, only one small batch would be sent per timer tick.
+            let next_send_at = catch_up.next_send_at() - POLL_INTERVAL;
+            if next_send_at > Instant::now() {
+                sleep_until(next_send_at).await;
+            }
+        }
+
+        let lease = self.source.lease().await?;
+
+        if let Some(catch_up) = &mut self.catch_up {
+            catch_up.on_sent(lease.batch(), Instant::now());
+        }
+        self.pacer.on_sent(self.lane, lease.batch().lines(), Instant::now());
+        Ok(lease)
+    }
+
+    async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceError> {
+        if self.lane == Lane::Fresh {
+            self.pacer.lock_scheduler().on_fresh_confirmed(Instant::now());
+        }
+        self.source.confirm(lease, receipt).await
+    }
+
+    fn back_off(&mut self, lease: Lease) {
+        self.source.back_off(lease);
+    }
+
+    async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.source.set_aside(lease, reason).await
+    }
+
+    async fn defer_remainder(&mut self, lease: Lease, reason: &str) -> Result<(), SourceError> {
+        self.source.defer_remainder(lease, reason).await
+    }
+
+    fn needs_receipts(&self) -> bool {
+        self.source.needs_receipts()
+    }
+
+    fn hand_over_batches(&mut self) {
+        self.source.hand_over_batches();
+    }
+
+    fn set_waiting_since(&mut self, since: Option<Instant>) {
+        if self.lane == Lane::Fresh {
+            self.pacer.lock_scheduler().fresh_waiting_since = since;
+        }
+        self.source.set_waiting_since(since);
+    }
+}
+
+/// A subscription is dropped with its session, possibly in the middle of a pump step.
+impl<S> Drop for PacedSource<S> {
+    fn drop(&mut self) {
+        if self.lane == Lane::Fresh {
+            self.pacer.lock_scheduler().fresh_waiting_since = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::batch::LeaseKey;
+    use crate::pump::mocks::{MockSource, MockUpstream, UpstreamAction, UpstreamBehavior, new_link_watch};
+    use crate::pump::{PoisonDetector, pump};
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const LINES_PER_BATCH: u64 = 100;
+
+    /// Does nothing.
+    struct IdleUpstream;
+
+    impl UpstreamBehavior for IdleUpstream {
+        fn next_action(&mut self, _: &[LeaseKey]) -> Option<UpstreamAction> {
+            None
+        }
+    }
+
+    /// Sends on both lanes for `seconds`, as fast as allowed, with the fresh lane capped at `fresh_rate`. Returns the
+    /// lines sent per lane and the longest delay of a fresh batch.
+    fn simulate_both_lanes(pace: &LinkPacer, seconds: u32, fresh_rate: u32) -> ([u64; 2], Duration) {
+        let start = Instant::now();
+        let mut sent_lines = [0; 2];
+        let mut next_fresh_at = start;
+        let mut max_delay = Duration::ZERO;
+        for step in 0..seconds * 1000 {
+            let now = start + Duration::from_millis(1) * step;
+            if now >= next_fresh_at && pace.poll_send_time(Lane::Fresh, now).is_none() {
+                pace.on_sent(Lane::Fresh, LINES_PER_BATCH, now);
+                sent_lines[Lane::Fresh as usize] += LINES_PER_BATCH;
+                max_delay = max_delay.max(now - next_fresh_at);
+                next_fresh_at += SECOND * 100 / fresh_rate;
+            }
+
+            while pace.poll_send_time(Lane::Backlog, now).is_none()
+                && pace.lock_rate_limit().max_rate.is_some()
+            {
+                pace.on_sent(Lane::Backlog, LINES_PER_BATCH, now);
+                sent_lines[Lane::Backlog as usize] += LINES_PER_BATCH;
+            }
+        }
+        (sent_lines, max_delay)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_lanes_share_the_rate_and_fresh_batches_do_not_wait() {
+        let (sent_lines, max_delay) = simulate_both_lanes(&LinkPacer::new(Some(20_000)), 10, 5_000);
+
+        let total = sent_lines[0] + sent_lines[1];
+        assert!((190_000..=210_000).contains(&total), "{sent_lines:?}");
+        assert!((49_000..=51_000).contains(&sent_lines[0]), "{sent_lines:?}");
+        assert!(max_delay < SECOND / 100, "{max_delay:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_fresh_lines_than_the_rate_allows_leave_the_backlog_a_tenth() {
+        let (sent_lines, _) = simulate_both_lanes(&LinkPacer::new(Some(20_000)), 10, 40_000);
+
+        let total = sent_lines[0] + sent_lines[1];
+        assert!((190_000..=210_000).contains(&total), "{sent_lines:?}");
+        assert!((15_000..=25_000).contains(&sent_lines[1]), "{sent_lines:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_queues_of_a_link_share_its_rate() {
+        let pace = LinkPacer::new(Some(100));
+        let now = Instant::now();
+        let other_queue = pace.for_another_queue();
+
+        for lane in Lane::ALL {
+            pace.on_sent(lane, 1000, now);
+            assert!(other_queue.poll_send_time(lane, now).is_some(), "{lane:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn high_latency_does_not_throttle_the_backlog() {
+        let pace = LinkPacer::new(None);
+        let now = Instant::now();
+        let check = |wait, must_yield: bool| {
+            pace.lock_scheduler().fresh_waiting_since = Some(now);
+            assert_eq!(pace.poll_send_time(Lane::Backlog, now + wait).is_some(), must_yield, "{wait:?}");
+        };
+
+        check(SECOND, true);
+        pace.lock_scheduler().on_fresh_confirmed(now + SECOND * 3);
+        check(SECOND * 3, false);
+        check(SECOND * 4, true);
+    }
+
+    /// A hub has many small batches from different origins, which cannot be merged.
+    #[tokio::test(start_paused = true)]
+    async fn small_batches_use_the_whole_rate() {
+        for lane in Lane::ALL {
+            let pace = LinkPacer::new(Some(100_000));
+            let start = Instant::now();
+            let mut now = start;
+            let mut sent_lines = 0;
+            while now < start + SECOND * 10 {
+                if let Some(next_send_at) = pace.poll_send_time(lane, now) {
+                    now = next_send_at;
+                } else {
+                    pace.on_sent(lane, LINES_PER_BATCH, now);
+                    sent_lines += LINES_PER_BATCH;
+                }
+            }
+
+            assert!((990_000..=1_030_000).contains(&sent_lines), "{lane:?}: {sent_lines}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fresh_batches_do_not_wait_for_a_large_batch_of_the_backlog() {
+        let pace = LinkPacer::new(Some(100));
+        let start = Instant::now();
+        pace.on_sent(Lane::Backlog, 3000, start);
+
+        for second in 0..30 {
+            let now = start + SECOND * second;
+            assert!(pace.poll_send_time(Lane::Backlog, now).is_some());
+            assert_eq!(pace.poll_send_time(Lane::Fresh, now), None);
+            pace.on_sent(Lane::Fresh, 50, now);
+        }
+
+        assert!(pace.poll_send_time(Lane::Backlog, start + SECOND * 40).is_some(), "both share the rate");
+        assert_eq!(pace.poll_send_time(Lane::Backlog, start + SECOND * 45), None);
+    }
+
+    /// The pump reports waiting batches after each step, but a session without fresh batches never completes a step.
+    #[tokio::test(start_paused = true)]
+    async fn a_closed_fresh_session_does_not_throttle_the_backlog() {
+        let pace = LinkPacer::new(None);
+        let model = MockSource::with_batches(0);
+        let stop = CancellationToken::new();
+        let mut fresh = PacedSource::new(model.clone(), Lane::Fresh, pace.clone());
+        let later = Instant::now() + SECOND * 2;
+
+        fresh.set_waiting_since(Some(Instant::now()));
+        assert!(pace.poll_send_time(Lane::Backlog, later).is_some());
+
+        stop.cancel();
+        let mut session = MockUpstream::new(&model, 1, IdleUpstream).open_session();
+        pump(&mut fresh, &mut session, &mut PoisonDetector::new(false), &new_link_watch(), &stop).await;
+        assert_eq!(pace.poll_send_time(Lane::Backlog, later), None);
+
+        fresh.set_waiting_since(Some(Instant::now()));
+        drop(fresh);
+        assert_eq!(pace.poll_send_time(Lane::Backlog, later), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn while_fresh_batches_wait_the_backlog_has_one_turn_in_ten() {
+        let pace = LinkPacer::new(None);
+        let now = Instant::now() + SECOND;
+        assert_eq!(pace.poll_send_time(Lane::Backlog, now), None);
+
+        pace.lock_scheduler().fresh_waiting_since = Some(now - SECOND);
+        for _ in 0..3 {
+            for _ in 0..FRESH_BATCHES_PER_BACKLOG_BATCH {
+                assert!(pace.poll_send_time(Lane::Backlog, now).is_some());
+                assert_eq!(pace.poll_send_time(Lane::Fresh, now), None);
+                pace.on_sent(Lane::Fresh, 1, now);
+            }
+            assert_eq!(pace.poll_send_time(Lane::Backlog, now), None);
+            pace.on_sent(Lane::Backlog, 1, now);
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Decodes chunks. All lengths and indexes in them are treated as untrusted.
+
+use super::columns::{
+    ChunkColumns, read_columns, read_delta, read_length, read_length_prefixed, split_length_and_flag,
+};
+use super::decimal::ScaledDecimal;
+use super::dictionary::SeriesDictionary;
+use super::names::NameInterner;
+use super::record::{MAX_RECORD_BYTES, MetricRecord, RecordName, RecordValue, RecordWriter};
+use super::{MAX_CHUNK_BYTES, SeriesDecodeError, op};
+
+/// Decodes the chunks of one [`super::SeriesEncoder`], in order.
+#[derive(Debug, Default)]
+pub struct SeriesDecoder {
+    dictionary: SeriesDictionary<InternedName>,
+    names: NameInterner,
+    /// The head and tail of the name most recently read from `names`.
+    name_buffer: Vec<u8>,
+    /// The head and tail of the last literal name.
+    last_literal: Vec<u8>,
+    writer: RecordWriter,
+    uncached_metrics: usize,
+}
+
+/// The location and layout of a name in [`SeriesDecoder::names`].
+#[derive(Debug, Clone, Copy, Default)]
+struct InternedName {
+    first_span: u32,
+    head_bytes: u16,
+    is_entry: bool,
+}
+
+impl InternedName {
+    #[inline]
+    fn resolve<'a>(self, bytes: usize, names: &NameInterner, buffer: &'a mut Vec<u8>) -> RecordName<'a> {
+        names.read(self.first_span, bytes, buffer);
+        let (head, tail) = buffer.split_at(self.head_bytes.into());
+        RecordName { is_entry: self.is_entry, head, tail }
+    }
+}
+
+impl SeriesDecoder {
+    /// Allows the dictionary to grow by another `bytes`. A new decoder has no grant.
+    pub fn grant_memory(&mut self, bytes: usize) {
+        self.dictionary.free_bytes += bytes;
+    }
+
+    /// The unused part of the grant, in bytes.
+    pub fn free_bytes(&self) -> usize {
+        self.dictionary.free_bytes
+    }
+
+    /// The accounted size of the dictionary. The encoder reports the same size after the same chunk.
+    pub fn dictionary_bytes(&self) -> usize {
+        self.dictionary.bytes()
+    }
+
+    /// The number of metrics in the last chunk whose series did not fit in the encoder's dictionary.
+    pub fn uncached_metrics(&self) -> usize {
+        self.uncached_metrics
+    }
+
+    /// Consumes one chunk from `input`, and appends the decoded data to `out`. Fails if that exceeds `max_bytes`. While
+    /// decoding, the columns use at most eight times the decoded size in memory.
+    pub fn decode_chunk(
+        &mut self,
+        input: &mut &[u8],
+        max_bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SeriesDecodeError> {
+        let decoded_bytes = read_length(input)?;
+        if decoded_bytes > max_bytes.min(MAX_CHUNK_BYTES) {
+            return Err(SeriesDecodeError::TooLong);
+        }
+
+        let buffers = read_columns(input, decoded_bytes)?;
+        let mut columns = ChunkColumns::<&[u8]>::default();
+        for (column, buffer) in columns.each_mut().into_iter().zip(&buffers) {
+            *column = buffer;
+        }
+
+        out.reserve_exact(decoded_bytes);
+        let end = out.len() + decoded_bytes;
+        self.uncached_metrics = 0;
+        while out.len() < end {
+            let opcode = *columns.ops.split_off_first().ok_or(SeriesDecodeError::Corrupt)?;
+            if opcode == op::RAW_RECORD {
+                out.extend_from_slice(read_length_prefixed(&mut columns.texts)?);
+            } else {
+                self.decode_metric(opcode, &mut columns, out)?;
+            }
+        }
+
+        let has_unread_data = columns.each_mut().iter().any(|column| !column.is_empty());
+        if out.len() > end || has_unread_data {
+            return Err(SeriesDecodeError::Corrupt);
+        }
+
+        let has_evicted = self.dictionary.sweep_if_due();
+        if has_evicted {
+            self.compact_names().ok_or(SeriesDecodeError::DictionaryFull)?;
+        }
+        Ok(())
+    }
+
+    /// Compacts `names`, dropping the names of evicted series.
+    fn compact_names(&mut self) -> Option<()> {
+        let old_names = std::mem::take(&mut self.names);
+        for (key, name_bytes) in self.dictionary.keys_mut() {
+            old_names.read(key.first_span, name_bytes, &mut self.name_buffer);
+            key.first_span = self.names.add(&self.name_buffer)?;
+        }
+        Some(())
+    }
+
+    /// Adds the series with the last literal name. Returns its index, or `None` if the dictionary is full.
+    fn add_last_literal(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
+        let key = InternedName {
+            first_span: self.names.add(&self.last_literal)?,
+            head_bytes: head_bytes.try_into().ok()?,
+            is_entry,
+        };
+        self.dictionary.add(key, self.last_literal.len())
+    }
+
+    #[inline]
+    fn decode_metric(
+        &mut self,
+        opcode: u8,
+        columns: &mut ChunkColumns<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SeriesDecodeError> {
+        let mut uncached_name = None;
+        let series = match opcode & op::SERIES_MASK {
+            op::SUCCESSOR_SERIES => Some(self.dictionary.predicted_successor()),
+            op::NEXT_SERIES => Some(self.dictionary.next_index()),
+            op::JUMP_TO_SERIES => {
+                let index = read_delta(&mut columns.jumps, self.dictionary.next_index().into())?;
+                u32::try_from(index).ok()
+            }
+            op::NEW_SERIES => {
+                let name = decode_literal_name(&mut columns.names, &mut self.last_literal)?;
+                let head_bytes = name.head.len();
+                let is_entry = name.is_entry;
+                Some(self.add_last_literal(head_bytes, is_entry).ok_or(SeriesDecodeError::DictionaryFull)?)
+            }
+            op::UNCACHED_SERIES => {
+                self.uncached_metrics += 1;
+                uncached_name = Some(decode_literal_name(&mut columns.names, &mut self.last_literal)?);
+                None
+            }
+            _ => None,
+        };
+
+        let key = series.and_then(|series| self.dictionary.key(series));
+        let name = match key {
+            Some((key, name_bytes)) => key.resolve(name_bytes, &self.names, &mut self.name_buffer),
+            None => uncached_name.ok_or(SeriesDecodeError::Corrupt)?,
+        };
+
+        let (last_value, predicted_time) = self.dictionary.predict_value_and_time(series);
+        let ChunkColumns { scales, values, times, texts, .. } = columns;
+        let value = match opcode & op::VALUE_MASK {
+            op::SAME_VALUE => RecordValue::Number(last_value),
+            op::VALUE_DELTA => RecordValue::Number(decode_number(last_value, None, values)?),
+            op::VALUE_RESCALED => RecordValue::Number(decode_number(last_value, Some(scales), values)?),
+            op::ZERO_VALUE => RecordValue::Number(ScaledDecimal { digits: 0, ..last_value }),
+            op::VALUE_TEXT => RecordValue::Text(read_length_prefixed(texts)?),
+            _ => return Err(SeriesDecodeError::Corrupt),
+        };
+        let time = match opcode & op::TIME_MASK {
+            op::SAME_TIME => self.dictionary.previous_time,
+            op::SAME_TIME_STEP => predicted_time,
+            op::TIME_DELTA => decode_number(self.dictionary.previous_time, None, times)?,
+            _ => decode_number(self.dictionary.previous_time, Some(scales), times)?,
+        };
+
+        let (value, stored_value) = match value {
+            RecordValue::Number(number) if name.is_entry => {
+                (RecordValue::Float(number.to_float_bits()), number)
+            }
+            RecordValue::Number(number) => (value, number),
+            _ => (value, last_value),
+        };
+
+        self.writer.write(MetricRecord { name, value, time }, out);
+        self.dictionary.on_record(series, stored_value, time);
+        Ok(())
+    }
+}
+
+/// Consumes a name that is encoded as an edit of the previous literal name, and applies the edit to `literal`.
+fn decode_literal_name<'a>(
+    names: &mut &[u8],
+    literal: &'a mut Vec<u8>,
+) -> Result<RecordName<'a>, SeriesDecodeError> {
+    let layout = read_length(names)?;
+    let suffix_bytes = read_length(names)?;
+    let replaced_bytes = read_length(names)?;
+    let replacement = read_length_prefixed(names)?;
+
+    let end = literal.len().checked_sub(suffix_bytes).ok_or(SeriesDecodeError::Corrupt)?;
+    let start = end.checked_sub(replaced_bytes).ok_or(SeriesDecodeError::Corrupt)?;
+    if start + replacement.len() + suffix_bytes > MAX_RECORD_BYTES {
+        return Err(SeriesDecodeError::Corrupt);
+    }
+    literal.splice(start..end, replacement.iter().copied());
+
+    let (tail_bytes, is_entry) = split_length_and_flag(layout);
+    let head_bytes = literal.len().checked_sub(tail_bytes).ok_or(SeriesDecodeError::Corrupt)?;
+    let (head, tail) = literal.split_at(head_bytes);
+    Ok(RecordName { is_entry, head, tail })
+}
+
+/// Consumes a delta and applies it to `base`. The scale is read from `scales` if given, and is otherwise unchanged.
+#[inline]
+fn decode_number(
+    base: ScaledDecimal,
+    scales: Option<&mut &[u8]>,
+    deltas: &mut &[u8],
+) -> Result<ScaledDecimal, SeriesDecodeError> {
+    let scale = match scales {
+        Some(scales) => *scales.split_off_first().ok_or(SeriesDecodeError::Corrupt)?,
+        None => base.scale,
+    };
+    let digits = read_delta(deltas, base.digits_at_scale(scale))?;
+    Ok(ScaledDecimal { digits, scale })
+}

@@ -1,0 +1,316 @@
+//! One Graphite endpoint: its connections and the evidence gathered from their responses. Does no I/O.
+//!
+//! The witness connects by hostname and the other connections reuse its address, so that all of them reach the same
+//! host.
+
+mod responses;
+mod sending;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use topology::model::{Endpoint, GraphiteConfirmMode};
+
+use super::connection::{
+    ConnectionPhase, ConnectionRole, DeadlineTracker, GraphiteConnection, PoolConnectionId, SocketAction,
+    is_recent,
+};
+use super::fin::{LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME};
+use super::hung::HungEndpoints;
+use super::queue::LeaseQueue;
+use super::server_event::ServerEvent;
+use crate::link_error::LinkErrorCause;
+use crate::window::FlowControlWindow;
+
+/// How long a proxy without a backend is suspected after a connection is closed early.
+const PROXY_SUSPICION_DURATION: Duration = Duration::from_secs(60);
+/// How long a slow response or a pause is remembered.
+const SLOWNESS_MEMORY_DURATION: Duration = Duration::from_secs(600);
+/// Extra round trips that the window covers, to allow for connection setup and teardown.
+const EXTRA_ROUND_TRIPS: u32 = 10;
+/// How long Graphite should take to read a window, without the round trips.
+const TARGET_READ_TIME: Duration = SLOW_RESPONSE_TIME;
+/// With strict ordering, Graphite is idle until each FIN is classified, so each connection carries more.
+const ORDERED_TARGET_READ_TIME: Duration = TARGET_READ_TIME.saturating_mul(3);
+
+/// The settings that all endpoints of a pool share.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PoolSettings {
+    pub(super) confirm: GraphiteConfirmMode,
+    /// Maximum number of carriers per endpoint.
+    pub(super) max_carriers: usize,
+    pub(super) is_ordered: bool,
+    /// Whether there are other endpoints that take over an endpoint's lines only after it has failed.
+    pub(super) can_fail_over: bool,
+}
+
+/// The lease queue that the endpoints read from, and the outputs that they produce.
+pub(super) struct PoolContext {
+    pub(super) queue: LeaseQueue,
+    pub(super) actions: Vec<(PoolConnectionId, SocketAction)>,
+    pub(super) failures: Vec<FailureReport>,
+    pub(super) server_events: Vec<(Endpoint, ServerEvent)>,
+    /// Whether any lines have made progress, even if no lease is complete.
+    pub(super) has_progress: bool,
+}
+
+impl PoolContext {
+    pub(super) fn new(queue: LeaseQueue) -> Self {
+        Self {
+            queue,
+            actions: Vec::new(),
+            failures: Vec::new(),
+            server_events: Vec::new(),
+            has_progress: false,
+        }
+    }
+}
+
+/// A connection failure that the pool has yet to report.
+pub(super) struct FailureReport {
+    pub(super) error: String,
+    pub(super) fault: LinkErrorCause,
+    /// How many chunks must be resent.
+    pub(super) unconfirmed_chunks: usize,
+}
+
+/// A period in which Graphite did not read, and after which it resumed.
+#[derive(Clone, Copy)]
+struct ReadPause {
+    duration: Duration,
+    ended_at: Instant,
+}
+
+/// The connections to one endpoint, and the measurements that outlive them.
+pub(super) struct EndpointState {
+    pub(super) endpoint: Endpoint,
+    settings: PoolSettings,
+    hung_endpoints: HungEndpoints,
+    /// The position of this endpoint in the pool.
+    index: usize,
+    /// The serial number of the newest connection.
+    last_serial: u64,
+    pub(super) session: EndpointSession,
+    window: FlowControlWindow,
+    /// When the peer last closed a connection unprompted.
+    peer_closed_at: Option<Instant>,
+    /// How long the previous witness stayed open.
+    last_witness_lifetime: Duration,
+    /// When a close last suggested a proxy without a backend.
+    proxy_suspected_at: Option<Instant>,
+    /// When Graphite last sent a slow but valid response.
+    slow_response_at: Option<Instant>,
+    /// Graphite's last pause in reading.
+    last_pause: Option<ReadPause>,
+    /// The latency of the last valid response.
+    last_latency: Option<Duration>,
+    /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
+    is_overdue: bool,
+    /// Whether the peer closed a connection on its first lines and none have been confirmed since.
+    is_rejecting_lines: bool,
+}
+
+/// The per-session state of an endpoint.
+#[derive(Default)]
+pub(super) struct EndpointSession {
+    connections: Vec<GraphiteConnection>,
+    pub(super) address: Option<SocketAddr>,
+    /// When the endpoint is tried again, if it has failed.
+    pub(super) retry_at: Option<Instant>,
+    /// The earliest time at which carriers may be half-closed. Carbon's pickle port closes a connection as soon as it
+    /// reads a line, which would look like a receipt. The first carrier therefore stays open until a probe shows that
+    /// Graphite has read it.
+    port_verified_at: Option<Instant>,
+    /// When the last probe ended.
+    probed_at: Option<Instant>,
+    /// The longest time that a probe has waited since the witness was opened.
+    longest_probe_wait: Duration,
+    /// With `confirm: kernel`, when traffic failed over because Graphite stopped reading.
+    hung_at: Option<Instant>,
+    /// The minimum response latency.
+    min_latency: Option<Duration>,
+}
+
+impl EndpointState {
+    pub(super) fn new(
+        index: usize,
+        endpoint: Endpoint,
+        settings: PoolSettings,
+        hung_endpoints: HungEndpoints,
+    ) -> Self {
+        Self {
+            endpoint,
+            settings,
+            hung_endpoints,
+            index,
+            last_serial: 0,
+            session: EndpointSession::default(),
+            window: FlowControlWindow::SMALL,
+            peer_closed_at: None,
+            last_witness_lifetime: Duration::ZERO,
+            proxy_suspected_at: None,
+            slow_response_at: None,
+            last_pause: None,
+            last_latency: None,
+            is_overdue: false,
+            is_rejecting_lines: false,
+        }
+    }
+
+    /// Whether any connection has unconfirmed lines.
+    pub(super) fn has_unconfirmed_lines(&self) -> bool {
+        self.has_connection(GraphiteConnection::has_unconfirmed_lines)
+    }
+
+    /// Whether the endpoint is connected and has not failed.
+    pub(super) fn is_up(&self, timer: &DeadlineTracker) -> bool {
+        if self.session.retry_at.is_some() {
+            return false;
+        }
+        let Some(connection) = self.permanent_connection() else { return false };
+
+        // A proxy without a backend also accepts connections, so while one is suspected, the connection must have
+        // stayed open longer than such a proxy would allow.
+        !self.is_proxy_suspected(timer.now) || timer.poll_due(connection.opened_at + MIN_TRUSTED_AGE)
+    }
+
+    /// Whether the endpoint is in retry backoff, and has no lines left that it could still confirm.
+    pub(super) fn is_down(&self) -> bool {
+        self.session.retry_at.is_some() && !self.has_unconfirmed_lines()
+    }
+
+    /// Whether traffic should fail over to another endpoint. Opening the first connection does not count as a failure.
+    pub(super) fn has_failed(&self, timer: &DeadlineTracker) -> bool {
+        self.session.retry_at.is_some() || (self.is_proxy_suspected(timer.now) && !self.is_up(timer))
+    }
+
+    /// Whether Graphite is considered hung. Its kernel still accepts connections, so only a response clears this state.
+    /// With `confirm: kernel` there are no responses, so the state expires, at the latest with the session.
+    pub(super) fn is_hung(&self, now: Instant) -> bool {
+        match self.settings.confirm {
+            GraphiteConfirmMode::HalfClose => self.hung_endpoints.contains(&self.endpoint),
+            GraphiteConfirmMode::Kernel => is_recent(self.session.hung_at, SLOWNESS_MEMORY_DURATION, now),
+        }
+    }
+
+    /// Whether the endpoint is up and appears to be reading all lines sent to it.
+    pub(super) fn is_reading(&self, timer: &DeadlineTracker) -> bool {
+        if !self.is_up(timer) || self.is_hung(timer.now) {
+            return false;
+        }
+
+        let has_late_lines = self
+            .unconfirmed_carriers()
+            .filter_map(GraphiteConnection::unread_since)
+            .any(|unread_since| timer.poll_due(unread_since + LATE_RESPONSE_TIME));
+        !has_late_lines
+    }
+
+    /// The length of recent pauses after which Graphite resumed reading.
+    pub(super) fn usual_pause(&self, now: Instant) -> Duration {
+        match self.last_pause {
+            Some(pause) if now < pause.ended_at + SLOWNESS_MEMORY_DURATION => pause.duration,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Whether a pause has ended less than `max_age` before `now`.
+    fn has_paused_recently(&self, max_age: Duration, now: Instant) -> bool {
+        is_recent(self.last_pause.map(|pause| pause.ended_at), max_age, now)
+    }
+
+    fn is_proxy_suspected(&self, now: Instant) -> bool {
+        is_recent(self.proxy_suspected_at, PROXY_SUSPICION_DURATION, now)
+    }
+
+    /// Whether a connection was recently closed early while the witness stayed open. This happens behind a load
+    /// balancer with one dead backend.
+    fn is_dead_backend_suspected(&self, now: Instant) -> bool {
+        let Some(suspected_at) = self.proxy_suspected_at else { return false };
+        self.is_proxy_suspected(now)
+            && self.permanent_connection().is_some_and(|witness| witness.opened_at < suspected_at)
+    }
+
+    fn probes(&self) -> impl Iterator<Item = &GraphiteConnection> {
+        self.session.connections.iter().filter(|connection| connection.role == ConnectionRole::Probe)
+    }
+
+    /// When the oldest probe started waiting for its response.
+    fn probing_since(&self) -> Option<Instant> {
+        self.probes().filter_map(GraphiteConnection::awaiting_fin_since).min()
+    }
+
+    /// A lower bound on how long the peer keeps a half-closed connection open.
+    fn min_half_close_timeout(&self, now: Instant) -> Duration {
+        match self.probing_since() {
+            Some(probing_since) => self.session.longest_probe_wait.max(now - probing_since),
+            None => self.session.longest_probe_wait,
+        }
+    }
+
+    /// The carriers that have unconfirmed lines.
+    fn unconfirmed_carriers(&self) -> impl Iterator<Item = &GraphiteConnection> {
+        self.session.connections.iter().filter(|connection| connection.has_unconfirmed_lines())
+    }
+
+    /// The kind of connection that is kept open permanently.
+    fn permanent_role(&self) -> ConnectionRole {
+        match self.settings.confirm {
+            GraphiteConfirmMode::HalfClose => ConnectionRole::Witness,
+            GraphiteConfirmMode::Kernel => ConnectionRole::Carrier,
+        }
+    }
+
+    fn permanent_connection(&self) -> Option<&GraphiteConnection> {
+        self.session
+            .connections
+            .iter()
+            .find(|connection| connection.matches(self.permanent_role(), ConnectionPhase::Open))
+    }
+
+    fn has_connection(&self, predicate: impl Fn(&GraphiteConnection) -> bool) -> bool {
+        self.session.connections.iter().any(predicate)
+    }
+
+    fn find_connection_index(&self, predicate: impl Fn(&GraphiteConnection) -> bool) -> Option<usize> {
+        self.session.connections.iter().position(predicate)
+    }
+
+    /// The time in which Graphite should read a whole window.
+    fn target_latency(&self, now: Instant) -> Duration {
+        let read_time = if self.settings.is_ordered { ORDERED_TARGET_READ_TIME } else { TARGET_READ_TIME };
+
+        // While a dead backend is suspected, small carriers stay open for this long before their half-close.
+        if self.is_dead_backend_suspected(now) {
+            return read_time + MIN_TRUSTED_AGE;
+        }
+
+        let round_trips = self.session.min_latency.unwrap_or_default() * EXTRA_ROUND_TRIPS;
+        read_time + round_trips.min(MIN_TRUSTED_AGE)
+    }
+
+    fn open_connection(&mut self, role: ConnectionRole, context: &mut PoolContext, now: Instant) {
+        self.last_serial += 1;
+        let id = PoolConnectionId { endpoint_index: self.index, serial: self.last_serial };
+
+        // Reuse the address of the permanent connection, so that all connections reach the same host.
+        let endpoint = match self.session.address {
+            Some(address) if self.permanent_connection().is_some() => Endpoint::from(address),
+            _ => self.endpoint.clone(),
+        };
+
+        self.session.connections.push(GraphiteConnection::new(id, role, now));
+        context.actions.push((id, SocketAction::Connect(endpoint)));
+    }
+
+    fn report_server_event(&self, event: ServerEvent, context: &mut PoolContext) {
+        context.server_events.push((self.endpoint.clone(), event));
+    }
+
+    fn close_connection(&mut self, index: usize, context: &mut PoolContext) -> GraphiteConnection {
+        let connection = self.session.connections.remove(index);
+        context.actions.push((connection.id, SocketAction::Close));
+        connection
+    }
+}

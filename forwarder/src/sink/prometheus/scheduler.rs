@@ -1,0 +1,205 @@
+//! Queues the sink's batches and schedules them so that each series stays in order. Does no I/O.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher as _, Hash};
+
+use bytes::Bytes;
+use foldhash::quality::FixedState;
+use foldhash::{HashMap, HashSet};
+use topology::model::LabelTemplate;
+
+use crate::batch::{Batch, BatchDecodeError, Lease};
+use crate::remote_write::{self, ChunkEntry, ChunkEntryKind, RemoteWriteSenderInfo};
+use crate::sink::SinkEvent;
+
+/// How far a timestamp may be ahead of the database's clock. Prometheus 2.42 would accept later samples and then reject
+/// current ones.
+pub(super) const MAX_FUTURE_OFFSET_MS: i64 = 10 * 60 * 1000;
+/// Above this many tracked series, the series of finished batches are evicted.
+const MAX_TRACKED_SERIES: usize = 1 << 18;
+
+/// A batch decoded into request entries.
+pub(super) struct SampleBatch {
+    pub(super) lease: Lease,
+    /// All lines from one site are treated as coming from one sender.
+    pub(super) sender: RemoteWriteSenderInfo,
+    /// One sample per entry, and one entry per line.
+    pub(super) samples: Vec<OutgoingSample>,
+    id: u64,
+    /// The ids of the earlier batches with which it shares a series.
+    dependencies: HashSet<u64>,
+}
+
+impl SampleBatch {
+    /// Retries never share a request with other batches, because Prometheus would reject those along with them.
+    fn may_share_request(&self, other: &Self) -> bool {
+        self.sender == other.sender && self.lease.is_retry == other.lease.is_retry
+    }
+}
+
+/// An entry of a decoded batch: a data point, or exemplars or metadata.
+#[derive(Debug, Clone)]
+pub(super) struct OutgoingSample {
+    /// The sample's index in its job.
+    pub(super) id: usize,
+    /// The hash of its tenant and its labels.
+    pub(super) series: u64,
+    pub(super) kind: ChunkEntryKind,
+    pub(super) time_ms: i64,
+    /// The id of its batch, and the part index within that batch.
+    pub(super) batch_part: (u64, usize),
+    pub(super) entry: Bytes,
+}
+
+impl OutgoingSample {
+    /// Whether this is a float or histogram sample, rather than exemplars or metadata.
+    pub(super) fn is_data_point(&self) -> bool {
+        self.kind != ChunkEntryKind::NoSample
+    }
+
+    /// The sort key within a request: by timestamp, with exemplar and metadata entries last.
+    pub(super) fn sort_key(&self) -> (bool, i64) {
+        (!self.is_data_point(), self.time_ms)
+    }
+
+    pub(super) fn fingerprint(&self) -> u64 {
+        fixed_seed_hash((self.series, &self.entry))
+    }
+}
+
+pub(super) fn fixed_seed_hash(value: impl Hash) -> u64 {
+    FixedState::default().hash_one(value)
+}
+
+fn decode_samples(
+    batch: &Batch,
+    batch_id: u64,
+    templates: &[LabelTemplate],
+) -> Result<(RemoteWriteSenderInfo, Vec<OutgoingSample>), BatchDecodeError> {
+    let mut content = Vec::new();
+    batch.append_content(&mut content)?;
+
+    let mut message = Vec::new();
+    let sender = if remote_write::is_remote_write_chunk(&content) {
+        let (sender, request) = RemoteWriteSenderInfo::split_from_chunk(&content)?;
+        message.extend_from_slice(request);
+        sender
+    } else {
+        remote_write::lines::encode_lines_as_entries(&content, templates, &mut message)?;
+        let site = batch.origin.as_ref().map(|origin| origin.site());
+        RemoteWriteSenderInfo { id: fixed_seed_hash(site), ..RemoteWriteSenderInfo::default() }
+    };
+    let message = Bytes::from(message);
+    let entries = remote_write::parse_entries(&message)?;
+
+    // Yields the part index of each line, and thus of each entry.
+    let mut part_indexes =
+        batch.parts.iter().enumerate().flat_map(|(index, part)| (0..part.lines).map(move |_| index));
+
+    let tenant = fixed_seed_hash(&sender.tenant);
+    let mut samples = Vec::with_capacity(entries.len());
+    for ChunkEntry { bytes, labels, kind, time_ms } in entries {
+        let part_index = part_indexes.next().unwrap_or(0);
+        samples.push(OutgoingSample {
+            id: 0,
+            series: fixed_seed_hash((tenant, labels)),
+            kind,
+            time_ms,
+            batch_part: (batch_id, part_index),
+            entry: message.slice_ref(bytes),
+        });
+    }
+
+    Ok((sender, samples))
+}
+
+/// The queued batches, and the ids of the batches in flight.
+#[derive(Default)]
+pub(super) struct BatchScheduler {
+    queue: VecDeque<SampleBatch>,
+    /// All unfinished batches and their total weight.
+    unfinished_ids: HashSet<u64>,
+    weight: usize,
+    /// The most recent batch for each series.
+    last_batch_by_series: HashMap<u64, u64>,
+    next_id: u64,
+}
+
+impl BatchScheduler {
+    pub(super) fn len(&self) -> usize {
+        self.unfinished_ids.len()
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        self.weight
+    }
+
+    /// Decodes and queues a lease. Returns a rejection event if it cannot be decoded.
+    pub(super) fn push(&mut self, mut lease: Lease, templates: &[LabelTemplate]) -> Option<SinkEvent> {
+        let id = self.next_id;
+        let (sender, samples) = match decode_samples(lease.batch(), id, templates) {
+            Ok(content) => content,
+            Err(error) => return Some(SinkEvent::Rejected(lease, error.to_string())),
+        };
+        lease.drop_plain_content();
+
+        let may_reallocate =
+            self.last_batch_by_series.len() + samples.len() > self.last_batch_by_series.capacity();
+        if may_reallocate && self.last_batch_by_series.len() > MAX_TRACKED_SERIES {
+            self.last_batch_by_series.retain(|_, batch_id| self.unfinished_ids.contains(batch_id));
+        }
+
+        let mut dependencies = HashSet::default();
+        for sample in &samples {
+            let Some(previous_id) = self.last_batch_by_series.insert(sample.series, id) else { continue };
+            if self.unfinished_ids.contains(&previous_id) {
+                dependencies.insert(previous_id);
+            }
+        }
+
+        self.next_id += 1;
+        self.unfinished_ids.insert(id);
+        self.weight += lease.batch().weight();
+        self.queue.push_back(SampleBatch { lease, sender, samples, id, dependencies });
+        None
+    }
+
+    /// Dequeues the oldest unblocked batch, plus later batches from the same sender up to `max_weight`. None of them
+    /// shares a series with an earlier batch that is in flight or still queued.
+    pub(super) fn take_next_job(&mut self, max_weight: usize) -> Vec<SampleBatch> {
+        let mut job = Vec::<SampleBatch>::new();
+        let mut ids_in_job = HashSet::default();
+        let mut job_weight = 0;
+
+        for batch in std::mem::take(&mut self.queue) {
+            let weight = batch.lease.batch().weight();
+            let fits = match job.first() {
+                Some(first_batch) => {
+                    job_weight + weight <= max_weight && first_batch.may_share_request(&batch)
+                }
+                None => true,
+            };
+
+            if fits && !self.is_blocked(&batch, &ids_in_job) {
+                ids_in_job.insert(batch.id);
+                job_weight += weight;
+                job.push(batch);
+            } else {
+                self.queue.push_back(batch);
+            }
+        }
+
+        job
+    }
+
+    /// Whether `batch` depends on an unfinished batch outside its job.
+    fn is_blocked(&self, batch: &SampleBatch, ids_in_job: &HashSet<u64>) -> bool {
+        batch.dependencies.iter().any(|id| !ids_in_job.contains(id) && self.unfinished_ids.contains(id))
+    }
+
+    /// Records that every sample in `batch` has been accepted or rejected.
+    pub(super) fn on_batch_finished(&mut self, batch: &SampleBatch) {
+        self.unfinished_ids.remove(&batch.id);
+        self.weight -= batch.lease.batch().weight();
+    }
+}

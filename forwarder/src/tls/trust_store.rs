@@ -1,0 +1,68 @@
+//! The trusted CAs, from a file or from the system trust store.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::RootCertStore;
+
+use super::file::{PemFile, PemFileError};
+
+/// Trusted CAs. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct TrustStore {
+    /// `None` if these are the system's CAs.
+    file: Option<PathBuf>,
+    roots: Arc<RootCertStore>,
+}
+
+impl TrustStore {
+    /// Reads the CAs in `file`. Fails if any certificate is invalid.
+    pub async fn from_file(file: &Path) -> Result<Self, PemFileError> {
+        let pem = PemFile::new("CA", file);
+        let mut roots = RootCertStore::empty();
+        for (index, certificate) in pem.read_certificates().await?.into_iter().enumerate() {
+            if let Err(error) = roots.add(certificate) {
+                let reason = format!("contains an invalid certificate at position {}: {error}", index + 1);
+                return Err(pem.error(reason));
+            }
+        }
+
+        Ok(Self { file: Some(file.to_owned()), roots: Arc::new(roots) })
+    }
+
+    /// Reads the system trust store (`SSL_CERT_FILE`, or a directory such as /etc/ssl/certs). This takes several
+    /// milliseconds, and is repeated on each connect to pick up changes.
+    pub(super) fn from_system() -> Result<Self, PemFileError> {
+        let mut roots = RootCertStore::empty();
+        let trust_store = rustls_native_certs::load_native_certs();
+        let (valid_count, _invalid_count) = roots.add_parsable_certificates(trust_store.certs);
+        if valid_count == 0 {
+            let directory = PathBuf::from("/etc/ssl/certs");
+            return Err(PemFile::new("system CA", &directory)
+                .error("contains no CA: install the ca-certificates package, or set `ca` to a CA file"));
+        }
+
+        Ok(Self { file: None, roots: Arc::new(roots) })
+    }
+
+    /// The CAs in the form that rustls needs.
+    pub fn roots(&self) -> Arc<RootCertStore> {
+        Arc::clone(&self.roots)
+    }
+
+    /// Describes where the CAs come from, for error messages.
+    pub(super) fn describe_source(&self) -> String {
+        match &self.file {
+            Some(file) => format!("a CA in {}", file.display()),
+            None => "a CA that this system trusts".to_owned(),
+        }
+    }
+
+    /// Describes how to trust another CA, for error messages.
+    pub(super) fn untrusted_ca_remedy(&self) -> &'static str {
+        match self.file {
+            Some(_) => "add that CA's certificate to the file",
+            None => "set `ca` (`--ca` on the command line) to a file with that CA's certificate",
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Checks the requirements of competing consumers: nodes that read the same queue.
+//!
+//! Behind a broker, each consumer sees only some of a site's messages, so without end-to-end acknowledgements
+//! they query each other's `/marks.json` to compute the watermark. They also write a site's samples out of order, which
+//! Prometheus rejects by default.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+
+use crate::Diagnostic;
+use crate::model::{BrokerAckMode, FeedGraph, ListenProtocol, Machine, Mesh, NodeRef};
+use crate::remote_write_paths::RemoteWritePaths;
+
+/// The node pairs in which the first node queries the second for its watermarks.
+pub(crate) fn watermark_query_pairs(mesh: &Mesh) -> Vec<(NodeRef<'_>, NodeRef<'_>)> {
+    let mut pairs = Vec::new();
+    let mut seen_pairs = HashSet::new();
+
+    for (source, readers) in FeedGraph::from_mesh(mesh).competing_consumer_groups() {
+        let needs_queries = mesh
+            .brokers
+            .iter()
+            .any(|broker| broker.name == source && broker.acks != Some(BrokerAckMode::EndToEnd));
+        if !needs_queries {
+            continue;
+        }
+
+        for &client in &readers {
+            for &server in readers.iter().filter(|reader| reader.name != client.name) {
+                if seen_pairs.insert((client.name, server.name)) {
+                    pairs.push((client, server));
+                }
+            }
+        }
+    }
+    pairs
+}
+
+/// The listener at which `client` reaches `server`, or the fix if there is none.
+pub(crate) fn find_reachable_listener(
+    client: NodeRef<'_>,
+    server: NodeRef<'_>,
+) -> Result<SocketAddr, String> {
+    let server_machine = Machine::from_host(server.host);
+    let is_same_machine = Machine::from_host(client.host) == server_machine;
+    let is_reachable = |address: &SocketAddr| {
+        let ip = address.ip().to_canonical();
+        let is_address_known = server_machine != Machine::Unnamed || !ip.is_unspecified();
+        is_same_machine || (is_address_known && !ip.is_loopback())
+    };
+
+    if let Some(http) = server.listen.plain_address(ListenProtocol::Status).filter(is_reachable) {
+        return Ok(http);
+    }
+
+    let Some(https) = server.listen.tls_address(ListenProtocol::Status).filter(is_reachable) else {
+        let fix = "give it a `host`, and a `listen.http` or `listen.https` that the other host can reach, such as 0.0.0.0:9614";
+        return Err(fix.to_owned());
+    };
+
+    let requires_certificate = server.tls.is_some_and(|tls| tls.client_ca.is_some());
+    if requires_certificate && client.client_tls().identity.is_none() {
+        return Err(format!("give `{}` a `tls.cert` and a `tls.key`", client.name));
+    }
+    Ok(https)
+}
+
+pub(crate) fn warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+    let mut warnings = unreachable_reader_warnings(mesh);
+    warnings.extend(out_of_order_warnings(mesh));
+    warnings
+}
+
+/// Warns once about each reader that a competing reader cannot query.
+fn unreachable_reader_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    let mut reported_nodes = HashSet::new();
+
+    for (client, server) in watermark_query_pairs(mesh) {
+        let Err(fix) = find_reachable_listener(client, server) else { continue };
+        if !reported_nodes.insert(server.name) {
+            continue;
+        }
+
+        let message = format!(
+            "`{}` reads the same queue but cannot reach this node, so no site gets a watermark",
+            client.name
+        );
+        warnings.push(Diagnostic::for_key(server.key_path(), message, fix));
+    }
+    warnings
+}
+
+/// Warns about each queue that has several readers on the path to a remote write database.
+fn out_of_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
+    let write_paths = RemoteWritePaths::new(mesh);
+    let mut warnings = Vec::new();
+
+    for (source, mut readers) in FeedGraph::from_mesh(mesh).competing_consumer_groups() {
+        readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
+        let [first, second, ..] = readers[..] else { continue };
+
+        let message = format!(
+            "competes for a queue on `{source}` with `{}`, so Prometheus rejects much of a backlog as out of order",
+            first.name
+        );
+        let fix = "set `storage.tsdb.out_of_order_time_window` in Prometheus to the longest outage, such as 7d, or use one consumer. VictoriaMetrics needs neither";
+        warnings.push(Diagnostic::for_key(second.key_path(), message, fix));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Mesh, Topology};
+
+    const PUBLIC_HTTP_LISTENER: &str = "open: true, listen: { http: 0.0.0.0:9614 }";
+
+    fn mesh(first: &str, second: &str, database: &str) -> Mesh {
+        let text = format!(
+            "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\nagents: {{ us: {{ host: us, forward: mq }} }}\nconsumers:
+  c1: {{ from: mq, to: '{database}://db', {first} }}
+  c2: {{ from: mq, to: '{database}://db', host: h2, {second} }}"
+        );
+        Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"))
+    }
+
+    #[test]
+    fn consumers_of_one_queue_must_reach_each_other() {
+        let warning_paths = |first: &str| -> Vec<_> {
+            mesh(first, PUBLIC_HTTP_LISTENER, "graphite")
+                .warnings()
+                .into_iter()
+                .map(|warning| warning.path)
+                .collect()
+        };
+
+        let mutual_tls = "host: h1, listen: { https: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }";
+        for unreachable in
+            ["host: h1", "host: h1, listen: { http: 127.0.0.1:1 }", PUBLIC_HTTP_LISTENER, mutual_tls]
+        {
+            assert_eq!(warning_paths(unreachable), ["consumers.c1"], "{unreachable}");
+        }
+        assert_eq!(warning_paths("host: h2, listen: { http: 127.0.0.1:1 }"), [""; 0]);
+
+        let mesh = mesh(&format!("host: h1, {PUBLIC_HTTP_LISTENER}"), PUBLIC_HTTP_LISTENER, "graphite");
+        let flows: Vec<_> = mesh
+            .network_flows()
+            .into_iter()
+            .filter(|flow| flow.purpose == "watermarks")
+            .map(|flow| (flow.from, flow.to, flow.port))
+            .collect();
+        assert_eq!(flows, [(Some("c1"), "c2", 9614), (Some("c2"), "c1", 9614)]);
+        assert_eq!(mesh.warnings(), []);
+    }
+
+    #[test]
+    fn two_consumers_need_an_out_of_order_window() {
+        let warnings =
+            mesh(&format!("host: h1, {PUBLIC_HTTP_LISTENER}"), PUBLIC_HTTP_LISTENER, "prometheus+http")
+                .warnings();
+
+        assert!(
+            matches!(&*warnings, [only] if only.fix.contains("out_of_order_time_window")),
+            "{warnings:?}"
+        );
+    }
+}

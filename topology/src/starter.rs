@@ -1,0 +1,426 @@
+//! Generates a commented starter topology: one agent, its next hop, and optionally a consumer behind a broker.
+
+use std::path::Path;
+
+use crate::check::{addresses, prometheus};
+use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
+use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
+
+/// The name of the broker.
+const BROKER_NAME: &str = "mq";
+/// A listener's default port, followed by fallbacks in case a next hop on this host already uses it.
+const STOMP_PORTS: [u16; 3] = [STOMP_PORT, 61623, 61633];
+const GRAPHITE_PORTS: [u16; 3] = [GRAPHITE_PORT, 2113, 2213];
+const HTTP_PORTS: [u16; 4] = [HTTP_PORT, 9614, 9615, 9616];
+
+/// A broker or a database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NextHop {
+    /// The protocol of the next hop.
+    pub protocol: NextHopProtocol,
+    url: String,
+    endpoint: Endpoint,
+}
+
+/// The protocol of a next hop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextHopProtocol {
+    /// Graphite plaintext.
+    Graphite,
+    /// Prometheus remote write.
+    Prometheus,
+    /// STOMP, for a broker.
+    Stomp,
+}
+
+impl NextHop {
+    /// Parses an address in topology syntax. The scheme defaults to Graphite.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message with the problem and its remedy.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        match addresses::split_scheme(text)? {
+            None | Some(("graphite", _)) => {
+                let endpoint = addresses::parse_graphite_address(text)?;
+                Ok(Self {
+                    protocol: NextHopProtocol::Graphite,
+                    url: format!("graphite://{endpoint}"),
+                    endpoint,
+                })
+            }
+            Some((scheme, _)) if scheme.starts_with("stomp") => {
+                let (endpoint, ..) = addresses::parse_broker_url(text)?;
+                Ok(Self { protocol: NextHopProtocol::Stomp, url: text.to_owned(), endpoint })
+            }
+            Some(_) => {
+                let Some(url) = prometheus::parse_remote_write_url(text)? else {
+                    let fix =
+                        "use graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
+                    return Err(format!(
+                        "`{}` is not a broker or database URL; {fix}",
+                        escape_for_message(text)
+                    ));
+                };
+                Ok(Self {
+                    protocol: NextHopProtocol::Prometheus,
+                    url: text.to_owned(),
+                    endpoint: url.endpoint,
+                })
+            }
+        }
+    }
+
+    /// Like [`NextHop::parse`], but accepts only databases.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is invalid or refers to a broker.
+    pub fn parse_database(text: &str) -> Result<Self, String> {
+        let hop = Self::parse(text)?;
+        if hop.protocol == NextHopProtocol::Stomp {
+            let message = "a consumer must write to a database; use graphite://HOST:PORT or \
+                           prometheus+https://HOST/api/v1/write";
+            return Err(message.to_owned());
+        }
+        Ok(hop)
+    }
+
+    /// The name of the link, broker or consumer generated for this next hop.
+    pub fn name(&self) -> &'static str {
+        match self.protocol {
+            NextHopProtocol::Graphite => "graphite",
+            NextHopProtocol::Prometheus => "prometheus",
+            NextHopProtocol::Stomp => BROKER_NAME,
+        }
+    }
+}
+
+/// Checks the name of a mesh or a node.
+///
+/// # Errors
+///
+/// Returns a message that explains the naming rule.
+pub fn parse_name(text: &str) -> Result<String, String> {
+    if !is_valid_name(text) {
+        return Err(format!("`{}` is not a valid name; {NAME_RULE}", escape_for_message(text)));
+    }
+    Ok(text.to_owned())
+}
+
+/// The options for a starter topology.
+#[derive(Debug, Clone)]
+pub struct StarterTopology {
+    /// The name of the mesh.
+    pub mesh: String,
+    /// The name of the agent.
+    pub agent: String,
+    /// The agent's next hop.
+    pub next_hop: NextHop,
+    /// The user at the next hop.
+    pub login: Option<String>,
+    /// The database that a consumer writes the broker's metrics to.
+    pub consumer_database: Option<NextHop>,
+    /// Whether other hosts may send metrics.
+    pub open: bool,
+}
+
+/// The host that the topology is generated for.
+#[derive(Clone, Copy)]
+pub struct LocalHostInfo<'a> {
+    /// The spool directory.
+    pub spool_dir: &'a Path,
+    /// The passcode file, used if there is a login.
+    pub passcode_file: &'a Path,
+    /// Whether a non-loopback host name refers to this machine.
+    pub is_own_hostname: &'a dyn Fn(&str) -> bool,
+}
+
+impl std::fmt::Debug for LocalHostInfo<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LocalHostInfo").field("spool_dir", &self.spool_dir).finish_non_exhaustive()
+    }
+}
+
+/// The header of a generated file.
+pub fn render_file_header(mesh: &str) -> String {
+    let mesh = format_yaml_scalar(mesh);
+    format!(
+        "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
+# The topology of a Packetboat mesh. It describes the whole mesh, so every host can use the same file.
+# After a change, run `packetboat topology check`. Reference: /usr/share/doc/packetboat/docs/topology.md
+
+# The mesh name, included in every batch.
+mesh: {mesh}
+"
+    )
+}
+
+impl StarterTopology {
+    /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
+    pub fn render(&self, local_host: LocalHostInfo<'_>) -> String {
+        // The listeners must avoid the port of a broker or database on this host.
+        let endpoints =
+            std::iter::once(&self.next_hop).chain(&self.consumer_database).map(|hop| &hop.endpoint);
+        let local_endpoints = endpoints
+            .filter(|endpoint| is_loopback(&endpoint.host) || (local_host.is_own_hostname)(&endpoint.host));
+        let mut ports = UsedPorts(local_endpoints.map(|endpoint| endpoint.port).collect());
+
+        let mut text = render_file_header(&self.mesh);
+        text += &self.render_broker(local_host);
+        text += &self.render_agent(local_host, &mut ports);
+        text += &self.render_consumer(&mut ports);
+        text
+    }
+
+    fn render_broker(&self, local_host: LocalHostInfo<'_>) -> String {
+        if self.next_hop.protocol != NextHopProtocol::Stomp {
+            return String::new();
+        }
+
+        let url = format_yaml_scalar(&self.next_hop.url);
+        let login = self.render_login(local_host, "    ");
+        let acks = match self.consumer_database {
+            Some(_) => {
+                "    # The agent keeps each metric until the consumer has written it. See docs/acknowledgements.md for the permissions.\n    acks: end-to-end\n"
+            }
+            None => "",
+        };
+
+        format!(
+            "
+brokers:
+  # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It queues the metrics in /queue/graphite.
+  {BROKER_NAME}:
+    urls: [{url}]
+{login}{acks}"
+        )
+    }
+
+    fn render_login(&self, local_host: LocalHostInfo<'_>, indent: &str) -> String {
+        let Some(login) = &self.login else { return String::new() };
+
+        let login = format_yaml_scalar(login);
+        let file = format_yaml_scalar(&local_host.passcode_file.to_string_lossy());
+        format!("{indent}login: {login}\n{indent}passcode_file: {file} # its first line is the passcode\n")
+    }
+
+    fn render_agent(&self, local_host: LocalHostInfo<'_>, ports: &mut UsedPorts) -> String {
+        let ip = if self.open { "0.0.0.0" } else { "127.0.0.1" };
+        let access = if self.open {
+            "Any host that can reach these ports can send. See docs/security.md for authentication and TLS.\n    \
+             open: true"
+        } else {
+            "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`."
+        };
+
+        let stomp = ports.reserve_first_free(&STOMP_PORTS);
+        let graphite = ports.reserve_first_free(&GRAPHITE_PORTS);
+        let http = ports.reserve_first_free(&HTTP_PORTS);
+        let stomp_note = port_conflict_note(stomp, STOMP_PORT);
+        let graphite_note = port_conflict_note(graphite, GRAPHITE_PORT);
+
+        let name = format_yaml_scalar(&self.agent);
+        let dir = format_yaml_scalar(&local_host.spool_dir.to_string_lossy());
+        let forward = self.render_forward(local_host);
+        format!(
+            "
+agents:
+  # The agent on this host.
+  {name}:
+    # {access}
+    listen:
+      stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_note}
+      graphite: {ip}:{graphite} # Graphite plaintext, TCP and UDP{graphite_note}
+      http: {ip}:{http} # status page, `packetboat status` and Prometheus
+
+    # Stores metrics until the next hop confirms them. Default limit: 4GiB, capped at half of the free space.
+    spool:
+      dir: {dir}
+      #max_size: 20GiB
+
+    # The next hop.
+    forward:
+{forward}"
+        )
+    }
+
+    fn render_forward(&self, local_host: LocalHostInfo<'_>) -> String {
+        let mut forward = match self.next_hop.protocol {
+            NextHopProtocol::Stomp if self.consumer_database.is_some() => format!(
+                "      to: {BROKER_NAME}\n      encoding: zstd # use `plain` if programs other than Packetboat read the \
+                 queue\n"
+            ),
+            NextHopProtocol::Stomp => format!("      to: {BROKER_NAME}\n"),
+            NextHopProtocol::Graphite | NextHopProtocol::Prometheus => format!(
+                "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
+                self.next_hop.name(),
+                format_yaml_scalar(&self.next_hop.url),
+                self.render_login(local_host, "      "),
+            ),
+        };
+
+        if self.next_hop.protocol == NextHopProtocol::Graphite {
+            forward +=
+                "      hold: { for: 6h } # keeps delivered metrics, to replay them when Graphite restarts\n";
+        }
+        forward
+    }
+
+    fn render_consumer(&self, ports: &mut UsedPorts) -> String {
+        let Some(database) = &self.consumer_database else { return String::new() };
+
+        let name = database.name();
+        let url = format_yaml_scalar(&database.url);
+        let http = ports.reserve_first_free(&HTTP_PORTS);
+        format!(
+            "
+consumers:
+  # Reads metrics from the broker and writes them to the database.
+  {name}:
+    from: {BROKER_NAME}
+    to: {url}
+    listen: {{ http: 127.0.0.1:{http} }}
+"
+        )
+    }
+}
+
+/// Explains why a listener does not use its default port. Empty if it does.
+fn port_conflict_note(port: u16, default_port: u16) -> String {
+    if port == default_port {
+        return String::new();
+    }
+    format!(". Another program on this host uses port {default_port}")
+}
+
+/// The ports in use on this host.
+struct UsedPorts(Vec<u16>);
+
+impl UsedPorts {
+    /// Reserves the first free port. Each list is long enough that other programs and listeners cannot exhaust it.
+    fn reserve_first_free(&mut self, choices: &[u16]) -> u16 {
+        let port = choices.iter().copied().find(|port| !self.0.contains(port)).unwrap_or(choices[0]);
+        self.0.push(port);
+        port
+    }
+}
+
+/// Formats a string as a YAML scalar, quoting it if necessary.
+pub fn format_yaml_scalar(text: &str) -> String {
+    const KEYWORDS: [&str; 7] = ["true", "false", "null", "yes", "no", "on", "off"];
+
+    let is_word = text.starts_with(|char: char| char.is_ascii_alphabetic() || char == '/')
+        && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
+    let is_keyword = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
+    if is_word && !is_keyword {
+        return text.to_owned();
+    }
+
+    // YAML accepts JSON strings.
+    serde_json::Value::from(text).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{LinkEncoding, ListenProtocol};
+    use crate::{Mesh, Topology};
+
+    fn starter_topology(to: &str) -> StarterTopology {
+        let to = NextHop::parse(to).unwrap();
+        StarterTopology {
+            mesh: "m".into(),
+            agent: "a".into(),
+            next_hop: to,
+            login: None,
+            consumer_database: None,
+            open: false,
+        }
+    }
+
+    fn render_and_parse(starter: &StarterTopology) -> Mesh {
+        let spool_dir = Path::new("/my spool #1");
+        let passcode_file = Path::new("/p");
+        let text = starter.render(LocalHostInfo {
+            spool_dir,
+            passcode_file,
+            is_own_hostname: &|host| host == "own",
+        });
+        let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}\n{text}"));
+
+        assert_eq!(mesh.warnings(), []);
+        assert_eq!(mesh.agents[0].spool.dir, spool_dir);
+        assert_eq!(mesh.hints(), []);
+        mesh
+    }
+
+    #[test]
+    fn every_choice_produces_a_valid_topology() {
+        let databases = ["g", "localhost", "[::1]:9613", "graphite://g:1", "prometheus+https://p/push?a=b"];
+        for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
+            for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
+                let mut starter =
+                    StarterTopology { open, mesh: name.into(), agent: name.into(), ..starter_topology(to) };
+                if open && starter.next_hop.protocol != NextHopProtocol::Graphite {
+                    starter.login = Some("a: b".to_owned());
+                }
+                assert_eq!(render_and_parse(&starter).agents[0].name, name);
+
+                // Only a broker can have a consumer.
+                if starter.next_hop.protocol != NextHopProtocol::Stomp {
+                    continue;
+                }
+                for database in databases {
+                    let consumer = Some(NextHop::parse_database(database).unwrap());
+                    assert_eq!(
+                        render_and_parse(&StarterTopology { consumer_database: consumer, ..starter.clone() })
+                            .consumers
+                            .len(),
+                        1
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_broker_gets_zstd_only_if_its_reader_is_known() {
+        let encoding = |consumer| {
+            render_and_parse(&StarterTopology {
+                consumer_database: consumer,
+                ..starter_topology("stomp://mq")
+            })
+            .agents[0]
+                .forward[0]
+                .encoding
+        };
+
+        assert_eq!(encoding(None), LinkEncoding::Plain);
+        assert_eq!(encoding(NextHop::parse_database("g").ok()), LinkEncoding::Zstd);
+    }
+
+    #[test]
+    fn the_agent_avoids_the_port_of_a_local_next_hop() {
+        let ports = |to| {
+            let listen = render_and_parse(&starter_topology(to)).agents.remove(0).listen;
+            [ListenProtocol::Stomp, ListenProtocol::Graphite]
+                .map(|protocol| listen.plain_address(protocol).unwrap().port())
+        };
+
+        assert_eq!(["g", "localhost", "own"].map(ports), [[61613, 2003], [61613, 2113], [61613, 2113]]);
+        assert_eq!(ports("stomp://127.0.0.1"), [61623, 2003]);
+    }
+
+    #[test]
+    fn an_invalid_address_gets_its_remedy() {
+        for (text, fix) in
+            [("amqp://mq", "stomp://HOST:PORT"), ("https://p", "prometheus+https://p"), ("g:x", "a number")]
+        {
+            let error = NextHop::parse(text).unwrap_err();
+            assert!(error.contains(fix), "{error}");
+        }
+
+        assert!(NextHop::parse_database("stomp://mq").is_err());
+    }
+}

@@ -221,7 +221,7 @@ pub fn main() -> ExitCode {
 
     raise_open_file_limit();
     if !arguments.command.has_own_log() {
-        log::to_stderr("info");
+        log::init_stderr_logging("info");
     }
 
     let result = match arguments.command {

@@ -34,7 +34,7 @@ pub(super) struct DemoArguments {
 pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     let is_plain = arguments.plain || !io::stdout().is_terminal() || !io::stdin().is_terminal();
     let result = if is_plain {
-        log::to_stderr("error");
+        log::init_stderr_logging("error");
         let duration = Duration::from_secs(arguments.seconds.into());
         run_until_hangup(async |quit| {
             plain::run_scripted_demo(arguments.rate, duration, &quit, &mut io::stdout()).await
@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     } else {
         let tail = LogTail::default();
         let writer = tail.clone();
-        log::start("info", move || writer.clone(), log::Style::default());
+        log::init_logging("info", move || writer.clone(), log::LogStyle::default());
 
         let result = run_until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
         if !result.as_ref().is_ok_and(DemoOutcome::is_success) {

@@ -14,8 +14,10 @@ fn main() {
 }
 
 fn revision() -> String {
-    let revision =
-        env::var("PACKETBOAT_REVISION").ok().or_else(archive_revision).or_else(repository_revision);
+    let revision = env::var("PACKETBOAT_REVISION")
+        .ok()
+        .or_else(archive_revision)
+        .or_else(repository_revision);
     revision.unwrap_or_else(|| "unknown".to_owned())
 }
 

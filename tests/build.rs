@@ -5,7 +5,10 @@ fn main() {
     println!("cargo::rerun-if-env-changed=PACKETBOAT_WITHOUT");
     let names = r#""artemis", "debian13", "javaagent", "released", "testing", "upstream""#;
     println!("cargo::rustc-check-cfg=cfg(without, values({names}))");
-    for name in std::env::var("PACKETBOAT_WITHOUT").unwrap_or_default().split_whitespace() {
+    for name in std::env::var("PACKETBOAT_WITHOUT")
+        .unwrap_or_default()
+        .split_whitespace()
+    {
         println!("cargo::rustc-cfg=without=\"{name}\"");
     }
 }

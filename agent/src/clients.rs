@@ -123,7 +123,11 @@ impl ClientLimiter {
         let inherited_delay = std::mem::take(&mut client.leftover_delay);
         drop(clients);
 
-        let paid_up = if inherited_delay.is_zero() { None } else { Some(Instant::now() + inherited_delay) };
+        let paid_up = if inherited_delay.is_zero() {
+            None
+        } else {
+            Some(Instant::now() + inherited_delay)
+        };
         Ok(ConnectionPermit {
             limiter: self.clone(),
             client: client_id,
@@ -157,7 +161,11 @@ impl ClientLimiter {
         let total_limit = connections.min(available_fds);
 
         let is_loopback = matches!(peer, ClientAddress::Address(address) if quota_network(address).is_none());
-        let default_limit = if is_loopback { total_limit } else { (total_limit / 4).max(1) };
+        let default_limit = if is_loopback {
+            total_limit
+        } else {
+            (total_limit / 4).max(1)
+        };
         connections_per_client.unwrap_or(default_limit)
     }
 
@@ -252,7 +260,9 @@ impl Drop for ConnectionPermit {
         self.limiter.0.open_connections[self.input as usize].fetch_sub(1, Ordering::Relaxed);
 
         let mut clients = self.limiter.0.clients.lock();
-        let Some(client) = clients.get_mut(&self.client) else { return };
+        let Some(client) = clients.get_mut(&self.client) else {
+            return;
+        };
         client.connections[self.input as usize] -= 1;
         if let Some(finish_time) = self.finish_time {
             client.leftover_delay += finish_time.saturating_duration_since(Instant::now());
@@ -323,13 +333,23 @@ mod tests {
         );
 
         let _permits: Vec<_> = (0..25)
-            .map(|_| default_clients.admit_connection(ClientAddress::User(1000), InputKind::Unix).unwrap())
+            .map(|_| {
+                default_clients
+                    .admit_connection(ClientAddress::User(1000), InputKind::Unix)
+                    .unwrap()
+            })
             .collect();
         assert_eq!(
-            default_clients.admit_connection(ClientAddress::User(1000), InputKind::Unix).unwrap_err(),
+            default_clients
+                .admit_connection(ClientAddress::User(1000), InputKind::Unix)
+                .unwrap_err(),
             25
         );
-        drop(default_clients.admit_connection(ClientAddress::User(1001), InputKind::Unix).unwrap());
+        drop(
+            default_clients
+                .admit_connection(ClientAddress::User(1001), InputKind::Unix)
+                .unwrap(),
+        );
 
         assert_eq!(count_admitted(&clients(7, None), &["127.0.0.1"]), 7, "the topology sets this limit");
     }
@@ -368,16 +388,26 @@ mod tests {
         let now = Instant::now();
 
         assert_eq!(
-            clients.admit_connection(WEB, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
+            clients
+                .admit_connection(WEB, InputKind::Stomp)
+                .unwrap()
+                .charge_rate_limit(100, now),
             None
         );
         assert_eq!(
-            clients.admit_connection(WEB, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
+            clients
+                .admit_connection(WEB, InputKind::Stomp)
+                .unwrap()
+                .charge_rate_limit(100, now),
             Some(now + SECOND)
         );
 
         let late = now + 3 * SECOND;
-        clients.0.clients.lock().retain(|_, client| client.needs_tracking(late));
+        clients
+            .0
+            .clients
+            .lock()
+            .retain(|_, client| client.needs_tracking(late));
         assert!(clients.0.clients.lock().is_empty());
     }
 
@@ -396,7 +426,10 @@ mod tests {
         assert_eq!(first.charge_rate_limit(0, now + 2 * SECOND), None);
 
         assert_eq!(
-            clients.admit_connection(APP, InputKind::Stomp).unwrap().charge_rate_limit(100, now),
+            clients
+                .admit_connection(APP, InputKind::Stomp)
+                .unwrap()
+                .charge_rate_limit(100, now),
             None,
             "other clients are not slowed"
         );
@@ -407,8 +440,9 @@ mod tests {
     fn many_connections_do_not_avoid_the_rate_limit() {
         let clients = clients(41, Some(100));
         let begin = Instant::now();
-        let mut permits: Vec<_> =
-            (0..40).map(|_| clients.admit_connection(WEB, InputKind::Stomp).unwrap()).collect();
+        let mut permits: Vec<_> = (0..40)
+            .map(|_| clients.admit_connection(WEB, InputKind::Stomp).unwrap())
+            .collect();
 
         let mut resume_times = vec![begin; permits.len()];
         let mut lines = 0;

@@ -75,7 +75,10 @@ pub(crate) fn status_router(monitor: NodeMonitor, surveyor: watch::Receiver<Arc<
 }
 
 async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, StatusResponseError> {
-    let body = state.metrics_response.get_or_generate(state.monitor.render_metrics()).await?;
+    let body = state
+        .metrics_response
+        .get_or_generate(state.monitor.render_metrics())
+        .await?;
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], body).into_response())
 }
 
@@ -102,7 +105,9 @@ async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusResponseError
 /// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many
 /// open tabs cost little more than one.
 fn accepted_max_age(headers: &HeaderMap) -> Duration {
-    let cache_control = headers.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
+    let cache_control = headers
+        .get(header::CACHE_CONTROL)
+        .and_then(|value| value.to_str().ok());
     let seconds = cache_control.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());
     Duration::from_secs(seconds.unwrap_or_default())
 }
@@ -118,7 +123,12 @@ async fn serve_mesh_overview(
 async fn serve_audit_records(
     State(state): State<Arc<StatusServerState>>,
 ) -> Result<Response, StatusResponseError> {
-    Ok(json_response(state.audit_response.get_or_generate(state.monitor.audit_records_json()).await?))
+    Ok(json_response(
+        state
+            .audit_response
+            .get_or_generate(state.monitor.audit_records_json())
+            .await?,
+    ))
 }
 
 /// A competing consumer that is shutting down adds `?leaving`, so that this node fetches its last records first.
@@ -137,7 +147,12 @@ async fn serve_history(State(state): State<Arc<StatusServerState>>) -> Result<Re
 async fn serve_dead_letters(
     State(state): State<Arc<StatusServerState>>,
 ) -> Result<Response, StatusResponseError> {
-    Ok(json_response(state.dead_letters_response.get_or_generate(state.monitor.dead_letters_json()).await?))
+    Ok(json_response(
+        state
+            .dead_letters_response
+            .get_or_generate(state.monitor.dead_letters_json())
+            .await?,
+    ))
 }
 
 async fn serve_readiness(State(state): State<Arc<StatusServerState>>) -> Response {

@@ -149,7 +149,9 @@ impl NodeMetrics {
         let help = "Always 1. The labels name the version and the source revision.";
         let build_info =
             registry.register_gauge_vec("packetboat_build_info", help, &["version", "revision"])?;
-        build_info.with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")]).set(1.0);
+        build_info
+            .with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")])
+            .set(1.0);
 
         let commit_options = HistogramOpts::new(
             "packetboat_commit_seconds",
@@ -218,15 +220,23 @@ impl NodeMetrics {
 
     /// Counts `lines` from `input` that were rejected for `reason`.
     pub fn record_rejected_lines(&self, input: InputKind, reason: RejectionReason, lines: u64) {
-        self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).inc_by(lines);
+        self.rejected
+            .with_label_values(&[input.as_str(), reason.as_str()])
+            .inc_by(lines);
     }
 
     /// The total number of lines rejected since startup, except for NaN values.
     pub fn total_rejected_lines(&self) -> u64 {
         let mut total = 0;
         for input in InputKind::ALL {
-            for reason in input.rejection_reasons().filter(|reason| *reason != RejectionReason::Nan) {
-                total += self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).get();
+            for reason in input
+                .rejection_reasons()
+                .filter(|reason| *reason != RejectionReason::Nan)
+            {
+                total += self
+                    .rejected
+                    .with_label_values(&[input.as_str(), reason.as_str()])
+                    .get();
             }
         }
         total
@@ -297,7 +307,9 @@ impl CommitObserver for NodeMetrics {
     fn on_batch_accepted(&self, lines_by_input: &[u32; InputKind::ALL.len()]) {
         for (input, &lines) in InputKind::ALL.iter().zip(lines_by_input) {
             if lines > 0 {
-                self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
+                self.accepted
+                    .with_label_values(&[input.as_str()])
+                    .inc_by(lines.into());
             }
         }
     }

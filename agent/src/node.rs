@@ -69,8 +69,11 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) -> Result<()> {
     let setup = heap::reallocate_and_trim(setup);
-    let admin_state =
-        if setup.is_agent() { AdminState::load(&setup.spool.dir).await } else { AdminState::default() };
+    let admin_state = if setup.is_agent() {
+        AdminState::load(&setup.spool.dir).await
+    } else {
+        AdminState::default()
+    };
     let is_draining = admin_state.subscribe().borrow().is_draining();
 
     // Address and certificate errors must be detected before the spool is opened.
@@ -120,7 +123,11 @@ fn is_spool_closed(error: &anyhow::Error) -> bool {
 
 /// Opens the spool. Retries briefly if another process holds the lock, because that may be a CLI command.
 async fn open_spool(setup: &NodeSetup, clock: &Clock) -> Result<Spool, SpoolOpenError> {
-    let open = if setup.is_agent() { Spool::open } else { Spool::open_tolerating_full_disk };
+    let open = if setup.is_agent() {
+        Spool::open
+    } else {
+        Spool::open_tolerating_full_disk
+    };
     let deadline = Instant::now() + SPOOL_LOCK_TIMEOUT;
 
     loop {
@@ -178,7 +185,10 @@ impl RunningNode {
             Err(SpoolReadError::Closed(error)) => return Err(error.into()),
         };
         let has_ingested_before = has_accepted && setup.is_agent();
-        intake.cardinality().load(&setup.spool.dir, has_ingested_before, clock.read()).await;
+        intake
+            .cardinality()
+            .load(&setup.spool.dir, has_ingested_before, clock.read())
+            .await;
         if setup.expects_new_series {
             intake.cardinality().start_learning(clock.read());
         }
@@ -199,7 +209,16 @@ impl RunningNode {
         let draining_since_ms = admin_state.subscribe().borrow().draining_since_ms;
         Ok(Self {
             jobs: JobRunner::new(&setup).await,
-            context: NodeContext { clock, metrics, spool, intake, peers, delivery, auth, admin_state },
+            context: NodeContext {
+                clock,
+                metrics,
+                spool,
+                intake,
+                peers,
+                delivery,
+                auth,
+                admin_state,
+            },
             setup,
             rules,
             clients,
@@ -269,7 +288,8 @@ impl RunningNode {
                     if outcome.is_ok() {
                         reloads.report_active_topology(&self.monitor);
                     }
-                    self.monitor.on_reload(reload::report_outcome(outcome, file, self.context.clock.now()));
+                    self.monitor
+                        .on_reload(reload::report_outcome(outcome, file, self.context.clock.now()));
                     systemd::notify_ready();
                 }
             }
@@ -357,12 +377,23 @@ impl RunningNode {
 
         self.clients.set_limits(setup.limits);
         context.intake.cardinality().set_limit(setup.limits.series_per_client);
-        context.intake.cardinality().set_clients_expected_to_grow(setup.expected_senders.new_series.clone());
-        context.intake.producers().set_expected_senders(setup.expected_senders.clone());
+        context
+            .intake
+            .cardinality()
+            .set_clients_expected_to_grow(setup.expected_senders.new_series.clone());
+        context
+            .intake
+            .producers()
+            .set_expected_senders(setup.expected_senders.clone());
         self.clients.set_fd_budget(setup.fd_budget);
 
-        context.peers.reconfigure(&setup.mesh.sending_peers, &setup.mesh.feeds, context.clock.steady());
-        context.delivery.watermarks.reconfigure(Arc::clone(&setup.watermark_plan));
+        context
+            .peers
+            .reconfigure(&setup.mesh.sending_peers, &setup.mesh.feeds, context.clock.steady());
+        context
+            .delivery
+            .watermarks
+            .reconfigure(Arc::clone(&setup.watermark_plan));
         context.delivery.acks.reconfigure(&setup.mesh.end_to_end_backlogs);
         context.spool.set_draining(is_draining);
         context.delivery.replays.reconfigure(setup.replay_plan.clone());
@@ -397,7 +428,8 @@ impl RunningNode {
             ..setup.stomp.clone()
         };
         let surveyor =
-            self.survey_history.create_surveyor(&setup.mesh, &setup.node.name, &setup.client_tls, clock);
+            self.survey_history
+                .create_surveyor(&setup.mesh, &setup.node.name, &setup.client_tls, clock);
 
         ListenerBackends {
             http_inputs: post::HttpInputBackend {
@@ -434,7 +466,9 @@ impl RunningNode {
 
         if is_draining && !was_draining {
             servers.drain(self.build_backends()).await?;
-            self.jobs.stop_obsolete_jobs(&self.setup, &self.setup, is_draining, &self.context.spool).await?;
+            self.jobs
+                .stop_obsolete_jobs(&self.setup, &self.setup, is_draining, &self.context.spool)
+                .await?;
             // Pausing the intake flushes the lines that it still holds.
             drop(self.context.intake.pause().await);
         } else if was_draining && !is_draining {
@@ -458,16 +492,22 @@ impl RunningNode {
         };
         let restart_keys = new_setup.keep_restart_only_settings(&self.setup);
 
-        self.context.auth =
-            match self.context.auth.reload(Some(&self.setup), &new_setup, &self.context.clock).await {
-                Ok(auth) => auth,
-                Err(error) => return Ok(Err(format!("{error:#}"))),
-            };
+        self.context.auth = match self
+            .context
+            .auth
+            .reload(Some(&self.setup), &new_setup, &self.context.clock)
+            .await
+        {
+            Ok(auth) => auth,
+            Err(error) => return Ok(Err(format!("{error:#}"))),
+        };
 
         // The topology is accepted.
         let is_draining = self.draining_since.is_some();
-        let running_backlogs =
-            self.jobs.stop_obsolete_jobs(&self.setup, &new_setup, is_draining, &self.context.spool).await?;
+        let running_backlogs = self
+            .jobs
+            .stop_obsolete_jobs(&self.setup, &new_setup, is_draining, &self.context.spool)
+            .await?;
 
         if new_setup.rules != self.setup.rules {
             self.rules = Arc::new(NodeRules::new(&new_setup.rules));
@@ -475,10 +515,17 @@ impl RunningNode {
 
         let mut log_throttle = LogThrottle::default();
         while !self.try_switch_links(&new_setup, &running_backlogs).await? {
-            if log_throttle.record_failure(Instant::now(), DISK_FULL_MESSAGE).is_some() {
+            if log_throttle
+                .record_failure(Instant::now(), DISK_FULL_MESSAGE)
+                .is_some()
+            {
                 tracing::warn!(dir = %new_setup.spool.dir.display(), "{DISK_FULL_MESSAGE}");
             }
-            if stop.run_until_cancelled(sleep(DISK_FULL_RETRY_INTERVAL)).await.is_none() {
+            if stop
+                .run_until_cancelled(sleep(DISK_FULL_RETRY_INTERVAL))
+                .await
+                .is_none()
+            {
                 return Ok(Err("not enough free space on the spool disk for the reload".to_owned()));
             }
         }
@@ -488,7 +535,11 @@ impl RunningNode {
         self.start_jobs().await?;
         servers.switch_backends(self.build_backends());
 
-        let summary = if changes.is_empty() { "nothing for this node" } else { &changes };
+        let summary = if changes.is_empty() {
+            "nothing for this node"
+        } else {
+            &changes
+        };
         tracing::info!(changed = summary, "topology reloaded");
         Ok(Ok(restart_keys))
     }
@@ -505,8 +556,9 @@ impl RunningNode {
 
         let has_stopped_backlogs = running_backlogs.len() < new_setup.spool.links.len();
         if new_setup.spool != self.setup.spool || has_stopped_backlogs {
-            let Some(new_handle) =
-                spool.reconfigure(new_setup.spool.clone(), running_backlogs.to_vec()).await?
+            let Some(new_handle) = spool
+                .reconfigure(new_setup.spool.clone(), running_backlogs.to_vec())
+                .await?
             else {
                 return Ok(false);
             };

@@ -92,7 +92,9 @@ impl PeerState {
             last_seen_ms,
             silent_since_ms: is_silent.then_some(last_seen_ms),
             backlog_metrics: backlog.map(|backlog| backlog.lines),
-            backlog_oldest_ms: backlog.filter(|backlog| backlog.lines > 0).map(|backlog| backlog.oldest),
+            backlog_oldest_ms: backlog
+                .filter(|backlog| backlog.lines > 0)
+                .map(|backlog| backlog.oldest),
         }
     }
 }
@@ -243,7 +245,12 @@ impl PeerTracker {
 
     /// Returns the status of each peer at `now`.
     pub fn views(&self, now: ClockReading) -> Vec<PeerView> {
-        self.0.peers.lock().iter().map(|(name, peer)| peer.view(name, now)).collect()
+        self.0
+            .peers
+            .lock()
+            .iter()
+            .map(|(name, peer)| peer.view(name, now))
+            .collect()
     }
 }
 
@@ -274,8 +281,11 @@ mod tests {
 
     /// Checks when the nodes `dmz` and `standby` are shown as silent at `now`.
     fn assert_silent_since(peers: &PeerTracker, now: WallTime, expected: Option<WallTime>) {
-        let silent_since: Vec<_> =
-            peers.views(clock_reading(now)).iter().map(|node| node.silent_since_ms).collect();
+        let silent_since: Vec<_> = peers
+            .views(clock_reading(now))
+            .iter()
+            .map(|node| node.silent_since_ms)
+            .collect();
         assert_eq!(silent_since, [expected, None], "at {now:?}");
     }
 
@@ -342,7 +352,11 @@ mod tests {
 
         assert_eq!(
             peers.sender_status_feed().take_update(),
-            SenderStatus { backlog: Some(backlog), clock: Some(WallTime(900)), health: None }
+            SenderStatus {
+                backlog: Some(backlog),
+                clock: Some(WallTime(900)),
+                health: None
+            }
         );
     }
 

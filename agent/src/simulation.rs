@@ -82,8 +82,11 @@ struct ScenarioOutcome {
 
 /// Runs `simulation` on a paused clock.
 fn run_in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
     // Seed the reconnect jitter.
     fastrand::seed(seed);
 
@@ -113,7 +116,9 @@ fn reduced_seed_range() -> std::ops::Range<u64> {
 
 /// Creates a directory for spools, if possible on tmpfs, where an fsync is free.
 fn create_spool_dir() -> TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+    tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap()
 }
 
 /// Runs `scenario`, and panics if an assertion fails.
@@ -221,12 +226,17 @@ impl ScenarioRun<'_> {
             self.advance_one_second().await;
         }
 
-        let lag = self.mesh.watermark().map(|watermark| self.mesh.now().since(watermark));
+        let lag = self
+            .mesh
+            .watermark()
+            .map(|watermark| self.mesh.now().since(watermark));
         assert!(lag.is_some_and(|lag| lag < LATE_THRESHOLD), "the watermark is {lag:?} behind");
     }
 
     async fn accept_lines(&mut self, lines: usize, episode: &TrafficEpisode) {
-        self.mesh.accept_lines(self.accepted_lines..self.accepted_lines + lines, episode).await;
+        self.mesh
+            .accept_lines(self.accepted_lines..self.accepted_lines + lines, episode)
+            .await;
         self.accepted_lines += lines;
         self.accepted_history.push((self.mesh.now(), self.accepted_lines));
     }
@@ -239,8 +249,11 @@ impl ScenarioRun<'_> {
             return;
         }
 
-        let due_lines =
-            self.accepted_history.iter().rfind(|(time, _)| *time < watermark).map_or(0, |(_, lines)| *lines);
+        let due_lines = self
+            .accepted_history
+            .iter()
+            .rfind(|(time, _)| *time < watermark)
+            .map_or(0, |(_, lines)| *lines);
         let first_unread = self.network.with_ledger(|ledger| ledger.first_unread);
         assert!(
             first_unread >= due_lines,
@@ -279,7 +292,11 @@ impl ScenarioRun<'_> {
 
     /// The lines that Graphite has not read, and that no limit has dropped.
     async fn unread_lines(&self) -> usize {
-        let dropped_lines = if self.scenario.may_drop_lines() { self.mesh.dropped_lines().await } else { 0 };
+        let dropped_lines = if self.scenario.may_drop_lines() {
+            self.mesh.dropped_lines().await
+        } else {
+            0
+        };
         let delivered_lines = self.network.with_ledger(|ledger| ledger.distinct_lines);
         self.accepted_lines.saturating_sub(delivered_lines + dropped_lines)
     }
@@ -297,8 +314,10 @@ impl ScenarioRun<'_> {
 
         while self.unread_lines().await > max_lines_in_backoff {
             let unread_lines = self.unread_lines().await;
-            let duplicates =
-                self.network.with_ledger(GraphiteReadLedger::duplicates).min(MAX_EXCESS_DUPLICATES);
+            let duplicates = self
+                .network
+                .with_ledger(GraphiteReadLedger::duplicates)
+                .min(MAX_EXCESS_DUPLICATES);
             let ideal_time =
                 Duration::from_secs_f64((backlog + duplicates) as f64 / self.scenario.bottleneck_rate());
             assert!(
@@ -418,7 +437,11 @@ mod situations {
     use super::*;
 
     fn backlog_episode(lines: usize, lines_per_batch: usize) -> TrafficEpisode {
-        TrafficEpisode { backlog_lines: lines, lines_per_batch, ..TrafficEpisode::default() }
+        TrafficEpisode {
+            backlog_lines: lines,
+            lines_per_batch,
+            ..TrafficEpisode::default()
+        }
     }
 
     #[test]
@@ -461,8 +484,11 @@ mod situations {
             is_interleaved: true,
             ..TrafficEpisode::default()
         };
-        let consumer =
-            Scenario { route: ScenarioRoute::Consumer, max_rate: Some(20_000), ..Scenario::default() };
+        let consumer = Scenario {
+            route: ScenarioRoute::Consumer,
+            max_rate: Some(20_000),
+            ..Scenario::default()
+        };
         check_scenario(&Scenario { episodes: vec![trickle], latency: SECOND / 20, ..consumer });
     }
 
@@ -475,8 +501,11 @@ mod situations {
                 is_interleaved: true,
                 ..TrafficEpisode::default()
             }];
-            let consumer =
-                Scenario { route: ScenarioRoute::Consumer, fresh_first: false, ..Scenario::default() };
+            let consumer = Scenario {
+                route: ScenarioRoute::Consumer,
+                fresh_first: false,
+                ..Scenario::default()
+            };
             check_scenario(&Scenario { max_rate: Some(max_rate), episodes, ..consumer });
         }
     }
@@ -487,7 +516,11 @@ mod situations {
     fn a_graphite_that_reads_a_few_lines_per_second_gets_each_line_once() {
         for (rate, fresh_first) in [(10, true), (10, false), (20, true)] {
             let episodes = vec![backlog_episode(10_000, 1000)];
-            let receiver = Scenario { graphite_rate: rate, read_pause: SECOND / 10, ..Scenario::default() };
+            let receiver = Scenario {
+                graphite_rate: rate,
+                read_pause: SECOND / 10,
+                ..Scenario::default()
+            };
 
             let outcome = check_scenario(&Scenario { fresh_first, episodes, ..receiver });
             assert!(!outcome.has_excess_duplicates, "{outcome:?}");
@@ -503,7 +536,11 @@ mod situations {
             duration: MINUTE * 10,
         };
         let episodes = vec![TrafficEpisode { faults: vec![fault], ..backlog_episode(20_000, 1000) }];
-        let consumer = Scenario { route: ScenarioRoute::Consumer, endpoints: 2, ..Scenario::default() };
+        let consumer = Scenario {
+            route: ScenarioRoute::Consumer,
+            endpoints: 2,
+            ..Scenario::default()
+        };
 
         let outcome =
             check_scenario(&Scenario { graphite_rate: 100, fresh_first: false, episodes, ..consumer });
@@ -532,20 +569,38 @@ mod situations {
     #[test]
     fn a_graphite_that_limits_its_connections_gets_everything() {
         for max_connections in 2..5 {
-            let episode =
-                TrafficEpisode { traffic_seconds: 30, lines_per_second: 20, ..backlog_episode(50_000, 100) };
-            check_scenario(&Scenario { max_connections, episodes: vec![episode], ..Scenario::default() });
+            let episode = TrafficEpisode {
+                traffic_seconds: 30,
+                lines_per_second: 20,
+                ..backlog_episode(50_000, 100)
+            };
+            check_scenario(&Scenario {
+                max_connections,
+                episodes: vec![episode],
+                ..Scenario::default()
+            });
         }
     }
 
     #[test]
     fn a_timeout_is_no_receipt_while_graphite_serves_only_empty_connections() {
-        let fault =
-            InjectedFault { kind: InjectedFaultKind::Block, port: None, start: SECOND, duration: MINUTE * 3 };
-        let traffic =
-            TrafficEpisode { traffic_seconds: 10, lines_per_second: 2000, ..backlog_episode(10, 100) };
+        let fault = InjectedFault {
+            kind: InjectedFaultKind::Block,
+            port: None,
+            start: SECOND,
+            duration: MINUTE * 3,
+        };
+        let traffic = TrafficEpisode {
+            traffic_seconds: 10,
+            lines_per_second: 2000,
+            ..backlog_episode(10, 100)
+        };
         let episodes = vec![TrafficEpisode { faults: vec![fault], ..traffic }];
-        check_scenario(&Scenario { fin_timeout: Some(SECOND * 30), episodes, ..Scenario::default() });
+        check_scenario(&Scenario {
+            fin_timeout: Some(SECOND * 30),
+            episodes,
+            ..Scenario::default()
+        });
     }
 
     #[test]
@@ -576,8 +631,12 @@ mod situations {
         for (backends, port) in [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)] {
             for kind in [InjectedFaultKind::ProxyWithoutBackend, InjectedFaultKind::Freeze] {
                 for (lines, seconds) in [(0, 120), (50_000, 0)] {
-                    let fault =
-                        InjectedFault { kind, port: Some(port), start: Duration::ZERO, duration: MINUTE * 5 };
+                    let fault = InjectedFault {
+                        kind,
+                        port: Some(port),
+                        start: Duration::ZERO,
+                        duration: MINUTE * 5,
+                    };
                     let traffic = TrafficEpisode {
                         traffic_seconds: seconds,
                         lines_per_second: 200,
@@ -635,8 +694,12 @@ mod situations {
             duration: MINUTE * 60,
         };
         let episodes = vec![TrafficEpisode { faults: vec![fault], ..backlog_episode(50_000, 100) }];
-        let scenario =
-            Scenario { route: ScenarioRoute::Consumer, endpoints: 2, episodes, ..Scenario::default() };
+        let scenario = Scenario {
+            route: ScenarioRoute::Consumer,
+            endpoints: 2,
+            episodes,
+            ..Scenario::default()
+        };
         assert!(check_scenario(&scenario).lines_read < 53_000);
     }
 }

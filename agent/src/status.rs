@@ -312,8 +312,11 @@ impl LinkView {
             .collect();
 
         let is_delivering = status.state == LinkState::Up || status.is_trickling;
-        let confirmed_per_second =
-            if is_delivering { forecast.confirmed_per_second(watch.name()) } else { 0.0 };
+        let confirmed_per_second = if is_delivering {
+            forecast.confirmed_per_second(watch.name())
+        } else {
+            0.0
+        };
 
         Self {
             name: watch.name().to_owned(),
@@ -369,8 +372,9 @@ impl ForecastView {
 
         let mut drain_seconds = BTreeMap::new();
         for link in &spool.links {
-            let is_recent =
-                link.oldest_ms.is_some_and(|oldest| now.wall.since(oldest) < MIN_AGE_FOR_DRAIN_FORECAST);
+            let is_recent = link
+                .oldest_ms
+                .is_some_and(|oldest| now.wall.since(oldest) < MIN_AGE_FOR_DRAIN_FORECAST);
             if !is_recent && let Some(seconds) = whole_seconds(forecast.drain_seconds(&link.name)) {
                 drain_seconds.insert(link.name.clone(), seconds);
             }

@@ -37,8 +37,10 @@ use overview::MeshOverview;
 use results::SurveyResults;
 
 /// The timeouts for querying a node's status.
-pub(crate) const STATUS_TIMEOUTS: QueryTimeouts =
-    QueryTimeouts { liveness: Duration::from_secs(3), response: Duration::from_secs(5) };
+pub(crate) const STATUS_TIMEOUTS: QueryTimeouts = QueryTimeouts {
+    liveness: Duration::from_secs(3),
+    response: Duration::from_secs(5),
+};
 /// The deadline for a survey run by a node. The next survey gives priority to the nodes that were skipped.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a finished survey is cached. Also the minimum interval between the starts of two surveys.
@@ -85,7 +87,11 @@ impl SurveyHistory {
         let member = mesh.roster.members.iter().find(|member| member.name == node_name);
 
         // A node with unauthenticated endpoints must not expose data that other nodes protect with mTLS.
-        let identity = if member.is_some_and(has_public_endpoints) { None } else { tls.identity.clone() };
+        let identity = if member.is_some_and(has_public_endpoints) {
+            None
+        } else {
+            tls.identity.clone()
+        };
 
         MeshSurveyor {
             mesh: mesh.name.clone(),
@@ -150,8 +156,12 @@ impl MeshSurveyor {
             .with_fd_budget(fd_budget::max_endpoint_connections(), &self.roster.members)
             .with_max_concurrency(MAX_CONCURRENT_QUERIES);
 
-        let mut other_members: Vec<_> =
-            self.roster.members.iter().filter(|member| member.name != self.node_name).collect();
+        let mut other_members: Vec<_> = self
+            .roster
+            .members
+            .iter()
+            .filter(|member| member.name != self.node_name)
+            .collect();
         self.history.sort_by_query_priority(&mut other_members);
         let mut results = SurveyResults::new(&self.roster);
 

@@ -40,7 +40,9 @@ pub(crate) enum ClientCertPolicy {
 /// `client_ca` signed the certificate and that the client has its private key.
 pub(crate) fn client_certificate_names(stream: &ServerTlsStream) -> Vec<String> {
     let (_, session) = stream.get_ref();
-    let Some([leaf_der, ..]) = session.peer_certificates() else { return Vec::new() };
+    let Some([leaf_der, ..]) = session.peer_certificates() else {
+        return Vec::new();
+    };
 
     match CertificateInfo::parse(leaf_der) {
         Some(certificate) => certificate.subject_names(),

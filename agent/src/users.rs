@@ -191,7 +191,10 @@ impl Users {
         }
 
         let authenticator = Authenticator {
-            users: users.iter().map(|user| UserAccount::new(user, clock)).collect::<Result<_, _>>()?,
+            users: users
+                .iter()
+                .map(|user| UserAccount::new(user, clock))
+                .collect::<Result<_, _>>()?,
             key: HmacKey::generate()?,
             checker: PasscodeChecker::new(verify),
             backoff: Arc::default(),
@@ -212,7 +215,9 @@ impl Users {
 
     /// Returns the users whose hash files were unusable when last read.
     pub(crate) fn locked_out_users(&self) -> Vec<LockedOutUser> {
-        self.hash_files().filter_map(PasscodeHashFile::locked_out_user).collect()
+        self.hash_files()
+            .filter_map(PasscodeHashFile::locked_out_user)
+            .collect()
     }
 
     fn hash_files(&self) -> impl Iterator<Item = &PasscodeHashFile> {
@@ -233,7 +238,10 @@ impl Users {
         attempt: LoginAttempt<'_>,
     ) -> Result<AuthenticatedUser, AuthenticationError> {
         let Some(authenticator) = &self.0 else {
-            return Ok(AuthenticatedUser { permissions: Permissions::unrestricted(), passcode_hash: None });
+            return Ok(AuthenticatedUser {
+                permissions: Permissions::unrestricted(),
+                passcode_hash: None,
+            });
         };
 
         let login = attempt.login.filter(|login| !login.is_empty());
@@ -244,7 +252,9 @@ impl Users {
         let (Some(login), Some(passcode)) = (login, attempt.passcode) else {
             return Err(AuthenticationError::MissingCredentials);
         };
-        authenticator.authenticate_with_passcode(login, passcode, client_network(attempt.peer)).await
+        authenticator
+            .authenticate_with_passcode(login, passcode, client_network(attempt.peer))
+            .await
     }
 
     /// Re-authenticates an open session after a reload. Succeeds if its user still has the same passcode, or a
@@ -264,7 +274,9 @@ impl Users {
         };
 
         let login = login.ok_or(AuthenticationError::MissingCredentials)?;
-        let user = authenticator.find_by_login(login.as_bytes()).ok_or(AuthenticationError::UserChanged)?;
+        let user = authenticator
+            .find_by_login(login.as_bytes())
+            .ok_or(AuthenticationError::UserChanged)?;
         let has_same_credentials = match &previous.passcode_hash {
             Some(previous_hash) => user.load_passcode_hash().await.as_ref() == Some(previous_hash),
             None => user.has_certificate(certificate_names),
@@ -352,7 +364,8 @@ impl Authenticator {
     /// passcode and costs as much to check as the first usable hash. Returns `None` if no user has a usable hash.
     async fn load_candidate(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
         let tag = |hash: &StoredHash| {
-            self.key.compute_tag(&[b"passcode", login, hash.to_phc_string().as_bytes(), passcode])
+            self.key
+                .compute_tag(&[b"passcode", login, hash.to_phc_string().as_bytes(), passcode])
         };
 
         if let Some(user) = self.find_by_login(login)
@@ -401,7 +414,9 @@ impl UserAccount {
     }
 
     fn has_certificate(&self, names: &[String]) -> bool {
-        self.certificate_name.as_ref().is_some_and(|certificate| names.contains(certificate))
+        self.certificate_name
+            .as_ref()
+            .is_some_and(|certificate| names.contains(certificate))
     }
 
     /// The hash of the passcode. `None` if there is none, or if its file cannot be used now.
@@ -436,7 +451,9 @@ impl fmt::Debug for Users {
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let login = self.login.as_deref().map(String::from_utf8_lossy);
-        f.debug_struct("Credentials").field("login", &login).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("login", &login)
+            .finish_non_exhaustive()
     }
 }
 

@@ -145,7 +145,13 @@ pub struct BatchOrigin {
 impl BatchOrigin {
     /// The origin of a fresh batch that has passed no node.
     pub fn new(origin: impl Into<Arc<str>>, epoch: Epoch) -> Self {
-        Self { node: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
+        Self {
+            node: origin.into(),
+            epoch,
+            hops: Vec::new(),
+            lane: Lane::Fresh,
+            is_unawaited: false,
+        }
     }
 
     /// The first agent that the batch passed through. Unlike the origin, it is unchanged if a later agent renumbers the
@@ -319,7 +325,11 @@ impl Batch {
         let should_compress = compress_lines || remote_write::is_remote_write_chunk(&content);
 
         // zstd fails only if memory runs out.
-        let frame = if should_compress { compress_with_checksum(&content).ok() } else { None };
+        let frame = if should_compress {
+            compress_with_checksum(&content).ok()
+        } else {
+            None
+        };
         let (encoding, body) = match frame {
             Some(frame) => BatchEncoding::wrap_zstd_frame(&content, &frame),
             None => (BatchEncoding::Plain, content.clone()),

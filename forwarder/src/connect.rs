@@ -157,9 +157,10 @@ pub(crate) async fn connect_with_path_watch(
     let (stream, address) = resolve_and_connect(endpoint, limit).await?;
     match path::TcpPathWatch::new(&stream, address) {
         Ok(path) => Ok((stream, path)),
-        Err(cause) => {
-            Err(UnreachableError { endpoint: endpoint.clone(), attempts: vec![(Some(address), cause)] })
-        }
+        Err(cause) => Err(UnreachableError {
+            endpoint: endpoint.clone(),
+            attempts: vec![(Some(address), cause)],
+        }),
     }
 }
 
@@ -205,7 +206,12 @@ mod tests {
 
     /// A port whose listener has just been closed.
     async fn closed_port() -> u16 {
-        TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
+        TcpListener::bind("127.0.0.1:0")
+            .await
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port()
     }
 
     #[tokio::test]
@@ -213,7 +219,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
 
-        let stream = connect_tcp(&endpoint("127.0.0.1", port), CONNECT_TIMEOUT).await.unwrap();
+        let stream = connect_tcp(&endpoint("127.0.0.1", port), CONNECT_TIMEOUT)
+            .await
+            .unwrap();
 
         assert_eq!(stream.peer_addr().unwrap().port(), port);
         assert!(stream.nodelay().unwrap());
@@ -225,7 +233,9 @@ mod tests {
         // Only IPv4 listens, while `localhost` may resolve to ::1 first.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let stream = connect_tcp(&endpoint("localhost", port), CONNECT_TIMEOUT).await.unwrap();
+        let stream = connect_tcp(&endpoint("localhost", port), CONNECT_TIMEOUT)
+            .await
+            .unwrap();
         assert!(stream.peer_addr().unwrap().ip().is_loopback());
     }
 
@@ -257,8 +267,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hanging_work_ends_at_the_timeout() {
-        let error =
-            with_io_timeout(CONNECT_TIMEOUT, std::future::pending::<io::Result<()>>()).await.unwrap_err();
+        let error = with_io_timeout(CONNECT_TIMEOUT, std::future::pending::<io::Result<()>>())
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(error.to_string(), "no response within 5s");
     }

@@ -121,7 +121,14 @@ impl HttpConnection {
         let address = endpoint.to_string();
         let host = HeaderValue::from_str(address.strip_suffix(default_port).unwrap_or(&address))?;
 
-        Ok((Self { request_sender: requests, driver: Box::pin(driver).fuse(), host }, path))
+        Ok((
+            Self {
+                request_sender: requests,
+                driver: Box::pin(driver).fuse(),
+                host,
+            },
+            path,
+        ))
     }
 
     /// Whether the server has not closed the connection.

@@ -22,7 +22,11 @@ pub fn format_thousands(number: u64) -> String {
 /// Formats a number of bytes.
 pub fn format_size(bytes: u64) -> String {
     let mib = bytes as f64 / f64::from(1 << 20);
-    if mib >= 1024.0 { format!("{:.1} GiB", mib / 1024.0) } else { format!("{mib:.1} MiB") }
+    if mib >= 1024.0 {
+        format!("{:.1} GiB", mib / 1024.0)
+    } else {
+        format!("{mib:.1} MiB")
+    }
 }
 
 /// An argument in a command meant for copy and paste. It is quoted if a shell would expand or split it.
@@ -76,7 +80,10 @@ mod tests {
 
         for word in ["/srv/my spool", "it's", "$HOME;*", "~", "a\\b\"", ""] {
             let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::new(word));
-            let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+            let output = std::process::Command::new("sh")
+                .args(["-c", &script])
+                .output()
+                .unwrap();
             assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("1:{word}"));
         }
     }

@@ -38,8 +38,9 @@ pub struct OutageSummary {
 impl LogThrottle {
     /// Records a failure. Returns `Some` if it should be logged.
     pub fn record_failure(&mut self, now: Instant, kind: &str) -> Option<OutageSummary> {
-        let is_new_outage =
-            self.recovered_at.is_some_and(|recovered_at| now >= recovered_at + MIN_LOG_INTERVAL);
+        let is_new_outage = self
+            .recovered_at
+            .is_some_and(|recovered_at| now >= recovered_at + MIN_LOG_INTERVAL);
         if is_new_outage {
             *self = Self::default();
         }
@@ -77,7 +78,10 @@ impl LogThrottle {
     }
 
     fn summary(&self, started_at: Instant, now: Instant) -> OutageSummary {
-        OutageSummary { duration: now.duration_since(started_at), attempts: self.attempts }
+        OutageSummary {
+            duration: now.duration_since(started_at),
+            attempts: self.attempts,
+        }
     }
 }
 

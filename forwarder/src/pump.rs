@@ -161,7 +161,8 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
 
         let is_below_limit = self.in_flight.len_in_lane() < self.poison_detector.max_in_flight();
         let has_capacity = self.sink.has_capacity();
-        self.in_flight.record_sink_state(!has_capacity, self.sink.usual_pause());
+        self.in_flight
+            .record_sink_state(!has_capacity, self.sink.usual_pause());
         let may_send = !is_closing && is_below_limit && has_capacity;
 
         // Ready batches take priority over sink events, so that the sink can coalesce writes.
@@ -291,7 +292,9 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
 
-        let needs_backoff = self.poison_detector.on_session_failed(end, &keys, self.in_flight.len_in_lane());
+        let needs_backoff = self
+            .poison_detector
+            .on_session_failed(end, &keys, self.in_flight.len_in_lane());
         if needs_backoff {
             self.back_off_suspects(leases);
         }

@@ -108,7 +108,9 @@ impl RemoteWriteSenderInfo {
             return false;
         }
 
-        let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(entry) else { return false };
+        let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(entry) else {
+            return false;
+        };
         series.labels.contains(&(NAME_LABEL, TARGET_INFO.as_bytes()))
     }
 
@@ -228,7 +230,9 @@ pub(crate) fn parse_entries(message: &[u8]) -> Result<Vec<ChunkEntry<'_>>, Malfo
     let mut entries = Vec::new();
     loop {
         let input = fields.0;
-        let Some((number, value)) = fields.next()? else { return Ok(entries) };
+        let Some((number, value)) = fields.next()? else {
+            return Ok(entries);
+        };
         let field_length = input.len() - fields.0.len();
         let content = value.bytes()?;
 
@@ -279,7 +283,9 @@ pub(crate) fn chunk_from_lines(
 
 /// Concatenates the `chunks` of one sender into one chunk. Empty if there are none.
 pub fn join_chunks(mut chunks: impl Iterator<Item = RemoteWriteChunk>) -> Vec<u8> {
-    let Some(first_chunk) = chunks.next() else { return Vec::new() };
+    let Some(first_chunk) = chunks.next() else {
+        return Vec::new();
+    };
 
     // Only the first chunk keeps its sender prefix.
     let mut content = first_chunk.content;

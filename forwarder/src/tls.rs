@@ -75,7 +75,9 @@ impl LazyTlsCredentials {
     }
 
     pub(crate) async fn get_or_load(&self) -> Result<&TlsClientCredentials, PemFileError> {
-        self.credentials.get_or_try_init(|| TlsClientCredentials::load(&self.client)).await
+        self.credentials
+            .get_or_try_init(|| TlsClientCredentials::load(&self.client))
+            .await
     }
 }
 

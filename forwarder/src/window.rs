@@ -61,7 +61,9 @@ impl FlowControlWindow {
 
     /// Adjusts the window towards the amount that the next hop accepts within `target_latency`.
     pub fn on_ack(&mut self, sample: AckSample, target_latency: Duration) {
-        let min_target_bytes = sample.bytes_accepted_in(MAX_INITIAL_WINDOW_LATENCY).min(INITIAL_WINDOW_BYTES);
+        let min_target_bytes = sample
+            .bytes_accepted_in(MAX_INITIAL_WINDOW_LATENCY)
+            .min(INITIAL_WINDOW_BYTES);
         let target_bytes = sample.bytes_accepted_in(target_latency).max(min_target_bytes);
 
         // Fast responses under light load do not reveal the next hop's capacity.

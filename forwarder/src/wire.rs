@@ -149,7 +149,11 @@ pub fn encode(
 
     let is_compressed =
         link_encoding != model::LinkEncoding::Plain && batch.encoding != BatchEncoding::Plain && has_origin;
-    let body = if is_compressed { stored_body(batch) } else { plain_body(batch)? };
+    let body = if is_compressed {
+        stored_body(batch)
+    } else {
+        plain_body(batch)?
+    };
 
     let mut headers = Vec::with_capacity(MAX_BATCH_HEADERS);
     if let Some(origin) = &batch.origin {
@@ -163,11 +167,20 @@ pub fn encode(
         }
     }
     if is_compressed {
-        let content_encoding = if is_request { REMOTE_WRITE_ENCODING } else { ZSTD_ENCODING };
+        let content_encoding = if is_request {
+            REMOTE_WRITE_ENCODING
+        } else {
+            ZSTD_ENCODING
+        };
         headers.push((CONTENT_ENCODING_HEADER, content_encoding.to_owned()));
     }
 
-    Ok(EncodedBatch { headers, body, omitted: OmittedDataCounts::default(), needs_encoded_frame: false })
+    Ok(EncodedBatch {
+        headers,
+        body,
+        omitted: OmittedDataCounts::default(),
+        needs_encoded_frame: false,
+    })
 }
 
 /// Encodes `batch` for a node that supports encoded frames. Falls back to the stored form if the CPU budget for
@@ -224,7 +237,12 @@ fn encode_as_lines(
     if has_sender {
         headers.push((SENDER_HEADER, sender.to_header()));
     }
-    Ok(EncodedBatch { headers, body, omitted: omissions, needs_encoded_frame: false })
+    Ok(EncodedBatch {
+        headers,
+        body,
+        omitted: omissions,
+        needs_encoded_frame: false,
+    })
 }
 
 /// Appends the headers that identify `batch`, and the header that states its urgency.
@@ -235,7 +253,11 @@ fn push_identity_headers(
     node: &str,
     headers: &mut Vec<(&'static str, String)>,
 ) {
-    let version = if batch.encoding == BatchEncoding::Request { REQUEST_WIRE_VERSION } else { WIRE_VERSION };
+    let version = if batch.encoding == BatchEncoding::Request {
+        REQUEST_WIRE_VERSION
+    } else {
+        WIRE_VERSION
+    };
     let first_seq = batch.parts.first().map_or(0, |part| part.seq);
     let last_seq = batch.parts.last().map_or(0, |part| part.seq);
 

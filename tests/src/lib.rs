@@ -48,7 +48,9 @@ pub fn short_or_full<T>(short: T, full: T) -> T {
 /// Random numbers from the seed `PACKETBOAT_SEED`, or from a new one. Prints the seed, so that a run can be repeated.
 #[expect(clippy::print_stdout, reason = "the seed of a run that failed is needed to run it again")]
 pub fn seeded_rng() -> fastrand::Rng {
-    let configured_seed = std::env::var("PACKETBOAT_SEED").ok().and_then(|seed| seed.parse().ok());
+    let configured_seed = std::env::var("PACKETBOAT_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok());
     let seed = configured_seed.unwrap_or_else(|| fastrand::u64(..));
     println!("PACKETBOAT_SEED={seed}");
     fastrand::Rng::with_seed(seed)

@@ -39,9 +39,12 @@ impl ManualPage {
 
     /// Reads all pages in a repository directory.
     pub fn read_dir(dir: &str) -> impl Iterator<Item = Self> {
-        let paths =
-            fs::read_dir(Path::new(REPOSITORY_ROOT).join(dir)).unwrap().map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")).map(Self::read)
+        let paths = fs::read_dir(Path::new(REPOSITORY_ROOT).join(dir))
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+            .map(Self::read)
     }
 
     /// Its fenced blocks.
@@ -59,12 +62,17 @@ impl ManualPage {
     /// The text of the first block of this kind.
     pub fn first_code_block(&self, kind: &str) -> String {
         let block = self.code_blocks().into_iter().find(|block| block.kind == kind);
-        block.unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display())).text
+        block
+            .unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display()))
+            .text
     }
 
     /// The section under a level-two heading.
     pub fn section(&self, heading: &str) -> Self {
-        let text = self.text.split("\n## ").find(|section| section.lines().next() == Some(heading));
+        let text = self
+            .text
+            .split("\n## ")
+            .find(|section| section.lines().next() == Some(heading));
         let text = text.unwrap_or_else(|| panic!("{} lacks `{heading}`", self.path.display()));
         Self { path: self.path.clone(), text: text.to_owned() }
     }
@@ -76,22 +84,36 @@ impl ManualPage {
 
     /// The inline code spans.
     pub fn inline_code(&self) -> Vec<String> {
-        self.prose().split('`').skip(1).step_by(2).map(str::to_owned).collect()
+        self.prose()
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The page's explicit anchors, and the heading anchors that GitHub generates.
     pub fn anchors(&self) -> BTreeSet<String> {
         let prose = self.prose();
         let headings = prose.lines().filter(|line| line.starts_with('#'));
-        let explicit_anchors = prose.split("<a name=\"").skip(1).filter_map(|rest| rest.split('"').next());
-        headings.map(heading_anchor).chain(explicit_anchors.map(str::to_owned)).collect()
+        let explicit_anchors = prose
+            .split("<a name=\"")
+            .skip(1)
+            .filter_map(|rest| rest.split('"').next());
+        headings
+            .map(heading_anchor)
+            .chain(explicit_anchors.map(str::to_owned))
+            .collect()
     }
 
     /// The targets of its links.
     pub fn links(&self) -> Vec<String> {
         let prose = self.prose();
         let targets = prose.split("](").skip(1).filter_map(|link| link.split(')').next());
-        targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
+        targets
+            .filter(|target| !target.contains("://"))
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -172,7 +194,11 @@ fn parse_shell_line(line: &str) -> Vec<Vec<String>> {
 
 /// Runs a `packetboat` command line in `dir`. Returns whether it succeeded, and its output.
 pub fn run_command_line(words: &[String], dir: &Path) -> (bool, String) {
-    let output = Command::new(binary_path()).args(&words[1..]).current_dir(dir).output().unwrap();
+    let output = Command::new(binary_path())
+        .args(&words[1..])
+        .current_dir(dir)
+        .output()
+        .unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.success(), text)
 }

@@ -21,9 +21,15 @@ pub fn modules_dir() -> PathBuf {
 /// # Panics
 /// If it fails. The message contains its output.
 pub fn run_browser_script(script: &str, arguments: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/browser").join(script);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fixtures/browser")
+        .join(script);
     let mut command: Command = ChildProcess::command("/usr/bin/node");
-    command.arg(script).args(arguments).env("NODE_PATH", modules_dir()).stdin(Stdio::null());
+    command
+        .arg(script)
+        .args(arguments)
+        .env("NODE_PATH", modules_dir())
+        .stdin(Stdio::null());
 
     let output = command.output().expect("Node.js is installed");
     assert!(

@@ -49,13 +49,21 @@ fn profile_dir() -> PathBuf {
 
 /// Runs a command, such as `packetboat topology check FILE`, to completion.
 pub fn run_packetboat<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
-    Command::new(binary_path()).args(arguments).stdin(Stdio::null()).output().expect("the binary can be run")
+    Command::new(binary_path())
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .expect("the binary can be run")
 }
 
 /// Runs `packetboat` with `input` in a pipe.
 pub fn run_with_stdin(arguments: &[&str], input: &[u8]) -> Output {
     let mut command = Command::new(binary_path());
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
 
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
@@ -139,7 +147,14 @@ impl PacketboatProcess {
 
         let wrapper: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         let process = spawn_process(binary, &wrapper, &arguments, &log);
-        Self { process, binary: binary.to_owned(), arguments, wrapper, http, log_path: log }
+        Self {
+            process,
+            binary: binary.to_owned(),
+            arguments,
+            wrapper,
+            http,
+            log_path: log,
+        }
     }
 
     /// Restarts an exited process with the same arguments, without waiting.
@@ -224,7 +239,9 @@ impl PacketboatProcess {
 
     /// The backlog of `link` in lines, including lines in flight, from `/status.json`.
     pub fn backlog(&self, link: &str) -> i64 {
-        self.link_status(link)["backlog"]["lines"].as_i64().expect("a backlog is a number")
+        self.link_status(link)["backlog"]["lines"]
+            .as_i64()
+            .expect("a backlog is a number")
     }
 
     /// The entry of `link` in `/status.json`.
@@ -232,7 +249,9 @@ impl PacketboatProcess {
         let status = self.status();
         let links = status["spool"]["links"].as_array().expect("an agent has links");
         let counters = links.iter().find(|counters| counters["name"] == link);
-        counters.unwrap_or_else(|| panic!("no link {link} in {status}")).clone()
+        counters
+            .unwrap_or_else(|| panic!("no link {link} in {status}"))
+            .clone()
     }
 
     /// Whether it is running.
@@ -257,7 +276,10 @@ fn spawn_process(binary: &Path, wrapper: &[String], arguments: &[String], log: &
         None => binary_command,
         Some((wrapper, words)) => {
             let mut command = ChildProcess::command(wrapper);
-            command.args(words).arg(binary_command.get_program()).args(binary_command.get_args());
+            command
+                .args(words)
+                .arg(binary_command.get_program())
+                .args(binary_command.get_args());
             command
         }
     };
@@ -301,7 +323,11 @@ impl ScrapedMetrics {
             .map(|(_, value)| *value)
             .collect();
 
-        if values.is_empty() { None } else { Some(values.iter().sum()) }
+        if values.is_empty() {
+            None
+        } else {
+            Some(values.iter().sum())
+        }
     }
 }
 

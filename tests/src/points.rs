@@ -48,7 +48,9 @@ impl TestPoints {
     /// a spool.
     pub fn bulky(prefix: &str, names: usize, count: usize) -> Self {
         Self {
-            name_suffixes: (0..names).map(|host| random_suffix(host, BULKY_SUFFIX_BYTES)).collect(),
+            name_suffixes: (0..names)
+                .map(|host| random_suffix(host, BULKY_SUFFIX_BYTES))
+                .collect(),
             ..Self::new(prefix, names, count)
         }
     }
@@ -112,6 +114,8 @@ fn random_suffix(host: usize, bytes: usize) -> String {
 
 /// The system time, in seconds since the Unix epoch.
 pub fn now_seconds() -> i64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set");
+    let since_epoch = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the clock is set");
     i64::try_from(since_epoch.as_secs()).expect("the clock is set")
 }

@@ -79,7 +79,10 @@ impl TestPort {
 fn non_ephemeral_ports() -> Range<u16> {
     let ephemeral_range =
         std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let ephemeral_start = ephemeral_range.split_whitespace().next().and_then(|port| port.parse().ok());
+    let ephemeral_start = ephemeral_range
+        .split_whitespace()
+        .next()
+        .and_then(|port| port.parse().ok());
     match ephemeral_start {
         Some(start) if start > MIN_PORT + MIN_PORT_COUNT => MIN_PORT..start,
         _ => MIN_PORT..DEFAULT_EPHEMERAL_START,

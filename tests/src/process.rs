@@ -32,7 +32,11 @@ impl ChildProcess {
 
     /// Starts `command` and appends its output to `log`.
     pub fn spawn(name: &str, command: &mut Command, log: &Path) -> Self {
-        let stdout = File::options().create(true).append(true).open(log).expect("a log can be opened");
+        let stdout = File::options()
+            .create(true)
+            .append(true)
+            .open(log)
+            .expect("a log can be opened");
         let stderr = stdout.try_clone().expect("a file handle can be cloned");
 
         let child = command

@@ -79,7 +79,9 @@ pub fn debian_testing_path(relative_path: &str) -> PathBuf {
 /// # Panics
 /// If it is not installed.
 pub fn package_version(package: &str) -> String {
-    let output = Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]).output();
+    let output = Command::new("dpkg-query")
+        .args(["--show", "--showformat=${Version}", package])
+        .output();
     let output = output.expect("Debian has dpkg-query");
     assert!(output.status.success(), "{package} is not installed");
     String::from_utf8_lossy(&output.stdout).into_owned()

@@ -157,9 +157,9 @@ mod tests {
                     key.is_some_and(|key| conforms_to_schema(&value.node, key.shape))
                 })
             }
-            (ValueShape::NameMap(item_shape), YamlNode::Map(entries)) => {
-                entries.iter().all(|(_, value)| conforms_to_schema(&value.node, *item_shape))
-            }
+            (ValueShape::NameMap(item_shape), YamlNode::Map(entries)) => entries
+                .iter()
+                .all(|(_, value)| conforms_to_schema(&value.node, *item_shape)),
             (ValueShape::List(item_shape), YamlNode::List(items)) => {
                 items.iter().all(|item| conforms_to_schema(&item.node, *item_shape))
             }
@@ -170,8 +170,14 @@ mod tests {
 
     /// Checks that the schema accepts a file that the parser accepts.
     pub(super) fn check_schema(root: &YamlNode) {
-        let YamlNode::Map(entries) = root else { panic!("{root:?}") };
-        let entries = entries.iter().filter(|(key, _)| !key.starts_with("x-")).cloned().collect();
+        let YamlNode::Map(entries) = root else {
+            panic!("{root:?}")
+        };
+        let entries = entries
+            .iter()
+            .filter(|(key, _)| !key.starts_with("x-"))
+            .cloned()
+            .collect();
         assert!(
             conforms_to_schema(&YamlNode::Map(entries), ValueShape::Map(TOP_LEVEL_KEYS)),
             "the schema rejects a valid file: {root:?}"
@@ -227,7 +233,11 @@ consumers: { c: { from: eu, graphite: [g] }, d: { from: eu, graphite: [g], queue
 
         let mesh = Topology::parse(text).unwrap();
 
-        let links: Vec<_> = mesh.agents[0].forward.iter().map(|link| &*link.queues[0].destination).collect();
+        let links: Vec<_> = mesh.agents[0]
+            .forward
+            .iter()
+            .map(|link| &*link.queues[0].destination)
+            .collect();
         let consumers: Vec<_> = mesh.consumers.iter().map(|consumer| &*consumer.queue).collect();
         assert_eq!(links, ["/queue/ours", "/queue/other"]);
         assert_eq!(consumers, ["/queue/ours", "/queue/d"]);

@@ -49,7 +49,11 @@ pub(crate) fn find_reachable_listener(
         is_same_machine || (is_address_known && !ip.is_loopback())
     };
 
-    if let Some(http) = server.listen.plain_address(ListenProtocol::Status).filter(is_reachable) {
+    if let Some(http) = server
+        .listen
+        .plain_address(ListenProtocol::Status)
+        .filter(is_reachable)
+    {
         return Ok(http);
     }
 
@@ -77,7 +81,9 @@ fn unreachable_reader_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     let mut reported_nodes = HashSet::new();
 
     for (client, server) in watermark_query_pairs(mesh) {
-        let Err(fix) = find_reachable_listener(client, server) else { continue };
+        let Err(fix) = find_reachable_listener(client, server) else {
+            continue;
+        };
         if !reported_nodes.insert(server.name) {
             continue;
         }

@@ -92,8 +92,12 @@ impl<'m> DeadRuleAnalysis<'m> {
 
             let path = format!("agents.{}.forward.{}", agent.name, link_or_ring_name(link));
             let match_path = format!("{path}.match");
-            let match_patterns: Vec<_> =
-                link.filter.patterns.iter().map(|pattern| self.analyze_pattern(pattern)).collect();
+            let match_patterns: Vec<_> = link
+                .filter
+                .patterns
+                .iter()
+                .map(|pattern| self.analyze_pattern(pattern))
+                .collect();
             for facts in &match_patterns {
                 let is_dead = self.warn_if_dead(&match_path, facts, &shadows);
                 if !is_dead && !link.filter.is_copy {
@@ -135,7 +139,9 @@ impl<'m> DeadRuleAnalysis<'m> {
         for rule in rules {
             let facts = self.analyze_pattern(&rule.pattern);
             let is_outside_match = !match_patterns.is_empty()
-                && match_patterns.iter().all(|pattern| are_prefixes_disjoint(&pattern.prefix, &facts.prefix));
+                && match_patterns
+                    .iter()
+                    .all(|pattern| are_prefixes_disjoint(&pattern.prefix, &facts.prefix));
             if is_outside_match && facts.mistake.is_none() {
                 let problem = "never matches because the link's `match` selects other names";
                 self.warn(path, &facts, problem, "match the whole name, or remove the rule");
@@ -281,7 +287,10 @@ impl<'m> DeadRuleAnalysis<'m> {
 
 /// Whether `link` carries every queue that `other` carries.
 fn has_all_queues_of(link: &Link, other: &Link) -> bool {
-    other.queues.iter().all(|other_entry| link.queues.iter().any(|entry| entry.queue == other_entry.queue))
+    other
+        .queues
+        .iter()
+        .all(|other_entry| link.queues.iter().any(|entry| entry.queue == other_entry.queue))
 }
 
 /// Returns the name of a link, or of the ring that it belongs to.

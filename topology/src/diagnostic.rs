@@ -20,7 +20,12 @@ pub struct Diagnostic {
 impl Diagnostic {
     /// Creates a diagnostic for the whole file.
     pub(crate) fn for_file(message: impl Into<String>, fix: impl Into<String>) -> Diagnostic {
-        Diagnostic { path: String::new(), line: None, message: message.into(), fix: fix.into() }
+        Diagnostic {
+            path: String::new(),
+            line: None,
+            message: message.into(),
+            fix: fix.into(),
+        }
     }
 
     /// Creates a diagnostic for a key, without a line number.

@@ -57,7 +57,9 @@ fn sanitize_tag_value(value: &str) -> Cow<'_, str> {
 
 /// Whether `value` contains only visible ASCII that needs no escaping. Branch-free, so that it vectorizes.
 fn is_safe_ascii(value: &str) -> bool {
-    value.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
+    value
+        .bytes()
+        .fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
 }
 
 /// Appends an encoded label to a tagged name. The caller must append the Graphite `tag` next.
@@ -147,7 +149,9 @@ pub fn to_graphite_name(name: &[u8]) -> Cow<'_, [u8]> {
     if !has_tags {
         return name.into();
     }
-    let Ok(tagged_name) = str::from_utf8(name) else { return name.into() };
+    let Ok(tagged_name) = str::from_utf8(name) else {
+        return name.into();
+    };
 
     let (series, _) = sample::split_value_tag(tagged_name);
     let mut graphite_name = Vec::with_capacity(name.len());
@@ -184,7 +188,9 @@ pub fn resembles_metric_name_label(name: &str) -> bool {
     if !POSSIBLE_LENGTHS.contains(&name.len()) {
         return false;
     }
-    let Some((prefix, suffix)) = name.split_once("name") else { return false };
+    let Some((prefix, suffix)) = name.split_once("name") else {
+        return false;
+    };
 
     let is_two_special_chars =
         |text: &str| text.chars().count() == 2 && !text.contains(|char: char| char.is_ascii_alphanumeric());
@@ -202,7 +208,11 @@ fn parse_encoded_label<'a>(tag: &'a str, next_tag: Option<&&str>) -> Option<(&'a
 
 /// Percent-decodes `value`. A `%` without two hex digits is preserved, because a `rename` rule may have added it.
 pub fn percent_decode(value: &str) -> Cow<'_, str> {
-    if value.contains('%') { percent_decode_str(value).decode_utf8_lossy() } else { value.into() }
+    if value.contains('%') {
+        percent_decode_str(value).decode_utf8_lossy()
+    } else {
+        value.into()
+    }
 }
 
 #[cfg(test)]

@@ -165,7 +165,9 @@ impl Mesh {
     fn watermark_query_flows(&self) -> Vec<NetworkFlow<'_>> {
         let mut flows = Vec::new();
         for (client, server) in competing_consumers::watermark_query_pairs(self) {
-            let Ok(address) = competing_consumers::find_reachable_listener(client, server) else { continue };
+            let Ok(address) = competing_consumers::find_reachable_listener(client, server) else {
+                continue;
+            };
             if Machine::from_host(client.host) == Machine::from_host(server.host) {
                 continue;
             }
@@ -237,7 +239,11 @@ fn connection_flows<'m>(node: NodeRef<'m>, connection: &OutboundConnection<'m>) 
     if let Some(Proxy { endpoint, .. }) = connection.server.proxy() {
         flows.extend(cross_host_flow(source, PROXY, endpoint, &connection.purpose));
 
-        let proxy_host = if is_loopback(&endpoint.host) { node.host } else { Some(endpoint.host.as_str()) };
+        let proxy_host = if is_loopback(&endpoint.host) {
+            node.host
+        } else {
+            Some(endpoint.host.as_str())
+        };
         source = FlowSource { name: PROXY, host: proxy_host };
     }
 
@@ -367,7 +373,13 @@ agents:
             "the proxy@p -> Prometheus@db 443: link db",
             "the proxy@c -> Prometheus@db 443: link db",
         ];
-        assert_eq!(mesh.network_flows().into_iter().filter_map(format_flow).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            mesh.network_flows()
+                .into_iter()
+                .filter_map(format_flow)
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 
     #[test]

@@ -191,7 +191,11 @@ fn write_svg_document(
 ) -> fmt::Result {
     let sizes: Vec<_> = nodes.iter().map(DiagramNode::size).collect();
     let ends: Vec<_> = arrows.iter().map(|arrow| arrow.ends).collect();
-    let max_label_chars = arrows.iter().map(|arrow| arrow.label().chars().count()).max().unwrap_or(0);
+    let max_label_chars = arrows
+        .iter()
+        .map(|arrow| arrow.label().chars().count())
+        .max()
+        .unwrap_or(0);
     let column_gap = MIN_COLUMN_GAP.max(max_label_chars as f64 * NOTE_CHAR_WIDTH + 2.0 * LABEL_PADDING);
     let DiagramLayout { centers, routes, size } = layout::compute_layout(&sizes, &ends, column_gap);
 
@@ -238,7 +242,10 @@ impl DiagramNode {
     fn size(&self) -> PixelSize {
         let name_width = self.name.chars().count() as f64 * NAME_CHAR_WIDTH;
         let note_width = self.note.chars().count() as f64 * NOTE_CHAR_WIDTH;
-        PixelSize { width: name_width.max(note_width) + 2.0 * BOX_PADDING, height: BOX_HEIGHT }
+        PixelSize {
+            width: name_width.max(note_width) + 2.0 * BOX_PADDING,
+            height: BOX_HEIGHT,
+        }
     }
 
     fn write_svg(
@@ -329,7 +336,10 @@ impl DiagramArrow {
 
 /// Escapes text for XML.
 fn escape_xml(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 #[cfg(test)]
@@ -351,7 +361,10 @@ consumers: { c: { from: eu, graphite: [g] } }";
 
         let (nodes, arrows) = build_diagram(&mesh);
 
-        let names: Vec<_> = nodes.iter().map(|node| format!("{} ({})", node.name, node.note)).collect();
+        let names: Vec<_> = nodes
+            .iter()
+            .map(|node| format!("{} ({})", node.name, node.note))
+            .collect();
         let boxes = [
             "us (agent, A & <b>)",
             "hub (agent)",
@@ -368,7 +381,10 @@ consumers: { c: { from: eu, graphite: [g] } }";
 
         let picture = render_svg(&mesh);
         let document = roxmltree::Document::parse(&picture).unwrap();
-        let texts: Vec<_> = document.descendants().filter(|node| node.has_tag_name("text")).collect();
+        let texts: Vec<_> = document
+            .descendants()
+            .filter(|node| node.has_tag_name("text"))
+            .collect();
         let has_text = |text| texts.iter().any(|node| node.text() == Some(text));
         assert!(has_text("agent, A & <b>") && has_text("\"<x>&.**"), "{picture}");
     }

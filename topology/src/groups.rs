@@ -25,11 +25,13 @@ pub(crate) fn find_duplicates<K: Hash + Eq, V: Copy>(
     items: impl IntoIterator<Item = (K, V)>,
 ) -> impl Iterator<Item = (V, V)> {
     let mut first_values = HashMap::new();
-    items.into_iter().filter_map(move |(key, value)| match first_values.entry(key) {
-        Entry::Occupied(entry) => Some((value, *entry.get())),
-        Entry::Vacant(entry) => {
-            entry.insert(value);
-            None
-        }
-    })
+    items
+        .into_iter()
+        .filter_map(move |(key, value)| match first_values.entry(key) {
+            Entry::Occupied(entry) => Some((value, *entry.get())),
+            Entry::Vacant(entry) => {
+                entry.insert(value);
+                None
+            }
+        })
 }

@@ -50,7 +50,9 @@ fn is_unexpected_invisible(char: char) -> bool {
 /// Reports the first invisible character of a line, ignoring comments.
 fn invisible_char_error(line_number: usize, line: &str) -> Option<Diagnostic> {
     let chars_before_comment = line.chars().take_while(|char| *char != '#');
-    let (column, char) = (1..).zip(chars_before_comment).find(|(_, char)| is_unexpected_invisible(*char))?;
+    let (column, char) = (1..)
+        .zip(chars_before_comment)
+        .find(|(_, char)| is_unexpected_invisible(*char))?;
 
     let (description, fix) = match char {
         '\u{a0}' | '\u{202f}' => ("a no-break space", "replace each with a regular space"),
@@ -58,7 +60,10 @@ fn invisible_char_error(line_number: usize, line: &str) -> Option<Diagnostic> {
         _ => ("an invisible character", "remove it"),
     };
     let message = format!("column {column} contains {description}, U+{:04X}", u32::from(char));
-    Some(Diagnostic { line: Some(line_number), ..Diagnostic::for_file(message, fix) })
+    Some(Diagnostic {
+        line: Some(line_number),
+        ..Diagnostic::for_file(message, fix)
+    })
 }
 
 #[cfg(test)]

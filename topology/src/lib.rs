@@ -168,7 +168,12 @@ pub fn fingerprint(text: &str) -> String {
         hasher.update("\n");
     }
 
-    hasher.finalize().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    hasher
+        .finalize()
+        .iter()
+        .take(FINGERPRINT_BYTES)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 fn read_utf8_file(path: &Path) -> Result<String, Diagnostic> {
@@ -199,7 +204,9 @@ fn read_utf8_file(path: &Path) -> Result<String, Diagnostic> {
 /// Reads at most one byte beyond the limit, so that an endless file cannot exhaust memory.
 fn read_file_with_limit(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE_SIZE_BYTES + 1).read_to_end(&mut bytes)?;
+    File::open(path)?
+        .take(MAX_FILE_SIZE_BYTES + 1)
+        .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 

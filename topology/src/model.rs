@@ -188,7 +188,11 @@ pub struct Agent {
 impl Agent {
     /// Its systemd unit.
     pub fn systemd_unit(&self) -> String {
-        let template = if self.is_consumer { "packetboat-consumer" } else { "packetboat" };
+        let template = if self.is_consumer {
+            "packetboat-consumer"
+        } else {
+            "packetboat"
+        };
         format!("{template}@{}", self.name)
     }
 }

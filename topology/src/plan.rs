@@ -38,8 +38,11 @@ pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
     infrastructure::report_new_firewall_rules(&mut changes, old, new);
     infrastructure::compare_monitoring(&mut changes.for_node(ALL_NODES), old, new);
 
-    let updated_nodes =
-        changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload)).count();
+    let updated_nodes = changes
+        .0
+        .iter()
+        .filter(|change| matches!(change.effect, Start | Restart | Reload))
+        .count();
     if updated_nodes < new.nodes().count() && old != new {
         let text = "reload all other nodes too, or they will warn that the file has changed";
         changes.for_node(ALL_NODES).add(Reload, text);
@@ -98,8 +101,10 @@ impl<'m> MeshVersions<'m> {
 fn compare_nodes(changes: &mut PlannedChanges, versions: &MeshVersions<'_>) {
     let old = versions.old.mesh();
     let new = versions.new.mesh();
-    let new_nodes_by_spool: HashMap<_, _> =
-        new.nodes().filter_map(|node| Some((spool_location(node)?, node))).collect();
+    let new_nodes_by_spool: HashMap<_, _> = new
+        .nodes()
+        .filter_map(|node| Some((spool_location(node)?, node)))
+        .collect();
 
     for old_node in old.nodes() {
         let effects = &mut changes.for_node(old_node.name);
@@ -244,7 +249,10 @@ fn compare_routes(changes: &mut PlannedChanges, old: &Mesh, new: &Mesh, ignored_
             _ => String::new(),
         };
 
-        let hops = new_hops.all_hops_from(&stop).iter().chain(old_hops.all_hops_from(&stop));
+        let hops = new_hops
+            .all_hops_from(&stop)
+            .iter()
+            .chain(old_hops.all_hops_from(&stop));
         for MetricClass { description, sample_name } in metric_classes(hops) {
             let old_targets = describe_destinations(&old_hops.next_hops(&stop, &sample_name));
             let new_targets = describe_destinations(&new_hops.next_hops(&stop, &sample_name));
@@ -541,7 +549,11 @@ mod tests {
         let old = mesh_with_brokers(&agents);
         let new = mesh_with_brokers(&format!("queue: /queue/new\n{agents}"));
 
-        assert!(plan_changes(&old, &new).iter().all(|change| !change.description.contains("backlog")));
+        assert!(
+            plan_changes(&old, &new)
+                .iter()
+                .all(|change| !change.description.contains("backlog"))
+        );
     }
 
     /// The reload lets the new agent's batches keep their sequence numbers.
@@ -559,8 +571,9 @@ mod tests {
         let old = mesh("");
         let new = mesh(", b: { host: b, forward: { to: mq } }");
 
-        let reloads =
-            plan_changes(&old, &new).into_iter().filter(|change| change.effect == ChangeEffect::Reload);
+        let reloads = plan_changes(&old, &new)
+            .into_iter()
+            .filter(|change| change.effect == ChangeEffect::Reload);
         assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL_NODES]);
     }
 
@@ -571,13 +584,20 @@ mod tests {
             Topology::parse(&format!("mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\n{consumer}"))
                 .unwrap()
         });
-        let effects =
-            |old, new| plan_changes(old, new).into_iter().map(|change| change.effect).collect::<Vec<_>>();
+        let effects = |old, new| {
+            plan_changes(old, new)
+                .into_iter()
+                .map(|change| change.effect)
+                .collect::<Vec<_>>()
+        };
 
         assert_eq!(effects(&single_server, &ring), [ChangeEffect::Reroute, ChangeEffect::Restart]);
         assert_eq!(effects(&ring, &single_server), [ChangeEffect::Orphan, ChangeEffect::Restart]);
         assert!(
-            ring.consumer("c").unwrap_err().to_string().ends_with("systemctl restart packetboat-consumer@c")
+            ring.consumer("c")
+                .unwrap_err()
+                .to_string()
+                .ends_with("systemctl restart packetboat-consumer@c")
         );
     }
 }

@@ -128,7 +128,11 @@ impl MetricRoute<'_> {
             RouteStop::DeadLetters { .. } => RouteOutcome::Rejected,
             RouteStop::Dropped(_) => RouteOutcome::Dropped,
         };
-        self.destinations.iter().map(outcome).max().unwrap_or(RouteOutcome::Delivered)
+        self.destinations
+            .iter()
+            .map(outcome)
+            .max()
+            .unwrap_or(RouteOutcome::Delivered)
     }
 }
 
@@ -226,7 +230,9 @@ impl<'m> RouteTracer<'m> {
 
     /// The user that a hop logs in as on the agent `to`.
     fn login_user(&self, hop: &RouteHop<'m>, to: &RouteStop<'m>) -> Option<&'m User> {
-        let HopKind::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.kind else { return None };
+        let HopKind::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.kind else {
+            return None;
+        };
         let RouteStop::Queue { node, .. } = to else { return None };
         let login = upstream.login.as_deref()?;
         self.users.get(&(*node, login)).copied()
@@ -234,12 +240,18 @@ impl<'m> RouteTracer<'m> {
 
     /// Traces the metric `name` from `starts`.
     pub fn trace(&self, starts: impl IntoIterator<Item = RouteStop<'m>>, name: &str) -> MetricRoute<'m> {
-        let mut route = MetricRoute { hops: Vec::new(), destinations: Vec::new(), rule_effects: Vec::new() };
+        let mut route = MetricRoute {
+            hops: Vec::new(),
+            destinations: Vec::new(),
+            rule_effects: Vec::new(),
+        };
         let mut visited_stops = HashSet::new();
 
         // The depth-first search is iterative, because a long chain of agents would overflow the call stack.
-        let mut stack: Vec<_> =
-            starts.into_iter().map(|stop| TraceStep::Enter { stop, name: name.to_owned() }).collect();
+        let mut stack: Vec<_> = starts
+            .into_iter()
+            .map(|stop| TraceStep::Enter { stop, name: name.to_owned() })
+            .collect();
         while let Some(step) = stack.pop() {
             match step {
                 TraceStep::Enter { stop, name } => {
@@ -257,7 +269,9 @@ impl<'m> RouteTracer<'m> {
 
         // A stop may be reached under several metric names.
         let mut seen_destinations = HashSet::new();
-        route.destinations.retain(|destination| seen_destinations.insert(destination.clone()));
+        route
+            .destinations
+            .retain(|destination| seen_destinations.insert(destination.clone()));
         route
     }
 
@@ -302,7 +316,9 @@ impl<'m> RouteTracer<'m> {
 
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
     fn evaluate_rules(&self, stop: &RouteStop<'m>, name: &str) -> Option<NodeRuleEffect<'m>> {
-        let (RouteStop::Queue { node, .. } | RouteStop::Consumer(node)) = *stop else { return None };
+        let (RouteStop::Queue { node, .. } | RouteStop::Consumer(node)) = *stop else {
+            return None;
+        };
         let node_rules = *self.rules.get(node)?;
 
         let (outcome, matching_indices) = apply_rules_uncompiled(node_rules, name.as_bytes());
@@ -320,7 +336,9 @@ impl<'m> RouteTracer<'m> {
 
     /// The hops that the metric `name` takes from `stop`.
     pub fn next_hops(&self, stop: &RouteStop<'m>, name: &str) -> Vec<RouteHop<'m>> {
-        let Some(outgoing) = self.by_stop.get(stop) else { return Vec::new() };
+        let Some(outgoing) = self.by_stop.get(stop) else {
+            return Vec::new();
+        };
 
         let mut next_hops = Vec::new();
         for (index, sent_name) in outgoing.routes.links_for_name(name.as_bytes()) {
@@ -331,8 +349,9 @@ impl<'m> RouteTracer<'m> {
             if let HopKind::Link(link) = hop.kind
                 && let Upstream::Database(Database::Graphite(graphite)) = &link.upstream
             {
-                let first_choice =
-                    graphite.spread.preferred_endpoint_index(sent_name.as_bytes(), graphite.endpoints.len());
+                let first_choice = graphite
+                    .spread
+                    .preferred_endpoint_index(sent_name.as_bytes(), graphite.endpoints.len());
                 hop.to.rotate_left(first_choice);
             }
 
@@ -349,7 +368,9 @@ impl<'m> RouteTracer<'m> {
         let mut new_hop = hop.clone();
         for stop in &mut new_hop.to {
             let RouteStop::Queue { node, .. } = *stop else { continue };
-            let Some(user) = self.login_user(hop, stop) else { continue };
+            let Some(user) = self.login_user(hop, stop) else {
+                continue;
+            };
 
             let is_allowed = user.prefixes.is_empty()
                 || user.prefixes.iter().any(|prefix| name.starts_with(prefix))
@@ -364,9 +385,16 @@ impl<'m> RouteTracer<'m> {
     /// Whether `name` is a self-metric of the agent at `from`, or of an agent that sends through it. The next agent
     /// accepts those names from any user.
     fn is_self_metric(&self, from: &RouteStop<'m>, name: &str) -> bool {
-        let Some(suffix) = name.strip_prefix("carbon.packetboat.") else { return false };
-        let Some((reporter, _)) = suffix.split_once('.') else { return false };
-        self.paths.origins(&from.to_string()).iter().any(|origin| origin == reporter)
+        let Some(suffix) = name.strip_prefix("carbon.packetboat.") else {
+            return false;
+        };
+        let Some((reporter, _)) = suffix.split_once('.') else {
+            return false;
+        };
+        self.paths
+            .origins(&from.to_string())
+            .iter()
+            .any(|origin| origin == reporter)
     }
 }
 
@@ -402,7 +430,10 @@ impl Mesh {
             })
             .collect();
 
-        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
+        let links = self
+            .agents
+            .iter()
+            .flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
         let link_hops = links.flat_map(move |(agent, link)| self.link_hops(&listeners, agent, link));
 
         link_hops.chain(self.fetch_hops()).chain(write_hops)
@@ -416,14 +447,20 @@ impl Mesh {
         link: &'m Link,
     ) -> impl Iterator<Item = RouteHop<'m>> + use<'m> {
         let host = agent.host.as_deref();
-        let database_stops =
-            link.upstream.database().map(|database| self.database_stops(listeners, database, host));
+        let database_stops = link
+            .upstream
+            .database()
+            .map(|database| self.database_stops(listeners, database, host));
 
         link.queues.iter().map(move |LinkQueue { queue, destination }| {
             let from = RouteStop::Queue { node: &agent.name, queue };
             let to = match &database_stops {
                 Some(stops) => stops.clone(),
-                None => link.to.iter().map(|node| RouteStop::Queue { node, queue: destination }).collect(),
+                None => link
+                    .to
+                    .iter()
+                    .map(|node| RouteStop::Queue { node, queue: destination })
+                    .collect(),
             };
             RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
         })
@@ -453,12 +490,18 @@ impl Mesh {
             to,
             new_name: None,
         });
-        reader_hops.chain(self.subscriber_hops().filter(move |hop| !sources_with_readers.contains(&hop.from)))
+        reader_hops.chain(
+            self.subscriber_hops()
+                .filter(move |hop| !sources_with_readers.contains(&hop.from)),
+        )
     }
 
     /// The hops of the copies that agents queue for subscribers, in addition to the copies for their links.
     fn subscriber_hops(&self) -> impl Iterator<Item = RouteHop<'_>> {
-        let serving_agents = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
+        let serving_agents = self
+            .agents
+            .iter()
+            .filter(|agent| agent.serve && !agent.forward.is_empty());
         serving_agents.flat_map(|agent| {
             self.queues.iter().map(|queue| RouteHop {
                 from: RouteStop::Queue { node: &agent.name, queue: &queue.name },

@@ -22,7 +22,11 @@ fn map_schema(keys: &[KeySpec]) -> Value {
         properties.insert(key.name.to_owned(), property);
     }
 
-    let required: Vec<_> = keys.iter().filter(|key| key.is_required).map(|key| key.name).collect();
+    let required: Vec<_> = keys
+        .iter()
+        .filter(|key| key.is_required)
+        .map(|key| key.name)
+        .collect();
     json!({
         "type": ["object", "null"],
         "properties": properties,

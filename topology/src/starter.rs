@@ -51,7 +51,11 @@ impl NextHop {
             }
             Some((scheme, _)) if scheme.starts_with("stomp") => {
                 let (endpoint, ..) = addresses::parse_broker_url(text)?;
-                Ok(Self { protocol: NextHopProtocol::Stomp, url: text.to_owned(), endpoint })
+                Ok(Self {
+                    protocol: NextHopProtocol::Stomp,
+                    url: text.to_owned(),
+                    endpoint,
+                })
             }
             Some(_) => {
                 let Some(url) = prometheus::parse_remote_write_url(text)? else {
@@ -138,7 +142,9 @@ pub struct LocalHostInfo<'a> {
 
 impl std::fmt::Debug for LocalHostInfo<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalHostInfo").field("spool_dir", &self.spool_dir).finish_non_exhaustive()
+        f.debug_struct("LocalHostInfo")
+            .field("spool_dir", &self.spool_dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -160,8 +166,9 @@ impl StarterTopology {
     /// Renders the file. [`crate::Topology::parse`] detects incompatible options.
     pub fn render(&self, local_host: LocalHostInfo<'_>) -> String {
         // The listeners must avoid the port of a broker or database on this host.
-        let endpoints =
-            std::iter::once(&self.next_hop).chain(&self.consumer_database).map(|hop| &hop.endpoint);
+        let endpoints = std::iter::once(&self.next_hop)
+            .chain(&self.consumer_database)
+            .map(|hop| &hop.endpoint);
         let local_endpoints = endpoints
             .filter(|endpoint| is_loopback(&endpoint.host) || (local_host.is_own_hostname)(&endpoint.host));
         let mut ports = UsedPorts(local_endpoints.map(|endpoint| endpoint.port).collect());
@@ -268,7 +275,9 @@ agents:
     }
 
     fn render_consumer(&self, ports: &mut UsedPorts) -> String {
-        let Some(database) = &self.consumer_database else { return String::new() };
+        let Some(database) = &self.consumer_database else {
+            return String::new();
+        };
 
         let name = database.name();
         let url = format_yaml_scalar(&database.url);
@@ -300,7 +309,11 @@ struct UsedPorts(Vec<u16>);
 impl UsedPorts {
     /// Reserves the first free port. Each list is long enough that other programs and listeners cannot exhaust it.
     fn reserve_first_free(&mut self, choices: &[u16]) -> u16 {
-        let port = choices.iter().copied().find(|port| !self.0.contains(port)).unwrap_or(choices[0]);
+        let port = choices
+            .iter()
+            .copied()
+            .find(|port| !self.0.contains(port))
+            .unwrap_or(choices[0]);
         self.0.push(port);
         port
     }
@@ -311,7 +324,9 @@ pub fn format_yaml_scalar(text: &str) -> String {
     const KEYWORDS: [&str; 7] = ["true", "false", "null", "yes", "no", "on", "off"];
 
     let is_word = text.starts_with(|char: char| char.is_ascii_alphabetic() || char == '/')
-        && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
+        && text
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
     let is_keyword = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
     if is_word && !is_keyword {
         return text.to_owned();
@@ -358,10 +373,17 @@ mod tests {
     #[test]
     fn every_choice_produces_a_valid_topology() {
         let databases = ["g", "localhost", "[::1]:9613", "graphite://g:1", "prometheus+https://p/push?a=b"];
-        for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
+        for to in databases
+            .into_iter()
+            .chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"])
+        {
             for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
-                let mut starter =
-                    StarterTopology { open, mesh: name.into(), agent: name.into(), ..starter_topology(to) };
+                let mut starter = StarterTopology {
+                    open,
+                    mesh: name.into(),
+                    agent: name.into(),
+                    ..starter_topology(to)
+                };
                 if open && starter.next_hop.protocol != NextHopProtocol::Graphite {
                     starter.login = Some("a: b".to_owned());
                 }

@@ -72,7 +72,9 @@ impl PrometheusScraper<'_> {
 
         let mut reason = UnreachableReason::NoListener;
         for key in preference {
-            let Some(listener) = listen.addresses_for_key(key).next() else { continue };
+            let Some(listener) = listen.addresses_for_key(key).next() else {
+                continue;
+            };
             match self.reachable_host(host, listener.ip().to_canonical()) {
                 Ok(host) => {
                     let endpoint = Endpoint { host, port: listener.port() };
@@ -91,7 +93,11 @@ impl PrometheusScraper<'_> {
         let is_same_machine = self.host.is_some() && Machine::from_host(self.host) == machine;
 
         if ip.is_loopback() {
-            return if is_same_machine { Ok(ip.to_string()) } else { Err(UnreachableReason::Loopback) };
+            return if is_same_machine {
+                Ok(ip.to_string())
+            } else {
+                Err(UnreachableReason::Loopback)
+            };
         }
         if let Some(host) = host
             && machine != Machine::Unnamed
@@ -119,7 +125,11 @@ mod tests {
     use crate::Topology;
 
     fn url(host: &str, listeners: &str, scraper: PrometheusScraper<'_>) -> String {
-        let tls = if listeners.contains("https") { "tls: { cert: /c, key: /k }," } else { "" };
+        let tls = if listeners.contains("https") {
+            "tls: { cert: /c, key: /k },"
+        } else {
+            ""
+        };
         let listen = format!("listen: {{ stomp: 0.0.0.0:1, {listeners} }}");
         let text = format!("mesh: m\nagents: {{ a: {{ {host} {tls} open: true, {listen} }} }}");
         let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));

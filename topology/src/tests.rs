@@ -45,7 +45,9 @@ fn topology_with_agent(settings: &str) -> String {
 pub(crate) fn examples() -> BTreeMap<String, PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    files.map(|path| (path.file_name().unwrap().to_string_lossy().into_owned(), path)).collect()
+    files
+        .map(|path| (path.file_name().unwrap().to_string_lossy().into_owned(), path))
+        .collect()
 }
 
 #[test]
@@ -99,7 +101,12 @@ fn broken_yaml_is_an_error_with_its_line() {
 fn a_key_that_is_not_a_string_is_an_error() {
     let error = first_error("mesh: m\n? [a]\n: b\n");
     assert_eq!(error.line, Some(2));
-    assert!(error.message.ends_with("expected a key that is plain text at line 2 column 3"), "{error}");
+    assert!(
+        error
+            .message
+            .ends_with("expected a key that is plain text at line 2 column 3"),
+        "{error}"
+    );
 
     let error = first_error(&format!("mesh: m\n{}: b\n", "k".repeat(300)));
     assert_eq!(error.line, Some(2));
@@ -199,7 +206,12 @@ fn a_value_that_yaml_changes_is_an_error() {
     for value in ["'1.10'", "!!str 1.10", "1.0", "1.1", "007", "1.10.2"] {
         let mesh = Topology::parse(&headers(value)).unwrap_or_else(|errors| panic!("{errors}"));
         let expected = value.trim_start_matches("!!str ").trim_matches('\'');
-        assert!(mesh.brokers.iter().all(|broker| broker.stomp.send_headers[0].1 == expected), "{value}");
+        assert!(
+            mesh.brokers
+                .iter()
+                .all(|broker| broker.stomp.send_headers[0].1 == expected),
+            "{value}"
+        );
     }
 }
 
@@ -327,7 +339,9 @@ agents:
 mesh: emca
 ";
 
-    let errors = Topology::parse(text).unwrap_err().with_file(Path::new("topology.yaml"));
+    let errors = Topology::parse(text)
+        .unwrap_err()
+        .with_file(Path::new("topology.yaml"));
 
     let expected = [
         "3: brokers.eu.vhots: unknown key `vhots`; did you mean `vhost`?",
@@ -352,7 +366,10 @@ mesh: emca
 
 /// Generates nearly valid topologies by replacing a random part of an example.
 fn nearly_valid_topology() -> impl Strategy<Value = String> {
-    let texts: Vec<_> = examples().values().map(|path| fs::read_to_string(path).unwrap()).collect();
+    let texts: Vec<_> = examples()
+        .values()
+        .map(|path| fs::read_to_string(path).unwrap())
+        .collect();
     let replacement =
         "[a-z:{}\\[\\]&*!|>,#%@`~?<= \\-\n\t\"'0-9./]{0,12}|\\PC{0,4}|<<: \\*a|---\n|\\.\\.\\.\n";
     let position = any::<prop::sample::Index>();

@@ -114,8 +114,14 @@ impl Display for EscapedBytes<'_> {
 /// Quotes a path for the shell.
 pub fn shell_quote(path: &std::path::Path) -> String {
     let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./:@+".contains(char));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    let is_plain = text
+        .chars()
+        .all(|char| char.is_ascii_alphanumeric() || "-_./:@+".contains(char));
+    if is_plain {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]

@@ -89,9 +89,11 @@ impl Mesh {
 
 /// Whether every queue that `link` sends to has a reader in the topology.
 fn has_known_readers(paths: &LinkGraph<'_>, link: &Link) -> bool {
-    link.to
-        .iter()
-        .all(|node| link.queues.iter().all(|queue| !paths.subscribers(node, &queue.destination).is_empty()))
+    link.to.iter().all(|node| {
+        link.queues
+            .iter()
+            .all(|queue| !paths.subscribers(node, &queue.destination).is_empty())
+    })
 }
 
 fn ineffective_ack_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
@@ -163,12 +165,18 @@ fn kernel_confirm_order_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
 /// On its pickle port, carbon interprets plaintext as an oversized pickle and closes the connection. That can be
 /// mistaken for an acknowledgement.
 fn pickle_port_warnings(mesh: &Mesh) -> impl Iterator<Item = Diagnostic> {
-    graphite_writers(mesh).into_iter().filter_map(|GraphiteWriter { path, graphite, .. }| {
-        let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
-        let message = format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
-        let fix = format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1);
-        Some(Diagnostic::for_key(path, message, fix))
-    })
+    graphite_writers(mesh)
+        .into_iter()
+        .filter_map(|GraphiteWriter { path, graphite, .. }| {
+            let endpoint = graphite
+                .endpoints
+                .iter()
+                .find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
+            let message =
+                format!("{endpoint} is usually carbon's pickle port, which does not accept plaintext");
+            let fix = format!("use its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1);
+            Some(Diagnostic::for_key(path, message, fix))
+        })
 }
 
 /// Finds links that would lose samples between a remote write listener and its database.
@@ -179,7 +187,11 @@ fn lossy_remote_write_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     for agent in &mesh.agents {
         let path = |key: &str| format!("agents.{}.{key}", agent.name);
 
-        for link in agent.forward.iter().filter(|link| carries_remote_write(&write_paths, agent, link)) {
+        for link in agent
+            .forward
+            .iter()
+            .filter(|link| carries_remote_write(&write_paths, agent, link))
+        {
             let name = &link.name;
             if link.pacing.fresh_first {
                 warnings.push(reordering_warning(path("forward"), name));
@@ -219,7 +231,11 @@ fn reordering_warning(path: String, link: &str) -> Diagnostic {
 /// 3.10 cluster confirm metrics and then drop them.
 fn classic_queue_warning(broker: &Broker) -> Option<Diagnostic> {
     let is_cluster = broker.stomp.endpoints.len() > 1;
-    let has_queue_type = broker.stomp.send_headers.iter().any(|(name, _)| name == QUEUE_TYPE_HEADER);
+    let has_queue_type = broker
+        .stomp
+        .send_headers
+        .iter()
+        .any(|(name, _)| name == QUEUE_TYPE_HEADER);
     if !is_cluster || has_queue_type {
         return None;
     }
@@ -234,8 +250,9 @@ fn classic_queue_warning(broker: &Broker) -> Option<Diagnostic> {
 
 fn lossy_header_warnings(broker: &Broker) -> Vec<Diagnostic> {
     let headers = &broker.stomp.send_headers;
-    let rejects_overflow =
-        headers.iter().any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
+    let rejects_overflow = headers
+        .iter()
+        .any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
 
     let mut warnings = Vec::new();
     for (name, value) in headers {
@@ -264,7 +281,12 @@ mod tests {
         let text = format!(
             "mesh: m\nbrokers: {{ eu: {{ {broker} }} }}\nagents: {{ a: {{ forward: {{ to: eu }} }} }}"
         );
-        Topology::parse(&text).unwrap().warnings().iter().map(ToString::to_string).collect()
+        Topology::parse(&text)
+            .unwrap()
+            .warnings()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -276,7 +298,10 @@ mod tests {
                  consumers: {{ c: {{ from: eu, graphite: g, {keys} }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            mesh.warnings().into_iter().map(|warning| warning.path).collect::<Vec<_>>()
+            mesh.warnings()
+                .into_iter()
+                .map(|warning| warning.path)
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(warning_paths("confirm: kernel, fresh_first: false"), ["agents.a.forward", "consumers.c"]);
@@ -329,7 +354,10 @@ mod tests {
   hub: {{ host: h, collect: {{ from: eu{order} }}, forward: {{ name: db, to: '{database}://db' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
-            mesh.warnings().into_iter().map(|warning| warning.path).collect::<Vec<_>>()
+            mesh.warnings()
+                .into_iter()
+                .map(|warning| warning.path)
+                .collect::<Vec<_>>()
         };
         let fresh_first = ", fresh_first: true";
 
@@ -353,7 +381,10 @@ consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
             );
             let mesh = Topology::parse(&text).unwrap();
             let advice = [mesh.warnings(), mesh.hints()].concat();
-            advice.iter().map(|warning| warning.fix.split('`').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+            advice
+                .iter()
+                .map(|warning| warning.fix.split('`').nth(1).unwrap().to_owned())
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(suggestions("post", "to: eu", "from: eu"), ["encoding: zstd"]);
@@ -402,8 +433,12 @@ consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
     #[test]
     fn a_pickle_port_is_warned_of() {
         let text = "mesh: m\nagents: { a: { forward: { graphite: { ring: [c1:2003:a, c2:2004:a] } } } }";
-        let messages: Vec<_> =
-            Topology::parse(text).unwrap().warnings().iter().map(ToString::to_string).collect();
+        let messages: Vec<_> = Topology::parse(text)
+            .unwrap()
+            .warnings()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
 
         assert!(
             matches!(&*messages, [only] if only.starts_with("agents.a.forward: c2:2004 is usually")),

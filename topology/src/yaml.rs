@@ -105,10 +105,15 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
 
     // The second pass compares numbers with their source text, and applies merge keys.
     let second_pass = YamlSecondPass { context: &reader, value: &mut root, path: String::new() };
-    second_pass.deserialize(serde_yaml::Deserializer::from_str(text)).map_err(convert_error)?;
+    second_pass
+        .deserialize(serde_yaml::Deserializer::from_str(text))
+        .map_err(convert_error)?;
 
     let coerced_values = reader.coerced_values.into_inner().into_values();
-    let coercion_errors = coerced_values.filter(|value| value.is_used).map(|value| value.error).collect();
+    let coercion_errors = coerced_values
+        .filter(|value| value.is_used)
+        .map(|value| value.error)
+        .collect();
     Ok(YamlDocument { root, coercion_errors })
 }
 
@@ -116,7 +121,11 @@ fn check_bracket_depth(text: &str) -> Result<(), Diagnostic> {
     let mut depth = 0_usize;
     for (index, line) in text.lines().enumerate() {
         for bracket in line.matches(['[', '{', ']', '}']) {
-            depth = if "[{".contains(bracket) { depth + 1 } else { depth.saturating_sub(1) };
+            depth = if "[{".contains(bracket) {
+                depth + 1
+            } else {
+                depth.saturating_sub(1)
+            };
         }
 
         if depth > MAX_OPEN_BRACKETS {
@@ -172,7 +181,9 @@ impl YamlParseContext<'_> {
     /// Whether a tag such as `!!bool` precedes this slice, which shows that the type is intentional.
     fn has_tag(&self, slice: &str) -> bool {
         let mut preceding_words = self.text[..self.offset_of(slice)].split_ascii_whitespace();
-        preceding_words.next_back().is_some_and(|word| word.starts_with('!') && word != "!unsafe")
+        preceding_words
+            .next_back()
+            .is_some_and(|word| word.starts_with('!') && word != "!unsafe")
     }
 
     /// Applies the merge key `<<`. The map's own keys win over merged ones, and earlier merged maps win over
@@ -229,12 +240,17 @@ impl YamlParseContext<'_> {
             None => suggest_syntax_fix(line, self.text),
         };
 
-        Diagnostic { line, ..Diagnostic::for_file(format!("cannot be read as YAML: {cause}"), fix) }
+        Diagnostic {
+            line,
+            ..Diagnostic::for_file(format!("cannot be read as YAML: {cause}"), fix)
+        }
     }
 }
 
 fn suggest_syntax_fix(line_number: Option<usize>, text: &str) -> &'static str {
-    let line = line_number.and_then(|number| text.lines().nth(number.saturating_sub(1))).unwrap_or_default();
+    let line = line_number
+        .and_then(|number| text.lines().nth(number.saturating_sub(1)))
+        .unwrap_or_default();
     let mut indentation = line.chars().take_while(|char| char.is_whitespace());
     let mut double_quoted_strings = line.split('"').skip(1).step_by(2);
 
@@ -272,7 +288,8 @@ impl<'de> DeserializeSeed<'de> for YamlTreeBuilder<'_> {
         if self.is_key {
             return deserializer.deserialize_str(self);
         }
-        self.context.consume_budget(&self.context.node_budget, 1, "too many values")?;
+        self.context
+            .consume_budget(&self.context.node_budget, 1, "too many values")?;
         deserializer.deserialize_any(self)
     }
 }
@@ -281,7 +298,11 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
     type Value = LocatedYamlNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_key { "a key that is plain text" } else { "a value" })
+        f.write_str(if self.is_key {
+            "a key that is plain text"
+        } else {
+            "a value"
+        })
     }
 
     fn visit_unit<E: Error>(self) -> Result<LocatedYamlNode, E> {
@@ -321,16 +342,22 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
     /// A string that cannot be borrowed from the input, for example because it contains escapes.
     fn visit_str<E: Error>(self, text: &str) -> Result<LocatedYamlNode, E> {
         if self.is_key && text.len() > MAX_KEY_BYTES {
-            return Err(self.context.reject("a key of more than 256 bytes", "check for a missing `: `"));
+            return Err(self
+                .context
+                .reject("a key of more than 256 bytes", "check for a missing `: `"));
         }
 
-        self.context.consume_budget(&self.context.text_byte_budget, text.len(), "too much text")?;
+        self.context
+            .consume_budget(&self.context.text_byte_budget, text.len(), "too much text")?;
         self.attach_line(YamlNode::Text(text.to_owned()))
     }
 
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<LocatedYamlNode, E> {
-        YamlTreeBuilder { enclosing_line: self.context.line_number(text, self.enclosing_line), ..self }
-            .visit_str(text)
+        YamlTreeBuilder {
+            enclosing_line: self.context.line_number(text, self.enclosing_line),
+            ..self
+        }
+        .visit_str(text)
     }
 
     /// A value with a tag. Ansible's `!unsafe` only disables templating.
@@ -341,7 +368,9 @@ impl<'de> Visitor<'de> for YamlTreeBuilder<'_> {
             "vault" => "let Ansible decrypt the value, and put secrets in a `passcode_file`",
             _ => "remove the tag, or quote a string that starts with `!`",
         };
-        Err(self.context.reject(&format!("unsupported tag `!{}`", escape_for_message(&tag)), fix))
+        Err(self
+            .context
+            .reject(&format!("unsupported tag `!{}`", escape_for_message(&tag)), fix))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<LocatedYamlNode, A::Error> {
@@ -411,7 +440,9 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
     fn visit_borrowed_str<E: Error>(self, source_text: &'de str) -> Result<(), E> {
         self.value.line = self.context.line_number(source_text, self.value.line);
 
-        let YamlNode::Number(number) = &self.value.node else { return Ok(()) };
+        let YamlNode::Number(number) = &self.value.node else {
+            return Ok(());
+        };
         if source_text == number || self.context.has_tag(source_text) {
             return Ok(());
         }
@@ -427,13 +458,17 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
         // Each alias visits the value again. Keep only the first error.
         let offset = self.context.offset_of(source_text);
         let mut coerced_values = self.context.coerced_values.borrow_mut();
-        let coerced_value = coerced_values.entry(offset).or_insert(CoercedYamlValue { error, is_used });
+        let coerced_value = coerced_values
+            .entry(offset)
+            .or_insert(CoercedYamlValue { error, is_used });
         coerced_value.is_used |= is_used;
         Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let YamlNode::List(list) = &mut self.value.node else { return Ok(()) };
+        let YamlNode::List(list) = &mut self.value.node else {
+            return Ok(());
+        };
         for (index, value) in list.iter_mut().enumerate() {
             let path = item_path(&self.path, index);
             items.next_element_seed(YamlSecondPass { context: self.context, value, path })?;
@@ -442,7 +477,9 @@ impl<'de> Visitor<'de> for YamlSecondPass<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
-        let YamlNode::Map(map) = &mut self.value.node else { return Ok(()) };
+        let YamlNode::Map(map) = &mut self.value.node else {
+            return Ok(());
+        };
         for (key, value) in map.iter_mut() {
             let path = entry_path(&self.path, key);
             entries.next_key::<IgnoredAny>()?;
@@ -487,8 +524,12 @@ mod tests {
     #[test]
     fn a_scalar_is_reported_if_yaml_changes_its_text() {
         let check = |scalar, expected: Option<&str>| {
-            let fixes: Vec<_> =
-                parse_document(scalar).unwrap().coercion_errors.into_iter().map(|error| error.fix).collect();
+            let fixes: Vec<_> = parse_document(scalar)
+                .unwrap()
+                .coercion_errors
+                .into_iter()
+                .map(|error| error.fix)
+                .collect();
             let expected =
                 expected.map(|number| format!("write {number} for a number, or quote it for a string"));
             assert_eq!(fixes, expected.as_slice(), "{scalar}");

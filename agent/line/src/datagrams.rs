@@ -94,7 +94,9 @@ impl DatagramValidator {
             return true;
         }
 
-        let Some(tail) = self.remove_tail(sender) else { return false };
+        let Some(tail) = self.remove_tail(sender) else {
+            return false;
+        };
 
         // Two halves form a valid line when they are joined, whereas two separate lines rarely do.
         let joined_line = [&tail.line, head].concat();
@@ -165,7 +167,11 @@ mod tests {
         while validator.flush_oldest_line(&mut output).is_some() {}
 
         let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let rejected_lines = output.rejected.iter().map(|rejection| to_text(&rejection.line)).collect();
+        let rejected_lines = output
+            .rejected
+            .iter()
+            .map(|rejection| to_text(&rejection.line))
+            .collect();
         (to_text(&output.lines), rejected_lines)
     }
 
@@ -176,8 +182,10 @@ mod tests {
             let (first, second) = text.as_bytes().split_at(offset);
             let (stored_text, rejected_lines) = validate_datagrams([first, second]);
 
-            let mut all_lines: Vec<&str> =
-                stored_text.lines().chain(rejected_lines.iter().map(String::as_str)).collect();
+            let mut all_lines: Vec<&str> = stored_text
+                .lines()
+                .chain(rejected_lines.iter().map(String::as_str))
+                .collect();
             all_lines.sort_unstable();
             assert_eq!(all_lines, text.lines().collect::<Vec<_>>(), "cut at {offset}");
         }

@@ -16,7 +16,10 @@ const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
 /// Returns the likely cause and its remedy. `reason_name` is the name of a [`RejectionReason`], as stored in a dead letter.
 pub fn rejection_hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
-    let reason = RejectionReason::ALL.iter().copied().find(|reason| reason.as_str() == reason_name)?;
+    let reason = RejectionReason::ALL
+        .iter()
+        .copied()
+        .find(|reason| reason.as_str() == reason_name)?;
 
     match reason {
         RejectionReason::NameTooLong => Some(

@@ -310,7 +310,11 @@ fn parse_fields<'a>(
         return Err(RejectionReason::Name);
     }
     if !is_finite_decimal(value) {
-        return Err(if is_nan(value) { RejectionReason::Nan } else { RejectionReason::Value });
+        return Err(if is_nan(value) {
+            RejectionReason::Nan
+        } else {
+            RejectionReason::Value
+        });
     }
 
     let (timestamp, seconds) = match timestamp {

@@ -40,7 +40,10 @@ pub(super) fn find_producer_mistake(
 }
 
 pub(super) fn has_invisible_chars(text: &[u8]) -> bool {
-    !text.is_ascii() && text.utf8_chunks().any(|chunk| has_stray_invisible_char(chunk.valid()))
+    !text.is_ascii()
+        && text
+            .utf8_chunks()
+            .any(|chunk| has_stray_invisible_char(chunk.valid()))
 }
 
 /// Whether the name begins a comment or a quoted string, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
@@ -62,12 +65,18 @@ fn is_key_or_list_item(name: &[u8]) -> bool {
 
 /// Whether the last of two fields is a timestamp whose value is missing.
 fn is_value_missing(line: &[u8], last_field: &[u8], now_seconds: i64) -> bool {
-    let Some(seconds) = parse_possible_timestamp(last_field, now_seconds) else { return false };
+    let Some(seconds) = parse_possible_timestamp(last_field, now_seconds) else {
+        return false;
+    };
     let is_current = is_within_a_day(seconds, now_seconds);
 
     let line = line.trim_ascii();
     let before_field = &line[..line.len() - last_field.len()];
-    let space_count = before_field.iter().rev().take_while(|byte| byte.is_ascii_whitespace()).count();
+    let space_count = before_field
+        .iter()
+        .rev()
+        .take_while(|byte| byte.is_ascii_whitespace())
+        .count();
 
     match space_count {
         // After a single space, a timestamp is an ordinary value: `backup.finished 1797524628`.
@@ -89,7 +98,11 @@ fn parse_possible_timestamp(field: &[u8], now_seconds: i64) -> Option<i64> {
 
     let seconds_len = field.len().checked_sub(MILLISECOND_DIGITS)?;
     let seconds = parse_whole_seconds(&field[..seconds_len])?;
-    if is_within_a_day(seconds, now_seconds) { Some(seconds) } else { None }
+    if is_within_a_day(seconds, now_seconds) {
+        Some(seconds)
+    } else {
+        None
+    }
 }
 
 fn is_within_a_day(seconds: i64, now_seconds: i64) -> bool {

@@ -23,7 +23,11 @@ pub(super) fn graphic_ascii_prefix_len(bytes: &[u8]) -> usize {
         offset += 8;
     }
 
-    offset + bytes[offset..].iter().take_while(|byte| byte.is_ascii_graphic()).count()
+    offset
+        + bytes[offset..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_graphic())
+            .count()
 }
 
 /// The length of the decimal number without exponent at the start; 0 if there is none.
@@ -42,7 +46,11 @@ pub(super) fn decimal_prefix_len(bytes: &[u8]) -> usize {
     // `5.` and `.5` are numbers, but `.` is not.
     let fraction_start = integer_end + 1;
     let fraction_len = count_leading_digits(&bytes[fraction_start..]);
-    if integer_len + fraction_len == 0 { 0 } else { fraction_start + fraction_len }
+    if integer_len + fraction_len == 0 {
+        0
+    } else {
+        fraction_start + fraction_len
+    }
 }
 
 /// Counts the leading ASCII digits.

@@ -36,8 +36,14 @@ pub(super) const REDACTION_MARKER: &[u8] = b"(hidden)";
 /// Truncates `line` where a secret may begin.
 pub fn redact_secret(line: &mut Vec<u8>) {
     // Removing the NULs turns UTF-16 into searchable text.
-    let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
-    let Some(secret_start) = find_secret_start(&text) else { return };
+    let text: Vec<u8> = line
+        .iter()
+        .filter(|byte| **byte != 0)
+        .map(u8::to_ascii_lowercase)
+        .collect();
+    let Some(secret_start) = find_secret_start(&text) else {
+        return;
+    };
 
     // Keep the prefix, which still reveals the encoding.
     let prefix_len = if is_utf16(line) { 2 * secret_start } else { secret_start };
@@ -60,7 +66,9 @@ fn find_secret_start(line: &[u8]) -> Option<usize> {
 
 fn looks_like_token(word: &[u8]) -> bool {
     word.len() >= MIN_TOKEN_BYTES
-        && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
+        && word
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
         && word.iter().any(u8::is_ascii_digit)
 }
 
@@ -79,7 +87,9 @@ fn find_value_of_secret_key(line: &[u8]) -> Option<usize> {
             continue;
         }
 
-        let follows_key = SECRET_KEY_SUFFIXES.iter().any(|key| line[..offset].ends_with(key.as_bytes()));
+        let follows_key = SECRET_KEY_SUFFIXES
+            .iter()
+            .any(|key| line[..offset].ends_with(key.as_bytes()));
         if follows_key && let Some(value_start) = find_value_start(line, offset) {
             return Some(value_start);
         }
@@ -89,7 +99,10 @@ fn find_value_of_secret_key(line: &[u8]) -> Option<usize> {
 
 /// Returns the offset of the value for the key that ends at `key_end`.
 fn find_value_start(line: &[u8], key_end: usize) -> Option<usize> {
-    let separator_len = line[key_end..].iter().take_while(|byte| KEY_VALUE_SEPARATORS.contains(byte)).count();
+    let separator_len = line[key_end..]
+        .iter()
+        .take_while(|byte| KEY_VALUE_SEPARATORS.contains(byte))
+        .count();
     let value_start = key_end + separator_len;
 
     let is_assignment = line[key_end..value_start].iter().any(|byte| b":=>".contains(byte));
@@ -98,10 +111,13 @@ fn find_value_start(line: &[u8], key_end: usize) -> Option<usize> {
     }
 
     // A metric name is also followed by a space: `cache.token 1,5`.
-    let has_timestamp =
-        split_fields(line).last().is_some_and(|field| count_leading_digits(field) >= TIMESTAMP_DIGITS);
-    let is_metric =
-        has_timestamp || split_fields(&line[..key_end]).last().is_some_and(|key| key.contains(&b'.'));
+    let has_timestamp = split_fields(line)
+        .last()
+        .is_some_and(|field| count_leading_digits(field) >= TIMESTAMP_DIGITS);
+    let is_metric = has_timestamp
+        || split_fields(&line[..key_end])
+            .last()
+            .is_some_and(|key| key.contains(&b'.'));
     if separator_len == 0 || is_metric {
         return None;
     }

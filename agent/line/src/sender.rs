@@ -90,11 +90,14 @@ impl InputKind {
 
     /// Returns the possible rejection reasons for this input.
     pub fn rejection_reasons(self) -> impl Iterator<Item = RejectionReason> {
-        RejectionReason::ALL.iter().copied().filter(move |reason| match reason {
-            RejectionReason::Delta | RejectionReason::SamePath => self == Self::Otlp,
-            _ if reason.is_database_rejection() => self == Self::Link,
-            _ => self != Self::Link,
-        })
+        RejectionReason::ALL
+            .iter()
+            .copied()
+            .filter(move |reason| match reason {
+                RejectionReason::Delta | RejectionReason::SamePath => self == Self::Otlp,
+                _ if reason.is_database_rejection() => self == Self::Link,
+                _ => self != Self::Link,
+            })
     }
 
     /// The value of the `input` label.

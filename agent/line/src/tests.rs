@@ -8,8 +8,10 @@ const NOW: i64 = 1_700_000_000;
 /// A simple reference implementation of line validation. Returns `None` for a whitespace-only line.
 fn reference_validate_line(line: &[u8]) -> Option<Result<(Vec<u8>, i64), RejectionReason>> {
     let content = line.strip_suffix(b"\r").unwrap_or(line);
-    let fields: Vec<&[u8]> =
-        content.split(|byte| b" \t".contains(byte)).filter(|field| !field.is_empty()).collect();
+    let fields: Vec<&[u8]> = content
+        .split(|byte| b" \t".contains(byte))
+        .filter(|field| !field.is_empty())
+        .collect();
     if line.len() > MAX_LINE_BYTES {
         return Some(Err(RejectionReason::TooLong));
     }
@@ -60,7 +62,11 @@ fn finite_decimal(value: &[u8]) -> Option<&str> {
 
     let digits_missing = exponent.is_empty() || (whole.is_empty() && fraction.is_empty());
     let decimal = !digits_missing && all_digits(whole) && all_digits(fraction) && all_digits(exponent);
-    if decimal && value.parse::<f64>().unwrap().is_finite() { Some(value) } else { None }
+    if decimal && value.parse::<f64>().unwrap().is_finite() {
+        Some(value)
+    } else {
+        None
+    }
 }
 
 fn reference_parse_timestamp(timestamp: &[u8]) -> Option<(String, i64)> {
@@ -271,7 +277,10 @@ fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
     let rejections = validate_now(&[b'x'; 10_000]).rejected;
     assert_eq!(
         rejections,
-        [RejectedLine { reason: RejectionReason::TooLong, line: vec![b'x'; MAX_LINE_BYTES] }]
+        [RejectedLine {
+            reason: RejectionReason::TooLong,
+            line: vec![b'x'; MAX_LINE_BYTES]
+        }]
     );
 }
 
@@ -388,11 +397,23 @@ fn assert_agrees_with_reference(body: &[u8]) {
     assert_eq!(output.lines, lines);
     assert_eq!(output.timestamps, timestamps);
 
-    let nan_count = reasons.iter().filter(|reason| **reason == RejectionReason::Nan).count();
+    let nan_count = reasons
+        .iter()
+        .filter(|reason| **reason == RejectionReason::Nan)
+        .count();
     assert_eq!(output.nan_count(), nan_count as u64);
-    let reasons: Vec<RejectionReason> =
-        reasons.into_iter().filter(|reason| *reason != RejectionReason::Nan).collect();
-    assert_eq!(output.rejected.iter().map(|rejection| rejection.reason).collect::<Vec<_>>(), reasons);
+    let reasons: Vec<RejectionReason> = reasons
+        .into_iter()
+        .filter(|reason| *reason != RejectionReason::Nan)
+        .collect();
+    assert_eq!(
+        output
+            .rejected
+            .iter()
+            .map(|rejection| rejection.reason)
+            .collect::<Vec<_>>(),
+        reasons
+    );
 }
 
 proptest! {

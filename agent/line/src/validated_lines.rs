@@ -119,8 +119,10 @@ impl ValidatedLines {
         let mut has_removed_lines = false;
 
         for (index, revision) in revisions {
-            let unchanged_bytes: usize =
-                self.lengths[next_index..index].iter().map(|lengths| usize::from(lengths.line)).sum();
+            let unchanged_bytes: usize = self.lengths[next_index..index]
+                .iter()
+                .map(|lengths| usize::from(lengths.line))
+                .sum();
             let line_start = next_offset + unchanged_bytes;
             let name_end = line_start + usize::from(self.lengths[index].name);
             let line_end = line_start + usize::from(self.lengths[index].line);

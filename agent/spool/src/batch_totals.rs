@@ -29,7 +29,11 @@ impl fmt::Display for BatchTotals {
 impl BatchTotals {
     /// Reads batches, lines and bytes, starting at column `first`.
     pub(crate) fn from_row(row: &Row<'_>, first: usize) -> Result<Self, rusqlite::Error> {
-        Ok(Self { batches: row.get(first)?, lines: row.get(first + 1)?, bytes: row.get(first + 2)? })
+        Ok(Self {
+            batches: row.get(first)?,
+            lines: row.get(first + 1)?,
+            bytes: row.get(first + 2)?,
+        })
     }
 
     /// The sum of both amounts.

@@ -121,7 +121,9 @@ impl BlockReader {
 
         while !input.is_empty() {
             let max_bytes = MAX_SEGMENT_CONTENT_BYTES - contents.bytes.len();
-            self.decoder.decode_chunk(&mut input, max_bytes, &mut contents.bytes).ok()?;
+            self.decoder
+                .decode_chunk(&mut input, max_bytes, &mut contents.bytes)
+                .ok()?;
         }
 
         let &(last, _) = contents.batches.last()?;
@@ -185,9 +187,14 @@ impl BlockWriter {
         let mut spare_bytes = self.ungranted_bytes.min(max_growth);
         for (_, content) in contents.iter() {
             // Granted memory is unavailable to other blocks, so grant only as much as this batch may need.
-            let needed_bytes =
-                if self.encoder.series_count() < MAX_DICTIONARY_SERIES { 2 * content.len() } else { 0 };
-            let granted_bytes = needed_bytes.saturating_sub(self.encoder.free_bytes()).min(spare_bytes);
+            let needed_bytes = if self.encoder.series_count() < MAX_DICTIONARY_SERIES {
+                2 * content.len()
+            } else {
+                0
+            };
+            let granted_bytes = needed_bytes
+                .saturating_sub(self.encoder.free_bytes())
+                .min(spare_bytes);
             spare_bytes -= granted_bytes;
             self.ungranted_bytes -= granted_bytes;
 

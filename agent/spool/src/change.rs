@@ -278,16 +278,22 @@ pub(super) fn dry_run_change(
 
 /// Finds the link whose batches a change selects.
 fn find_source_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
-    stored_links.iter().find(|link| link.name == name).ok_or_else(|| ChangeError::NoSuchLink {
-        name: name.to_owned(),
-        known: stored_links.iter().map(|link| link.name.clone()).collect(),
-    })
+    stored_links
+        .iter()
+        .find(|link| link.name == name)
+        .ok_or_else(|| ChangeError::NoSuchLink {
+            name: name.to_owned(),
+            known: stored_links.iter().map(|link| link.name.clone()).collect(),
+        })
 }
 
 /// Finds the link to which batches move. An error suggests only links and rings that are in the topology.
 fn find_target_link<'a>(stored_links: &'a [StoredLink], name: &str) -> Result<&'a StoredLink, ChangeError> {
     stored_links.iter().find(|link| link.name == name).ok_or_else(|| {
-        let declared_names = stored_links.iter().filter(|link| link.is_declared).map(|link| &*link.name);
+        let declared_names = stored_links
+            .iter()
+            .filter(|link| link.is_declared)
+            .map(|link| &*link.name);
         ChangeError::NoSuchLink {
             name: name.to_owned(),
             known: ShardLinkName::spool_move_targets(declared_names),
@@ -373,7 +379,11 @@ fn delivery_states_to_scan(selection: &BatchSelection, action: &ChangeAction) ->
         active_states.push(Unacknowledged);
     }
 
-    if selection.set_aside { vec![vec![SetAside], active_states] } else { vec![active_states] }
+    if selection.set_aside {
+        vec![vec![SetAside], active_states]
+    } else {
+        vec![active_states]
+    }
 }
 
 impl ChangeProgress {
@@ -428,9 +438,13 @@ impl ChangeProgress {
 
     /// Selects the next slice. If its lines will be read, their copies need at most `max_bytes`.
     fn select_next_slice(&self, db: &Connection, max_bytes: u64) -> Result<ChangeSlice, SpoolError> {
-        let Some(list) = self.lists.last() else { return Ok(ChangeSlice::default()) };
+        let Some(list) = self.lists.last() else {
+            return Ok(ChangeSlice::default());
+        };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
-        let Some(link) = links::find_id_by_name(db, &list.link)? else { return Ok(ChangeSlice::default()) };
+        let Some(link) = links::find_id_by_name(db, &list.link)? else {
+            return Ok(ChangeSlice::default());
+        };
 
         let max_batches = if self.is_dry_run && !self.reads_lines() {
             MAX_SCANNED_PER_SLICE
@@ -490,7 +504,9 @@ impl ChangeProgress {
 
     /// The affected batches per link. Fails if a replay stopped early.
     pub(crate) fn into_affected_batches(mut self) -> Result<Vec<AffectedBatches>, ChangeError> {
-        let Some(unfinished_list) = self.lists.pop() else { return Ok(self.affected) };
+        let Some(unfinished_list) = self.lists.pop() else {
+            return Ok(self.affected);
+        };
         if self.ring.is_none() {
             let lines = self.affected.iter().map(|summary| summary.lines).sum();
             return Err(ChangeError::OutOfSpace { lines });
@@ -554,8 +570,11 @@ impl Spool {
             && progress.reads_lines()
             && progress.decode_slices < MAX_SEGMENTS_PER_BLOCK
         {
-            let has_reached_batch =
-                self.records.body_readers.general.decode_slice_toward(&self.db, block, batch)?;
+            let has_reached_batch = self
+                .records
+                .body_readers
+                .general
+                .decode_slice_toward(&self.db, block, batch)?;
             if !has_reached_batch {
                 progress.decode_slices += 1;
                 return Ok(true);
@@ -605,7 +624,10 @@ impl Spool {
         }
 
         self.transact(|transaction| {
-            for delivery in deliveries.iter_mut().filter(|delivery| delivery.state == Unacknowledged) {
+            for delivery in deliveries
+                .iter_mut()
+                .filter(|delivery| delivery.state == Unacknowledged)
+            {
                 transaction.requeue_unacknowledged(delivery.link, delivery.batch)?;
                 delivery.state = Queued;
             }
@@ -629,8 +651,10 @@ impl Spool {
             }),
             ChangeAction::Retry => {
                 // Batches that are not set aside are already queued.
-                let set_aside: Vec<_> =
-                    deliveries.iter().filter(|delivery| delivery.state == SetAside).collect();
+                let set_aside: Vec<_> = deliveries
+                    .iter()
+                    .filter(|delivery| delivery.state == SetAside)
+                    .collect();
                 let Some(first) = set_aside.first() else { return Ok(()) };
 
                 let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
@@ -647,7 +671,9 @@ impl Spool {
 
     /// Moves batches to the backlog of `target`.
     fn move_to_link(&mut self, target: LinkRowId, deliveries: &[DeliveryDetails]) -> Result<(), SpoolError> {
-        let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else {
+            return Ok(());
+        };
 
         self.transact(|transaction| {
             for delivery in deliveries {
@@ -656,7 +682,11 @@ impl Spool {
             Ok(())
         })?;
 
-        let first_set_aside = if first.state == SetAside { Some(first.batch) } else { None };
+        let first_set_aside = if first.state == SetAside {
+            Some(first.batch)
+        } else {
+            None
+        };
         self.on_batches_requeued(first_set_aside);
 
         if let Some(link) = self.links.iter().find(|link| link.id == target) {

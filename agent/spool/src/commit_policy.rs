@@ -126,8 +126,9 @@ impl CommitPolicy {
     /// When to seal an open batch. Call this again if `batch` changes.
     pub(crate) fn schedule_seal(&mut self, batch: OpenBatchTiming, now: Instant) -> Instant {
         let deadline = if batch.is_awaited {
-            let earliest_seal =
-                batch.previous_sealed_at.map_or(now, |sealed_at| sealed_at + MIN_SEAL_INTERVAL);
+            let earliest_seal = batch
+                .previous_sealed_at
+                .map_or(now, |sealed_at| sealed_at + MIN_SEAL_INTERVAL);
             self.earliest_commit_time(now).max(earliest_seal)
         } else {
             self.join_flush_interval(batch.first_line_at) - SEAL_LEAD_TIME
@@ -136,7 +137,11 @@ impl CommitPolicy {
         // A short delay is not worth missing the commit that all links share.
         let backlog_delay = self.commit_interval.unwrap_or(BACKLOG_DELAY);
         let is_delayed = batch.is_behind_backlog && (batch.is_awaited || backlog_delay > FLUSH_INTERVAL);
-        if is_delayed { deadline.max(batch.first_line_at + backlog_delay) } else { deadline }
+        if is_delayed {
+            deadline.max(batch.first_line_at + backlog_delay)
+        } else {
+            deadline
+        }
     }
 
     /// Adds a write to the next commit.
@@ -154,9 +159,10 @@ impl CommitPolicy {
             PendingWriteKind::Awaited { .. } => self.earliest_commit_time(now),
             PendingWriteKind::Full { since, .. } => self.join_flush_interval(since),
             PendingWriteKind::Burst { .. } => now + BURST_DELAY,
-            PendingWriteKind::Flushed => {
-                self.flush_at.unwrap_or(now).clamp(self.earliest_commit_time(now), now + SEAL_LEAD_TIME)
-            }
+            PendingWriteKind::Flushed => self
+                .flush_at
+                .unwrap_or(now)
+                .clamp(self.earliest_commit_time(now), now + SEAL_LEAD_TIME),
             PendingWriteKind::Relayed { .. } if self.group.may_block_peers() => {
                 self.earliest_commit_time(now)
             }
@@ -276,8 +282,11 @@ mod tests {
         policy.add_write(PendingWriteKind::Awaited { stored_bytes: MAX_GROUP_BYTES }, at(2));
         assert_eq!(policy.deadline(), Some(at(2)));
 
-        let during_commit =
-            OpenBatchTiming { is_awaited: true, previous_sealed_at: Some(at(9)), ..open_batch(at(9)) };
+        let during_commit = OpenBatchTiming {
+            is_awaited: true,
+            previous_sealed_at: Some(at(9)),
+            ..open_batch(at(9))
+        };
         assert_eq!(policy.schedule_seal(during_commit, at(10)), at(12));
     }
 

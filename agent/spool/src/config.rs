@@ -57,7 +57,10 @@ impl SpoolConfig {
     /// The index of a link set that contains `link`. Every link is in at least one set, and all its sets carry the same
     /// queue.
     pub(super) fn link_set_index(&self, link: LinkIndex) -> usize {
-        self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
+        self.link_sets
+            .iter()
+            .position(|set| set.links.contains(&link))
+            .unwrap_or(0)
     }
 
     /// The name of the queue that `link` carries.

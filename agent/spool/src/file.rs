@@ -212,15 +212,27 @@ impl SpoolDirectory {
 
         // Overwrite in place. On a full disk, a truncated file could not be written again.
         let pid_line = format!("{}\n", std::process::id());
-        lock.write_all(pid_line.as_bytes()).map_err(|cause| SpoolOpenError::from_io(&path, cause))?;
-        lock.set_len(pid_line.len() as u64).map_err(|cause| SpoolOpenError::from_io(&path, cause))?;
+        lock.write_all(pid_line.as_bytes())
+            .map_err(|cause| SpoolOpenError::from_io(&path, cause))?;
+        lock.set_len(pid_line.len() as u64)
+            .map_err(|cause| SpoolOpenError::from_io(&path, cause))?;
 
-        Ok(Self { dir: dir.to_owned(), database: None, wal_files: None, lock: Some(lock) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            database: None,
+            wal_files: None,
+            lock: Some(lock),
+        })
     }
 
     /// A placeholder for a spool that could not be created because the disk is full.
     pub(super) fn new_placeholder(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), database: None, wal_files: None, lock: None }
+        Self {
+            dir: dir.to_owned(),
+            database: None,
+            wal_files: None,
+            lock: None,
+        }
     }
 
     /// Whether the disk was too full to create the spool.
@@ -230,7 +242,9 @@ impl SpoolDirectory {
 
     /// Whether this process holds the lock and the lock file still exists.
     pub(super) fn has_lock(&self) -> bool {
-        self.lock.as_ref().is_some_and(|lock| is_file_at_path(lock, &self.dir.join(LOCK_FILE)))
+        self.lock
+            .as_ref()
+            .is_some_and(|lock| is_file_at_path(lock, &self.dir.join(LOCK_FILE)))
     }
 
     /// Reacquires the lock if the lock file or the whole directory was deleted.
@@ -269,7 +283,9 @@ impl SpoolDirectory {
         #[cfg(test)]
         small_disk::check_free_space(&self.dir, self.bytes_to_preallocate(0, bytes))?;
 
-        let Some(wal_files) = &self.wal_files else { return Ok(()) };
+        let Some(wal_files) = &self.wal_files else {
+            return Ok(());
+        };
         wal_files.preallocate_wal(bytes)
     }
 
@@ -305,7 +321,9 @@ impl SpoolDirectory {
 
     /// Whether the database file was deleted or replaced while open.
     pub(super) fn is_database_unlinked(&self) -> bool {
-        self.database.as_ref().is_some_and(|database| !is_file_at_path(database, &self.database_path()))
+        self.database
+            .as_ref()
+            .is_some_and(|database| !is_file_at_path(database, &self.database_path()))
     }
 
     /// Copies the content of `db` to a new file and returns its path. A failed copy is deleted, because the disk may be
@@ -334,7 +352,8 @@ impl SpoolDirectory {
         }
 
         self.rename_durably(new_path, &path)?;
-        self.open_existing().map_err(|cause| SpoolOpenError::from_sqlite(&path, cause))
+        self.open_existing()
+            .map_err(|cause| SpoolOpenError::from_sqlite(&path, cause))
     }
 
     /// Disk space used by the spool, including the reserve.
@@ -411,7 +430,8 @@ impl SpoolDirectory {
             aside = %self.dir.join(&corrupt_name).display(),
             "the spool file is corrupt; its batches are being copied to a new file"
         );
-        self.open_existing().map_err(|cause| SpoolOpenError::from_sqlite(&path, cause))
+        self.open_existing()
+            .map_err(|cause| SpoolOpenError::from_sqlite(&path, cause))
     }
 
     /// Renames the corrupt database and its WAL, if they still exist, and moves `replacement` into place.
@@ -477,7 +497,9 @@ fn write_durable_copy(db: &Connection, path: &Path) -> Result<(), SpoolOpenError
 }
 
 fn fsync_path(path: &Path) -> Result<(), SpoolOpenError> {
-    File::open(path).and_then(|file| fsync(&file)).map_err(|cause| SpoolOpenError::from_io(path, cause))
+    File::open(path)
+        .and_then(|file| fsync(&file))
+        .map_err(|cause| SpoolOpenError::from_io(path, cause))
 }
 
 /// An upper bound for the ids of batches at `now`, for a file whose ids cannot be read. Each batch takes
@@ -519,8 +541,12 @@ pub(super) fn is_out_of_inodes(path: &Path) -> bool {
 /// Whether an open file is still at `path`.
 fn is_file_at_path(file: &File, path: &Path) -> bool {
     // If `fstat` fails on the open file, SQLite will report the error.
-    let Ok(file_metadata) = file.metadata() else { return true };
-    let Ok(path_metadata) = fs::metadata(path) else { return false };
+    let Ok(file_metadata) = file.metadata() else {
+        return true;
+    };
+    let Ok(path_metadata) = fs::metadata(path) else {
+        return false;
+    };
     file_metadata.dev() == path_metadata.dev() && file_metadata.ino() == path_metadata.ino()
 }
 

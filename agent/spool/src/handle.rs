@@ -135,8 +135,11 @@ impl SpoolHandle {
         // Uncommitted batches must fit into the headroom below the limit.
         let has_little_headroom =
             spool.budget.limits.headroom_bytes() < (MAX_UNCOMMITTED_BATCHES * MAX_BATCH_RAW_BYTES) as u64;
-        let max_batches =
-            if has_little_headroom { MAX_UNCOMMITTED_BATCHES / 2 } else { MAX_UNCOMMITTED_BATCHES };
+        let max_batches = if has_little_headroom {
+            MAX_UNCOMMITTED_BATCHES / 2
+        } else {
+            MAX_UNCOMMITTED_BATCHES
+        };
 
         let (commands, inbox) = mpsc::channel(MAX_UNCOMMITTED_BATCHES * PERMITS_PER_FULL_BATCH);
         let (full_queues_sender, full_queues) = watch::channel(FullQueues::from_spool(&spool));
@@ -197,7 +200,9 @@ impl SpoolHandle {
             spool.reconfigure(config, &running)?;
             Ok(ConfiguredLinks::from_spool(spool))
         };
-        let Some(links) = self.try_run(apply_config).await? else { return Ok(None) };
+        let Some(links) = self.try_run(apply_config).await? else {
+            return Ok(None);
+        };
 
         // The thread publishes the new queues before it responds to the next command.
         self.run_on_thread(|_| ()).await?;
@@ -267,7 +272,10 @@ impl SpoolHandle {
     pub async fn acquire_write_permit_for(&self, bytes: usize) -> WritePermit {
         let permit_count = bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, PERMITS_PER_FULL_BATCH);
         let permit_count = u32::try_from(permit_count).unwrap_or(u32::MAX);
-        let Ok(permits) = Arc::clone(&self.memory_permits).acquire_many_owned(permit_count).await else {
+        let Ok(permits) = Arc::clone(&self.memory_permits)
+            .acquire_many_owned(permit_count)
+            .await
+        else {
             // The semaphore is never closed.
             return std::future::pending().await;
         };
@@ -445,8 +453,12 @@ impl SpoolHandle {
         }
 
         // If the lease has ended already, there is nothing to write.
-        let Some(rows) = self.links.leases[link].end_lease(key) else { return Ok(()) };
-        let ack_count = self.pending.add_ack(LeaseAck { link: self.leases(link), rows, outcome });
+        let Some(rows) = self.links.leases[link].end_lease(key) else {
+            return Ok(());
+        };
+        let ack_count = self
+            .pending
+            .add_ack(LeaseAck { link: self.leases(link), rows, outcome });
 
         let is_commit_urgent = ack_count >= MAX_GROUP_ACKS
             || self.links.configs[link].rejects_duplicates
@@ -519,7 +531,10 @@ impl SpoolHandle {
         lane: Lane,
     ) -> Result<oneshot::Receiver<()>, SpoolClosedError> {
         let (reply, response) = oneshot::channel();
-        self.pending.lease_requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
+        self.pending
+            .lease_requests
+            .lock()
+            .push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosedError);
         }

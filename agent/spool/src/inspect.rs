@@ -199,7 +199,10 @@ impl ReadOnlySpool {
         Ok(SpoolConfig {
             dir,
             node: owner::node_name(&self.db)?,
-            queues: queues.into_iter().map(|name| QueueConfig { name, reject_at_bytes: None }).collect(),
+            queues: queues
+                .into_iter()
+                .map(|name| QueueConfig { name, reject_at_bytes: None })
+                .collect(),
             links,
             link_sets,
             fully_routed_origins: Vec::new(),
@@ -213,7 +216,9 @@ impl ReadOnlySpool {
     /// Estimates the limit that the agent ran with. `None` if `dir` has no reserve file.
     fn estimate_size_limit(&self, dir: &Path) -> Result<Option<u64>, rusqlite::Error> {
         let (total_pages, free_pages) = sqlite::page_counts(&self.db)?;
-        let Ok(reserve) = fs::metadata(dir.join(file::RESERVE_FILE)) else { return Ok(None) };
+        let Ok(reserve) = fs::metadata(dir.join(file::RESERVE_FILE)) else {
+            return Ok(None);
+        };
 
         // The reserve is a quarter of the limit, so this limit keeps the reserve at its current size.
         let limit_from_reserve = reserve.len() * 4;
@@ -236,7 +241,9 @@ impl ReadOnlySpool {
         loop {
             let letters = dead_letters::find_since(&self.db, cursor, since, ROWS_PER_READ)
                 .map_err(|cause| self.to_open_error(cause))?;
-            let Some(last_letter) = letters.last() else { return Ok(()) };
+            let Some(last_letter) = letters.last() else {
+                return Ok(());
+            };
             cursor = last_letter.id;
 
             for letter in letters {
@@ -272,12 +279,17 @@ impl ReadOnlySpool {
         filter: &BatchFilter<'_>,
         mut visit: impl FnMut(StoredBatch) -> std::io::Result<()>,
     ) -> Result<(), SpoolOpenError> {
-        let ranges = self.matching_ranges(filter).map_err(|cause| self.to_open_error(cause))?;
+        let ranges = self
+            .matching_ranges(filter)
+            .map_err(|cause| self.to_open_error(cause))?;
         let mut cursor = BatchRowId::NONE;
         let mut bodies = BodyReader::default();
 
         // Read one batch at a time, so that each read is short regardless of batch size.
-        while let Some(id) = self.next_batch_in(&ranges, cursor).map_err(|cause| self.to_open_error(cause))? {
+        while let Some(id) = self
+            .next_batch_in(&ranges, cursor)
+            .map_err(|cause| self.to_open_error(cause))?
+        {
             cursor = id;
 
             let batch = inspection::read_stored_batch(&self.db, id, &mut bodies)

@@ -68,11 +68,18 @@ impl LinkLeases {
     /// Without a border, the link keeps strict order.
     pub(super) fn new(name: &str, last_committed: BatchRowId, border: Option<BatchRowId>) -> Self {
         let is_ordered = border.is_none();
-        let backoff_policy = if is_ordered { BackoffPolicy::IN_ORDER } else { BackoffPolicy::LINK };
+        let backoff_policy = if is_ordered {
+            BackoffPolicy::IN_ORDER
+        } else {
+            BackoffPolicy::LINK
+        };
 
         let mut table = LeaseTable {
             border: border.unwrap_or(BatchRowId::MAX),
-            cursors: LanePair { fresh: border.unwrap_or(BatchRowId::NONE), backlog: BatchRowId::NONE },
+            cursors: LanePair {
+                fresh: border.unwrap_or(BatchRowId::NONE),
+                backlog: BatchRowId::NONE,
+            },
             late_rows: BTreeMap::new(),
             ready: Default::default(),
             in_flight: BTreeMap::new(),
@@ -126,7 +133,9 @@ impl LinkLeases {
 
         let mut table = self.table.lock();
         for LeasedBatch { first, batch, .. } in batches {
-            let Some(rows) = table.in_flight.remove(&first) else { continue };
+            let Some(rows) = table.in_flight.remove(&first) else {
+                continue;
+            };
             if is_overtaking && !table.overtaking.can_still_overtake(first) {
                 table.release(first, rows);
             } else {
@@ -179,7 +188,9 @@ impl LinkLeases {
         }
 
         let (first, ReadyBatch { rows, batch }) = table.ready[lane].pop_first()?;
-        table.overtaking.on_sent(rows.last, lane == Lane::Fresh, Instant::now());
+        table
+            .overtaking
+            .on_sent(rows.last, lane == Lane::Fresh, Instant::now());
         table.in_flight.insert(first, rows);
         drop(table);
 
@@ -206,7 +217,10 @@ impl LinkLeases {
 
     /// Whether `lane` has a released lease that starts before `row`.
     pub(super) fn has_released_before(&self, lane: Lane, row: BatchRowId) -> bool {
-        self.table.lock().oldest_released(lane).is_some_and(|(first, _)| first < row)
+        self.table
+            .lock()
+            .oldest_released(lane)
+            .is_some_and(|(first, _)| first < row)
     }
 
     /// Releases the lease on row `id` if it is read ahead or in backoff, because the row is about to be dropped or
@@ -220,8 +234,9 @@ impl LinkLeases {
         {
             table.release(first, ready.rows);
             self.wake_sources();
-        } else if let Some((key, rows)) =
-            table.retry_queue.take_matching(|key, rows| (first_row_of_lease(key)..=rows.last).contains(&id))
+        } else if let Some((key, rows)) = table
+            .retry_queue
+            .take_matching(|key, rows| (first_row_of_lease(key)..=rows.last).contains(&id))
         {
             self.end_backoff(&mut table, key, rows);
         }
@@ -281,7 +296,10 @@ impl LinkLeases {
 
         // If the backlog is drained, its cursor skips the rows that the fresh lane has leased.
         if table.is_cursor_at_end(Lane::Backlog, last_committed) {
-            let first_late = table.late_rows.first_key_value().map_or(BatchRowId::MAX, |(&first, _)| first);
+            let first_late = table
+                .late_rows
+                .first_key_value()
+                .map_or(BatchRowId::MAX, |(&first, _)| first);
             let last_leased = row.min(table.cursors.fresh).min(first_late.previous());
             table.cursors.backlog = table.cursors.backlog.max(last_leased);
         }
@@ -335,7 +353,10 @@ impl LinkLeases {
         self.on_commit(row);
 
         if overtakes {
-            table.released.fresh.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
+            table
+                .released
+                .fresh
+                .insert(row, LeasedRows { last: row, lane: Lane::Backlog });
             self.wake_sources();
         }
         overtakes
@@ -379,7 +400,9 @@ impl LinkLeases {
     pub(super) fn back_off(&self, key: LeaseKey) {
         let first = first_row_of_lease(key);
         let mut table = self.table.lock();
-        let Some(rows) = table.in_flight.remove(&first) else { return };
+        let Some(rows) = table.in_flight.remove(&first) else {
+            return;
+        };
 
         table.cancel_overtaking(first, self.last_committed());
         let is_in_backoff = table.retry_queue.back_off(key, rows, Instant::now()).is_ok();
@@ -445,14 +468,21 @@ impl LinkLeases {
 
     /// The rows of each batch in backoff.
     pub(super) fn rows_in_backoff(&self) -> Vec<RangeInclusive<BatchRowId>> {
-        self.table.lock().retry_queue.iter().map(|(key, rows)| first_row_of_lease(key)..=rows.last).collect()
+        self.table
+            .lock()
+            .retry_queue
+            .iter()
+            .map(|(key, rows)| first_row_of_lease(key)..=rows.last)
+            .collect()
     }
 
     /// Marks the set-aside `row` as leased again.
     pub(super) fn lease_for_retry(&self, row: BatchRowId) {
         let mut table = self.table.lock();
         debug_assert!(!table.is_in_flight(row), "a batch in flight is not retried: {row}");
-        table.in_flight.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
+        table
+            .in_flight
+            .insert(row, LeasedRows { last: row, lane: Lane::Backlog });
         table.retried_rows.insert(row);
     }
 
@@ -492,7 +522,12 @@ impl LinkLeases {
     /// Whether the link needs its backlog lane, because a batch is queued or in flight there.
     pub(super) fn has_backlog(&self) -> bool {
         self.has_unsent(Lane::Backlog)
-            || self.table.lock().in_flight.values().any(|rows| rows.lane == Lane::Backlog)
+            || self
+                .table
+                .lock()
+                .in_flight
+                .values()
+                .any(|rows| rows.lane == Lane::Backlog)
     }
 
     /// Whether `lane` has a batch that is queued or read ahead.
@@ -532,7 +567,10 @@ impl LinkLeases {
         // Remove the released leases that start after the cursors, which will find their rows again in order. Keep
         // backlog leases that extend past the border, because the backlog cursor stops there.
         table.released.fresh.retain(|&start, _| start <= cursors.fresh);
-        table.released.backlog.retain(|&start, rows| start <= cursors.backlog || rows.last > border);
+        table
+            .released
+            .backlog
+            .retain(|&start, rows| start <= cursors.backlog || rows.last > border);
         drop(table);
 
         self.on_commit(last);
@@ -609,7 +647,11 @@ impl LinkLeases {
         }
 
         // Read from the cursor to the end of the lane, or to the next released lease.
-        let mut end = if lane == Lane::Backlog { table.border } else { BatchRowId::MAX };
+        let mut end = if lane == Lane::Backlog {
+            table.border
+        } else {
+            BatchRowId::MAX
+        };
         if let Some((first, _)) = oldest_released {
             end = end.min(first.previous());
         }
@@ -633,7 +675,9 @@ impl LinkLeases {
             "a batch in flight is not leased again: {span:?}"
         );
         for batch in batches {
-            table.in_flight.insert(batch.first, LeasedRows { last: batch.last, lane: span.lane });
+            table
+                .in_flight
+                .insert(batch.first, LeasedRows { last: batch.last, lane: span.lane });
         }
 
         let last = batches.last().map(|batch| batch.last);
@@ -701,7 +745,9 @@ impl LeaseOwner for LinkLeases {
     fn release(&self, key: LeaseKey) {
         let first = first_row_of_lease(key);
         let mut table = self.table.lock();
-        let Some(rows) = table.in_flight.remove(&first) else { return };
+        let Some(rows) = table.in_flight.remove(&first) else {
+            return;
+        };
 
         table.cancel_overtaking(first, self.last_committed());
         table.release(first, rows);

@@ -363,7 +363,13 @@ impl RawBatch {
         let accepted_seconds = (accepted_at.first.seconds(), accepted_at.last.seconds());
         let timestamps = chunk.time_range_seconds().unwrap_or(accepted_seconds);
 
-        Self { lines: chunk.metric_count(), raw: chunk.content, accepted_at, timestamps, ..Self::default() }
+        Self {
+            lines: chunk.metric_count(),
+            raw: chunk.content,
+            accepted_at,
+            timestamps,
+            ..Self::default()
+        }
     }
 
     /// Creates a batch from stored content: lines, or a chunk of a remote write request.
@@ -379,7 +385,13 @@ impl RawBatch {
         let timestamps = validated_lines.timestamps.unwrap_or_default();
 
         let lines = count_metrics(&content);
-        Self { raw: content, lines, accepted_at, timestamps, ..Self::default() }
+        Self {
+            raw: content,
+            lines,
+            accepted_at,
+            timestamps,
+            ..Self::default()
+        }
     }
 }
 
@@ -435,11 +447,22 @@ impl Spool {
         database: InitializedDatabase,
     ) -> Self {
         let InitializedDatabase { db, links, records } = database;
-        let mut in_memory =
-            VolatileSpoolState { replay_pin: ReplayPin::load(&config.dir), ..VolatileSpoolState::default() };
+        let mut in_memory = VolatileSpoolState {
+            replay_pin: ReplayPin::load(&config.dir),
+            ..VolatileSpoolState::default()
+        };
         in_memory.retention.reload(&db);
 
-        Self { config, db, disk, budget, links, records, in_memory, maintenance: MaintenanceState::default() }
+        Self {
+            config,
+            db,
+            disk,
+            budget,
+            links,
+            records,
+            in_memory,
+            maintenance: MaintenanceState::default(),
+        }
     }
 
     /// Runs `work` in one transaction and fsyncs it. On error, nothing changes.
@@ -450,8 +473,10 @@ impl Spool {
         let pinned_ids = self.pinned_ids();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
 
-        let is_cache_needed =
-            self.in_memory.batch_cache.prepare_for_append(&self.links, self.records.next_id);
+        let is_cache_needed = self
+            .in_memory
+            .batch_cache
+            .prepare_for_append(&self.links, self.records.next_id);
         let batches_to_cache = if is_cache_needed { Some(Vec::new()) } else { None };
         let mut transaction = SpoolTransaction::new(
             &tx,
@@ -479,7 +504,9 @@ impl Spool {
         self.records.next_id = effects.next_id;
         self.records.next_seqs.clone_from(&effects.next_seqs);
         self.in_memory.batch_cache.on_commit(effects.batches_to_cache.take());
-        self.records.dead_letters.on_commit(effects.dead_letters, &self.config.dir);
+        self.records
+            .dead_letters
+            .on_commit(effects.dead_letters, &self.config.dir);
         effects.update_dropped_while_leased(&mut self.in_memory.dropped_while_leased);
 
         // Offer the new batches to the links.
@@ -519,7 +546,11 @@ impl Spool {
     /// Switches to a new file. [`Spool::run_salvage_step`] then copies the readable batches from the corrupt file. Leases stay
     /// valid.
     fn replace_corrupt_file(&mut self, now: WallTime, cause: rusqlite::Error) -> Result<(), SpoolError> {
-        if self.disk.replaced_at.is_some_and(|time| now < time + MIN_REPLACEMENT_INTERVAL) {
+        if self
+            .disk
+            .replaced_at
+            .is_some_and(|time| now < time + MIN_REPLACEMENT_INTERVAL)
+        {
             return Err(SpoolError::Fatal(cause));
         }
         self.disk.replaced_at = Some(now);
@@ -610,14 +641,19 @@ impl Spool {
         // Postponed outcomes move to their link's new index, or are discarded with the link.
         let old_ids = self.replace_links(&mut links, &config, running);
         self.in_memory.postponed_outcomes.retain_mut(|(link, ..)| {
-            let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else { return false };
+            let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else {
+                return false;
+            };
             *link = new_index;
             true
         });
 
         records.dead_letters.evicted_count += self.records.dead_letters.evicted_count;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
-        self.records = CachedTableState { next_id: records.next_id.max(self.records.next_id), ..records };
+        self.records = CachedTableState {
+            next_id: records.next_id.max(self.records.next_id),
+            ..records
+        };
 
         self.config = config;
         self.links = links;
@@ -650,11 +686,15 @@ impl Spool {
         running: &[String],
     ) -> Vec<LinkRowId> {
         let old_ids = self.links.iter().map(|link| link.id).collect();
-        let mut old_links: HashMap<LinkRowId, SpoolLink> =
-            std::mem::take(&mut self.links).into_iter().map(|link| (link.id, link)).collect();
+        let mut old_links: HashMap<LinkRowId, SpoolLink> = std::mem::take(&mut self.links)
+            .into_iter()
+            .map(|link| (link.id, link))
+            .collect();
 
         for (index, link) in LinkIndex::enumerate(links) {
-            let Some(old_link) = old_links.get_mut(&link.id) else { continue };
+            let Some(old_link) = old_links.get_mut(&link.id) else {
+                continue;
+            };
             link.retries.keep_earlier_due_times(&old_link.retries);
 
             if running.contains(&config.links[index].name) {

@@ -108,7 +108,9 @@ impl Spool {
     /// Copies the next slice of a corrupt file. Returns whether more can be copied immediately. If space is short, the
     /// next slice waits until the links have drained the copied batches.
     pub(crate) fn run_salvage_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
+        let Some(salvage) = self.records.salvages.first_mut() else {
+            return Ok(false);
+        };
         if salvage.open_file().is_err() {
             return Ok(false);
         }
@@ -136,8 +138,15 @@ impl Spool {
     }
 
     fn copy_salvage_slice(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
-        let links: Vec<_> = self.links.iter().map(|link| link.id).zip(&self.config.links).collect();
+        let Some(salvage) = self.records.salvages.first_mut() else {
+            return Ok(());
+        };
+        let links: Vec<_> = self
+            .links
+            .iter()
+            .map(|link| link.id)
+            .zip(&self.config.links)
+            .collect();
 
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now)?;
@@ -191,8 +200,9 @@ impl Spool {
         let salvage = self.records.salvages.remove(0);
         self.records.compactor.rescan_from(BatchRowId::FIRST);
 
-        let are_losses_counted =
-            self.losses(WallTime::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+        let are_losses_counted = self
+            .losses(WallTime::EPOCH)
+            .is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_complete = are_losses_counted && totals.unreadable_batches == 0 && totals.lost_lines == 0;
         let advice = if self.budget.is_disk_full {
             "the disk is full, so the old file is deleted"
@@ -259,7 +269,12 @@ impl Spool {
     }
 
     fn log_recreate_failure(&mut self, path: &Path, error: &str) {
-        if self.disk.recreate_warnings.record_failure(Instant::now(), error).is_none() {
+        if self
+            .disk
+            .recreate_warnings
+            .record_failure(Instant::now(), error)
+            .is_none()
+        {
             return;
         }
 
@@ -330,7 +345,9 @@ impl Spool {
         }
 
         for link in &self.links {
-            let Some(known_rows) = link.leases.tracked_row_count() else { continue };
+            let Some(known_rows) = link.leases.tracked_row_count() else {
+                continue;
+            };
             let backlog = tally::link_total(&self.db, link.id, TallyAccount::Backlog)?;
             if backlog.batches > known_rows.cast_signed() {
                 return Err(sqlite::corruption_error("some batches in the backlog cannot be found").into());
@@ -520,7 +537,9 @@ impl Spool {
     }
 
     fn is_disk_nearly_full(&self) -> Result<bool, SpoolError> {
-        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(false) };
+        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else {
+            return Ok(false);
+        };
         let (_, free_pages) = sqlite::page_counts(&self.db)?;
         let available_bytes = free_bytes + free_pages * PAGE_BYTES;
         Ok(available_bytes < self.budget.limits.reserve_bytes / 2)

@@ -53,7 +53,11 @@ impl PeerBatch {
 
     /// The node name to use in self-metrics. It is always a node in the topology, whatever origin the batch claims.
     pub(super) fn origin_for_metrics(&self) -> &str {
-        if self.is_on_expected_route { &self.id.origin } else { &self.sent_by }
+        if self.is_on_expected_route {
+            &self.id.origin
+        } else {
+            &self.sent_by
+        }
     }
 
     /// The names of two records in the `seen` table. The batch's sequence number is added to the first. The second

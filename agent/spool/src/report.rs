@@ -124,8 +124,10 @@ impl SpoolReport {
 
     /// Bytes by which the backlog can grow before the spool or its disk is full.
     pub fn free_bytes(&self) -> u64 {
-        let free_on_disk =
-            self.disk_available_bytes.unwrap_or(u64::MAX).saturating_add(self.evictable_bytes());
+        let free_on_disk = self
+            .disk_available_bytes
+            .unwrap_or(u64::MAX)
+            .saturating_add(self.evictable_bytes());
         self.limits().free_bytes(self.usage()).min(free_on_disk)
     }
 
@@ -142,7 +144,10 @@ impl SpoolReport {
     /// The usage, from fields that every release reports.
     fn usage(&self) -> SpoolUsage {
         let total_bytes = |amount: fn(&LinkReport) -> BatchTotals| {
-            self.links.iter().map(|link| amount(link).estimated_file_bytes()).fold(0, u64::saturating_add)
+            self.links
+                .iter()
+                .map(|link| amount(link).estimated_file_bytes())
+                .fold(0, u64::saturating_add)
         };
 
         SpoolUsage {
@@ -162,7 +167,10 @@ impl SpoolReport {
 
     /// Queued and set-aside lines, summed over all links.
     pub fn unsent_lines(&self) -> i64 {
-        self.links.iter().map(|link| link.backlog.lines + link.set_aside.lines).sum()
+        self.links
+            .iter()
+            .map(|link| link.backlog.lines + link.set_aside.lines)
+            .sum()
     }
 
     /// Lines that are waiting for an end-to-end acknowledgement, summed over all links.
@@ -214,7 +222,11 @@ impl LinkReport {
 
     /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
-        if self.is_configured { 0 } else { self.backlog.lines + self.set_aside.lines }
+        if self.is_configured {
+            0
+        } else {
+            self.backlog.lines + self.set_aside.lines
+        }
     }
 
     /// Everything that was dropped for `reason`.
@@ -232,7 +244,11 @@ fn serialize_dropped<S: Serializer>(
     dropped: &BTreeMap<DropReason, BatchTotals>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(dropped.iter().map(|(reason, amount)| (format!("dropped_{reason}"), amount)))
+    serializer.collect_map(
+        dropped
+            .iter()
+            .map(|(reason, amount)| (format!("dropped_{reason}"), amount)),
+    )
 }
 
 impl Spool {
@@ -263,8 +279,9 @@ impl Spool {
 
         // The spool can also grow into the free pages of its file.
         let free_page_bytes = file_bytes.saturating_sub(usage.pages_bytes);
-        let available_bytes =
-            disk_free_bytes(&config.dir).ok().map(|free_bytes| free_bytes + free_page_bytes);
+        let available_bytes = disk_free_bytes(&config.dir)
+            .ok()
+            .map(|free_bytes| free_bytes + free_page_bytes);
 
         Ok(SpoolReport {
             accepted: node_accounts.get(TallyAccount::Accepted),
@@ -330,7 +347,13 @@ fn used_bytes(usage: SpoolUsage, links: &[LinkReport]) -> u64 {
 
     let largest_link_bytes = links
         .iter()
-        .map(|link| link.backlog.plus(link.set_aside).plus(link.held).plus(link.unacknowledged).bytes)
+        .map(|link| {
+            link.backlog
+                .plus(link.set_aside)
+                .plus(link.held)
+                .plus(link.unacknowledged)
+                .bytes
+        })
         .max()
         .unwrap_or(0);
     let lower_bound = EMPTY_TABLES_BYTES + largest_link_bytes.unsigned_abs();
@@ -401,7 +424,10 @@ fn dropped_by_reason(
     accounts: &LinkAccountTotals,
     reasons: &[DropReason],
 ) -> BTreeMap<DropReason, BatchTotals> {
-    reasons.iter().map(|&reason| (reason, accounts.get(TallyAccount::Dropped(reason)))).collect()
+    reasons
+        .iter()
+        .map(|&reason| (reason, accounts.get(TallyAccount::Dropped(reason))))
+        .collect()
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
@@ -410,7 +436,11 @@ fn backlog_totals(accounts: &LinkAccountTotals) -> BatchTotals {
     let in_corrupt_files = accounts.get(TallyAccount::Salvage);
 
     // If a batch had a corrupt line count, the tallies still show lines after it is deleted.
-    let current_lines = if in_current_file.batches == 0 { 0 } else { in_current_file.lines };
+    let current_lines = if in_current_file.batches == 0 {
+        0
+    } else {
+        in_current_file.lines
+    };
 
     // Corrupt tallies may undercount, which makes the `salvage` account negative.
     BatchTotals {
@@ -427,7 +457,11 @@ mod tests {
     #[test]
     fn lines_that_are_in_flight_are_no_backlog_for_the_next_nodes() {
         let backlog = BatchTotals { lines: 30, ..BatchTotals::default() };
-        let link = LinkReport { backlog, oldest_ms: Some(WallTime(5000)), ..LinkReport::default() };
+        let link = LinkReport {
+            backlog,
+            oldest_ms: Some(WallTime(5000)),
+            ..LinkReport::default()
+        };
         let report = SpoolReport { links: vec![link], ..SpoolReport::default() };
 
         // In the first case, the lines came from a node whose clock is ahead.

@@ -111,7 +111,10 @@ impl RetentionTracker {
     pub(crate) fn reload(&mut self, db: &Connection) {
         // If the file cannot be read, the next transaction reports the error.
         let links = links::all_ids(db).unwrap_or_default();
-        self.shared.lock().runs.extend(runs::all_run_epochs(db).unwrap_or_default());
+        self.shared
+            .lock()
+            .runs
+            .extend(runs::all_run_epochs(db).unwrap_or_default());
 
         self.ledgers.clear();
         for link in links {
@@ -191,7 +194,9 @@ impl Spool {
         let retention = &mut self.in_memory.retention;
         let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
         let do_removed_links_wait = receives_acks
-            && retention.reloaded_at.is_some_and(|time| time.elapsed() < REMOVED_LINK_ACK_TIMEOUT);
+            && retention
+                .reloaded_at
+                .is_some_and(|time| time.elapsed() < REMOVED_LINK_ACK_TIMEOUT);
 
         let report = retention.take_acknowledgements();
         retention.are_decisions_overdue = !retention.pending_decisions.is_empty();
@@ -213,7 +218,9 @@ impl Spool {
                 }
             };
 
-            retention.pending_decisions.extend(decisions.into_iter().map(|decision| (id, decision)));
+            retention
+                .pending_decisions
+                .extend(decisions.into_iter().map(|decision| (id, decision)));
         }
 
         self.log_resends_and_evictions()?;
@@ -262,7 +269,9 @@ impl Spool {
         }
 
         for (&link, ledger) in &mut retention.ledgers {
-            let Some(first_id) = ledger.next_batch_to_load() else { continue };
+            let Some(first_id) = ledger.next_batch_to_load() else {
+                continue;
+            };
             let batches = read_unacked_batches(&self.db, link, first_id, BATCHES_PER_LOAD)?;
 
             // Only a full slice can be followed by more batches.

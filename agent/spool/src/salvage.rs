@@ -216,7 +216,11 @@ impl SalvageSlice {
         self.set_aside.extend(batch.set_aside);
 
         for link in batch.queued_links {
-            match self.queued_ranges.iter_mut().find(|(queued_link, _)| *queued_link == link) {
+            match self
+                .queued_ranges
+                .iter_mut()
+                .find(|(queued_link, _)| *queued_link == link)
+            {
                 Some((_, rows)) => *rows = *rows.start()..=id,
                 None => self.queued_ranges.push((link, id..=id)),
             }

@@ -79,7 +79,10 @@ impl SealedBatch {
     /// Wraps another node's lines for a shard. They stay uncompressed, because the commit joins them with other lines.
     pub fn from_shard_lines(mut batch: RawBatch, link_set: usize) -> Self {
         let raw = Bytes::from(std::mem::take(&mut batch.raw));
-        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), BatchEncoding::Plain, raw) }
+        Self {
+            is_to_be_joined: true,
+            ..Self::new(batch, link_set, raw.clone(), BatchEncoding::Plain, raw)
+        }
     }
 
     fn new(batch: RawBatch, link_set: usize, raw: Bytes, encoding: BatchEncoding, body: Bytes) -> Self {
@@ -141,8 +144,9 @@ impl RawBatch {
         let raw = Bytes::from(std::mem::take(&mut self.raw));
 
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let (encoding, body) =
-            COMPRESSORS.compress(&raw).unwrap_or_else(|_| (BatchEncoding::Plain, raw.clone()));
+        let (encoding, body) = COMPRESSORS
+            .compress(&raw)
+            .unwrap_or_else(|_| (BatchEncoding::Plain, raw.clone()));
         SealedBatch::new(self, link_set, raw, encoding, body)
     }
 }
@@ -168,7 +172,9 @@ impl CompressorPool {
 
         compressor.compressed.clear();
         compressor.compressed.reserve(compress_bound(raw.len()));
-        compressor.compressor.compress_to_buffer(raw, &mut compressor.compressed)?;
+        compressor
+            .compressor
+            .compress_to_buffer(raw, &mut compressor.compressed)?;
         let body = BatchEncoding::wrap_zstd_frame(raw, &compressor.compressed);
 
         self.0.lock().push(compressor);

@@ -54,7 +54,9 @@ impl FromIterator<SendSeq> for SeqRangeSet {
             runs.entry(run).or_default().push((number, number));
         }
 
-        runs.into_iter().map(|(run, ranges)| (run.to_string(), ranges)).collect()
+        runs.into_iter()
+            .map(|(run, ranges)| (run.to_string(), ranges))
+            .collect()
     }
 }
 
@@ -66,7 +68,10 @@ impl SeqRangeSet {
 
     /// The lowest `count` ranges of each epoch.
     pub fn lowest_ranges(self, count: usize) -> Self {
-        self.0.into_iter().map(|(epoch, ranges)| (epoch, ranges.into_iter().take(count).collect())).collect()
+        self.0
+            .into_iter()
+            .map(|(epoch, ranges)| (epoch, ranges.into_iter().take(count).collect()))
+            .collect()
     }
 
     /// The highest `count` ranges of each epoch.
@@ -111,7 +116,13 @@ impl SeqRangeSet {
 
     /// The numbers of the wanted epochs.
     pub fn filter_epochs(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
-        Self(self.0.clone().into_iter().filter(|(epoch, _)| is_wanted(epoch)).collect())
+        Self(
+            self.0
+                .clone()
+                .into_iter()
+                .filter(|(epoch, _)| is_wanted(epoch))
+                .collect(),
+        )
     }
 
     /// The numbers that are in either set.
@@ -171,7 +182,9 @@ impl SeqRangeSet {
 
     /// The number of batches.
     pub fn count(&self) -> u64 {
-        self.epochs().map(|(_, ranges)| ranges.count()).fold(0, u64::saturating_add)
+        self.epochs()
+            .map(|(_, ranges)| ranges.count())
+            .fold(0, u64::saturating_add)
     }
 
     /// Whether the set has no numbers.
@@ -235,7 +248,10 @@ fn subtract_ranges(ranges: &[(u64, u64)], exclusions: &[(u64, u64)]) -> Vec<(u64
 
     for &(mut first, last) in ranges {
         // Skip the exclusions that end before this range.
-        while exclusions.peek().is_some_and(|&(_, excluded_last)| excluded_last < first) {
+        while exclusions
+            .peek()
+            .is_some_and(|&(_, excluded_last)| excluded_last < first)
+        {
             exclusions.next();
         }
 
@@ -274,7 +290,11 @@ mod tests {
 
     fn to_range_set(numbers: &BTreeSet<u64>) -> SeqRangeSet {
         let ranges = merge_ranges(numbers.iter().map(|&number| (number, number)).collect());
-        SeqRangeSet(if ranges.is_empty() { BTreeMap::new() } else { [("e".to_owned(), ranges)].into() })
+        SeqRangeSet(if ranges.is_empty() {
+            BTreeMap::new()
+        } else {
+            [("e".to_owned(), ranges)].into()
+        })
     }
 
     proptest! {

@@ -84,7 +84,10 @@ mod tests {
         wall_ms: i64,
         offset_ms: i64,
     ) -> i64 {
-        let link = LinkReport { oldest_ms: Some(WallTime(oldest_ms)), ..LinkReport::default() };
+        let link = LinkReport {
+            oldest_ms: Some(WallTime(oldest_ms)),
+            ..LinkReport::default()
+        };
         let mut report = SpoolReport { links: vec![link], ..SpoolReport::default() };
 
         corrector.correct_timestamps(

@@ -83,8 +83,11 @@ impl Spool {
 
     /// Whether one slice may be written for `purpose`. If so, its disk space is preallocated.
     pub(crate) fn try_reserve_space(&mut self, purpose: WritePurpose) -> bool {
-        let disk =
-            if purpose == WritePurpose::Bookkeeping { DiskSpace::Low } else { self.preallocate_slice() };
+        let disk = if purpose == WritePurpose::Bookkeeping {
+            DiskSpace::Low
+        } else {
+            self.preallocate_slice()
+        };
         self.budget.allows_write(purpose, disk)
     }
 
@@ -124,7 +127,9 @@ impl Spool {
             return Ok(self.backlog_bytes(link)? <= limit / 4);
         }
 
-        let Some(limit) = self.config.links[link].max_size_bytes else { return Ok(true) };
+        let Some(limit) = self.config.links[link].max_size_bytes else {
+            return Ok(true);
+        };
         Ok(self.backlog_bytes(link)? <= limit / 2)
     }
 
@@ -153,13 +158,21 @@ impl Spool {
     pub(crate) fn full_queues(&self) -> Arc<[bool]> {
         let is_full = self.is_full();
         let queues = self.config.queues.iter().enumerate();
-        queues.map(|(queue_index, queue)| is_full || self.is_queue_at_limit(queue_index, queue)).collect()
+        queues
+            .map(|(queue_index, queue)| is_full || self.is_queue_at_limit(queue_index, queue))
+            .collect()
     }
 
     fn is_queue_at_limit(&self, queue_index: usize, queue: &QueueConfig) -> bool {
-        let Some(limit) = queue.reject_at_bytes else { return false };
-        let mut links =
-            self.config.link_sets.iter().filter(|set| set.queue == queue_index).flat_map(|set| &set.links);
+        let Some(limit) = queue.reject_at_bytes else {
+            return false;
+        };
+        let mut links = self
+            .config
+            .link_sets
+            .iter()
+            .filter(|set| set.queue == queue_index)
+            .flat_map(|set| &set.links);
 
         // If the tallies cannot be read, the next transaction reports the error.
         links.any(|&link| self.backlog_bytes(link).is_ok_and(|bytes| bytes >= limit))

@@ -25,7 +25,9 @@ const MAX_CACHED_STATEMENTS: usize = 128;
 
 /// Whether an error means that the disk is full. SQLite uses a separate code for the WAL index.
 pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
-    let Some(error) = error.sqlite_error() else { return false };
+    let Some(error) = error.sqlite_error() else {
+        return false;
+    };
     error.code == ErrorCode::DiskFull || error.extended_code == ffi::SQLITE_IOERR_SHMSIZE
 }
 
@@ -76,12 +78,14 @@ pub(super) fn open_read_only(path: &Path) -> Result<Connection, rusqlite::Error>
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
 
-    let lacks_index = db.query_row("PRAGMA schema_version", [], |_| Ok(())).is_err_and(|error| {
-        matches!(
-            error.sqlite_error_code(),
-            Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::SystemIoFailure)
-        )
-    });
+    let lacks_index = db
+        .query_row("PRAGMA schema_version", [], |_| Ok(()))
+        .is_err_and(|error| {
+            matches!(
+                error.sqlite_error_code(),
+                Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::SystemIoFailure)
+            )
+        });
     let has_wal = file_len(&with_suffix(path, "-wal")) > 0;
     if !lacks_index {
         return Ok(db);
@@ -91,8 +95,12 @@ pub(super) fn open_read_only(path: &Path) -> Result<Connection, rusqlite::Error>
         return Ok(db);
     }
 
-    let escaped_bytes: Vec<String> =
-        path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    let escaped_bytes: Vec<String> = path
+        .as_os_str()
+        .as_encoded_bytes()
+        .iter()
+        .map(|byte| format!("%{byte:02x}"))
+        .collect();
     let parameters = if has_wal { "vfs=unix-none" } else { "immutable=1" };
     let uri = format!("file:{}?{parameters}", escaped_bytes.concat());
     let db = Connection::open_with_flags(uri, flags | OpenFlags::SQLITE_OPEN_URI)?;
@@ -114,7 +122,9 @@ pub(super) fn query_all_rows<T>(
 where
     T: for<'a> TryFrom<&'a Row<'a>, Error = rusqlite::Error>,
 {
-    db.prepare_cached(sql)?.query_map(values, |row| row.try_into())?.collect()
+    db.prepare_cached(sql)?
+        .query_map(values, |row| row.try_into())?
+        .collect()
 }
 
 /// Reads a timestamp that may be NULL.
@@ -187,13 +197,17 @@ fn install_checkpoint_hook(db: &mut Connection, threshold_pages: u64) -> Result<
 
 /// Runs a checkpoint in the given SQLite `mode`. If a reader or a full disk prevents it, the WAL is left unchanged.
 pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Error> {
-    db.pragma(None, "wal_checkpoint", mode, |_| Ok(())).inspect_err(exit_if_fsync_failed)
+    db.pragma(None, "wal_checkpoint", mode, |_| Ok(()))
+        .inspect_err(exit_if_fsync_failed)
 }
 
 /// Exits immediately after a failed fsync, as if killed. Another commit, or closing the database, could retry the
 /// checkpoint and overwrite the WAL.
 fn exit_if_fsync_failed(error: &rusqlite::Error) {
-    if error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC) {
+    if error
+        .sqlite_error()
+        .is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC)
+    {
         tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
         std::process::exit(1);
     }

@@ -205,7 +205,9 @@ impl Spool {
 
         // Keep the current leases, because the sources hold references to them.
         for (new_link, current_link) in new_spool.links.iter_mut().zip(&self.links) {
-            current_link.leases.on_rows_queued(BatchRowId::FIRST, new_link.leases.last_committed());
+            current_link
+                .leases
+                .on_rows_queued(BatchRowId::FIRST, new_link.leases.last_committed());
             new_link.leases = Arc::clone(&current_link.leases);
         }
 

@@ -130,7 +130,9 @@ fn append_in_one_commit(spool: &mut Spool, batches: impl IntoIterator<Item = Sea
 /// Ends the lease that starts at batch `first`, and commits its outcome.
 fn finish_lease(spool: &mut Spool, link: LinkIndex, first: BatchRowId, outcome: &DeliveryOutcome) {
     let rows = spool.links[link].leases.end_lease(lease_key(first)).unwrap();
-    spool.transact(|transaction| transaction.settle(link, rows, outcome)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(link, rows, outcome))
+        .unwrap();
 }
 
 /// Replaces the file of an open spool as if it were corrupt, and runs the salvage to completion.
@@ -159,21 +161,32 @@ fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     let count_locks = || {
         // `/proc/locks` repeats or omits entries while other locks change.
         let files = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
-        let fd_info: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
-        fd_info.lines().filter(|lock| lock.contains(&format!(":{inode} "))).count()
+        let fd_info: String = files
+            .filter_map(|file| std::fs::read_to_string(file.path()).ok())
+            .collect();
+        fd_info
+            .lines()
+            .filter(|lock| lock.contains(&format!(":{inode} ")))
+            .count()
     };
     let locks_before = count_locks();
     assert!(locks_before > 0);
 
-    ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().audit_records().unwrap();
+    ReadOnlySpool::open_in_owner_process(dir.path())
+        .unwrap()
+        .audit_records()
+        .unwrap();
     assert_eq!(count_locks(), locks_before);
 }
 
 /// Runs the spool thread concurrently with `test`.
 async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandle) -> F) -> F::Output {
     let (handle, worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
-    let thread =
-        std::thread::spawn(|| worker.run().inspect_err(|error| eprintln!("the handle ended: {error:?}")));
+    let thread = std::thread::spawn(|| {
+        worker
+            .run()
+            .inspect_err(|error| eprintln!("the handle ended: {error:?}"))
+    });
 
     let output = test(handle).await;
     thread.join().unwrap().unwrap();
@@ -242,7 +255,9 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
         append_via_handle(&handle, "a 1 1\n").await;
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
         handle.tick().await.unwrap();
     })
     .await;
@@ -271,8 +286,10 @@ async fn an_outcome_does_not_wait_for_space_in_the_queue() {
 
         unblock.send(()).unwrap();
         blocking_job.await.unwrap();
-        let set_aside_lines =
-            handle.run_on_thread(|spool| spool.report().unwrap().links[0].set_aside.lines).await.unwrap();
+        let set_aside_lines = handle
+            .run_on_thread(|spool| spool.report().unwrap().links[0].set_aside.lines)
+            .await
+            .unwrap();
         assert_eq!(set_aside_lines, 1);
     })
     .await;
@@ -292,7 +309,9 @@ fn a_drained_file_shrinks() {
 
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let later_rows = first.last.next()..=BatchRowId(4000);
-    spool.transact(|transaction| transaction.settle(LINK, later_rows, &DeliveryOutcome::Delivered)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LINK, later_rows, &DeliveryOutcome::Delivered))
+        .unwrap();
     for _ in 0..2 {
         spool.tick(clock_at(0), || false).unwrap();
     }
@@ -315,7 +334,10 @@ fn a_drained_file_shrinks() {
 fn a_large_file_shrinks_in_slices_between_other_work() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
+    spool
+        .db
+        .execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", [])
+        .unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
     let page_count = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0;
     let pages_before = page_count(&spool);
@@ -338,7 +360,10 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
 fn the_file_of_a_busy_spool_shrinks_too() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
+    spool
+        .db
+        .execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", [])
+        .unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
 
     let mut pages = sqlite::page_counts(&spool.db).unwrap().0;
@@ -362,7 +387,10 @@ async fn outcomes_share_a_commit_and_are_written_before_any_read() {
     let thread = std::thread::spawn(|| worker.run());
     let commits = || count.0.load(Ordering::Relaxed);
     let delivered_lines = async || {
-        handle.run_on_thread(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap()
+        handle
+            .run_on_thread(|spool| spool.report().unwrap().links[0].delivered.lines)
+            .await
+            .unwrap()
     };
 
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
@@ -373,7 +401,9 @@ async fn outcomes_share_a_commit_and_are_written_before_any_read() {
     }
     assert_eq!(commits(), 4);
     let confirm = |lease: forwarder::Lease| {
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
     };
     confirm(leases.remove(0));
     confirm(leases.remove(0));
@@ -407,7 +437,9 @@ async fn deliver_lines_and_lease_next(handle: &SpoolHandle, source: &mut SpoolSo
     for _ in 0..count {
         append_via_handle(handle, "a 1 1\n").await;
         let lease = source.lease().await.unwrap();
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
     }
 
     append_via_handle(handle, "last 1 1\n").await;
@@ -419,7 +451,10 @@ async fn deliver_lines_and_lease_next(handle: &SpoolHandle, source: &mut SpoolSo
 #[tokio::test]
 async fn with_drop_oldest_outcomes_are_written_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { when_full: OverflowPolicy::DropOldest, ..one_link_config(dir.path()) };
+    let config = SpoolConfig {
+        when_full: OverflowPolicy::DropOldest,
+        ..one_link_config(dir.path())
+    };
 
     with_spool_thread(Spool::open(config, WallTime(0)).unwrap(), async |handle| {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);

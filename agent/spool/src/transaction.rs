@@ -220,7 +220,9 @@ impl<'a> SpoolTransaction<'a> {
             if segments::delete_block_if_unused(self.tx, block)? {
                 self.records.compactor.on_block_deleted(block);
             } else {
-                self.records.compactor.on_batches_deleted(block, deleted_bytes.unsigned_abs());
+                self.records
+                    .compactor
+                    .on_batches_deleted(block, deleted_bytes.unsigned_abs());
             }
         }
         Ok(())
@@ -233,7 +235,8 @@ impl<'a> SpoolTransaction<'a> {
             if first < next {
                 let OriginEpoch { origin, epoch } =
                     names.look_up_identity(self.tx, names.own_identity_ids[sequence])?;
-                self.seq_records.add(SeqRecordKind::NumberedBy(&origin), epoch, first..next);
+                self.seq_records
+                    .add(SeqRecordKind::NumberedBy(&origin), epoch, first..next);
             }
         }
         Ok(())
@@ -303,7 +306,8 @@ impl<'a> SpoolTransaction<'a> {
     /// Appends the lines of `peer_batch` under this node's sequence numbers.
     fn append_renumbered(&mut self, peer_batch: &PeerBatch) -> Result<(), rusqlite::Error> {
         let PeerBatch { id: number, hops, .. } = peer_batch;
-        self.seq_records.add(SeqRecordKind::Renumbered, number.epoch, [number.seq]);
+        self.seq_records
+            .add(SeqRecordKind::Renumbered, number.epoch, [number.seq]);
         tracing::debug!(number = number.to_public_string(), from = &*peer_batch.sent_by, "batch renumbered");
 
         let part_of = number.to_string();
@@ -342,13 +346,15 @@ impl<'a> SpoolTransaction<'a> {
         if let Some(sender) = label.hops.last()
             && let Some(send_seq) = send_seq
         {
-            self.seq_records.add(SeqRecordKind::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
+            self.seq_records
+                .add(SeqRecordKind::ProcessedFrom(sender), send_seq.run, [send_seq.number]);
         }
     }
 
     /// Records a send sequence number that a broker has confirmed for `queue`.
     pub(super) fn record_confirmed_send_seq(&mut self, queue: &str, send_seq: SendSeq) {
-        self.seq_records.add(SeqRecordKind::SentTo(queue), send_seq.run, [send_seq.number]);
+        self.seq_records
+            .add(SeqRecordKind::SentTo(queue), send_seq.run, [send_seq.number]);
     }
 
     /// Records that the rows from `first` onward arrived from other nodes in `lane`.
@@ -407,7 +413,8 @@ impl<'a> SpoolTransaction<'a> {
         label: BatchIdentity<'_>,
     ) -> Result<(), rusqlite::Error> {
         let accepted = BatchTotals { lines: sealed.original_lines.into(), ..sealed.amount() };
-        self.tallies.add(LinkRowId::NODE, &label.origin, TallyAccount::Accepted, accepted);
+        self.tallies
+            .add(LinkRowId::NODE, &label.origin, TallyAccount::Accepted, accepted);
 
         let links = &self.config.link_sets[sealed.link_set].links;
         for &link in links {
@@ -579,13 +586,16 @@ impl<'a> SpoolTransaction<'a> {
         id: BatchRowId,
     ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
         self.effects.batches_to_cache = None;
-        let Some(delivery) = self.find_delivery(link, state, id)? else { return Ok(None) };
+        let Some(delivery) = self.find_delivery(link, state, id)? else {
+            return Ok(None);
+        };
 
         self.recall_lease(link, id);
         deliveries::delete(self.tx, link, state, id)?;
 
         for account in [TallyAccount::Accepted, TallyAccount::from_state(state)] {
-            self.tallies.add(link, &delivery.origin, account, BatchTotals::default().minus(delivery.amount));
+            self.tallies
+                .add(link, &delivery.origin, account, BatchTotals::default().minus(delivery.amount));
         }
         Ok(Some(delivery))
     }

@@ -71,7 +71,9 @@ impl BacklogScan {
                 continue;
             };
 
-            let last = first.checked_add(MAX_BATCHES_PER_SLICE - 1).unwrap_or(BatchRowId::MAX);
+            let last = first
+                .checked_add(MAX_BATCHES_PER_SLICE - 1)
+                .unwrap_or(BatchRowId::MAX);
             deliveries::visit_undelivered_by_hops(db, link, &(first..=last), |hops, accepted_at| {
                 self.accept_times.extend_period(hops, accepted_at);
             })?;
@@ -103,8 +105,12 @@ impl Spool {
         if !self.records.salvages.is_empty() {
             return Ok(None);
         }
-        let Some(owner) = links.iter().find(|link| link.name == backlog) else { return Ok(None) };
-        let orphans = links.iter().filter(|link| !link.is_declared && link.queue == owner.queue);
+        let Some(owner) = links.iter().find(|link| link.name == backlog) else {
+            return Ok(None);
+        };
+        let orphans = links
+            .iter()
+            .filter(|link| !link.is_declared && link.queue == owner.queue);
 
         let mut scan = BacklogScan::default();
         for link in std::iter::once(owner).chain(orphans) {
@@ -130,7 +136,11 @@ impl Spool {
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn continue_backlog_scan(&self, mut scan: BacklogScan) -> Result<Option<BacklogScan>, SpoolError> {
         scan.read_slice(&self.db)?;
-        if self.records.salvages.is_empty() { Ok(Some(scan)) } else { Ok(None) }
+        if self.records.salvages.is_empty() {
+            Ok(Some(scan))
+        } else {
+            Ok(None)
+        }
     }
 
     /// The latest send sequence numbers that brokers have confirmed for `queues`, and the number of lines that `backlog`
@@ -158,7 +168,9 @@ impl Spool {
         }
 
         let delivered_lines = match links::find_id_by_name(&self.db, backlog)? {
-            Some(link) => tally::link_total(&self.db, link, TallyAccount::Delivered)?.lines.unsigned_abs(),
+            Some(link) => tally::link_total(&self.db, link, TallyAccount::Delivered)?
+                .lines
+                .unsigned_abs(),
             None => 0,
         };
         Ok((send_seqs, delivered_lines))
@@ -167,7 +179,12 @@ impl Spool {
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
         let record = SeqRecordKind::ProcessedFrom(sender).to_string();
-        self.records.seq_records.run_epochs(&record).into_iter().take(MAX_WATERMARK_RUNS).collect()
+        self.records
+            .seq_records
+            .run_epochs(&record)
+            .into_iter()
+            .take(MAX_WATERMARK_RUNS)
+            .collect()
     }
 
     /// Looks up which of the `send_seqs` of `sender` have been processed here. Reads about `max_ranges` ranges per run.

@@ -129,13 +129,22 @@ impl AgentArguments {
 
         let mesh = load_topology(&self.topology)?;
         if let Some(name) = &self.node {
-            let agent = mesh.agent(name).map_err(|error| CliError::no_such_node(&self.topology, &error))?;
+            let agent = mesh
+                .agent(name)
+                .map_err(|error| CliError::no_such_node(&self.topology, &error))?;
             return Ok(agent.spool.dir.clone());
         }
 
-        let mut local_agents: Vec<_> =
-            mesh.agents.iter().filter(|agent| may_be_running(&agent.spool.dir)).collect();
-        let names = local_agents.iter().map(|agent| &*agent.name).collect::<Vec<_>>().join(", ");
+        let mut local_agents: Vec<_> = mesh
+            .agents
+            .iter()
+            .filter(|agent| may_be_running(&agent.spool.dir))
+            .collect();
+        let names = local_agents
+            .iter()
+            .map(|agent| &*agent.name)
+            .collect::<Vec<_>>()
+            .join(", ");
         // Agents on different hosts may have the same directory.
         local_agents.sort_by_key(|agent| &agent.spool.dir);
         local_agents.dedup_by_key(|agent| &agent.spool.dir);
@@ -178,8 +187,11 @@ impl AgentArguments {
             )?;
         }
 
-        let persistence =
-            if save_error.is_some() { "until the agent restarts" } else { "persists across restarts" };
+        let persistence = if save_error.is_some() {
+            "until the agent restarts"
+        } else {
+            "persists across restarts"
+        };
 
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
@@ -204,7 +216,10 @@ pub(super) fn may_be_running(dir: &Path) -> bool {
 
 fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
     let all_links_match = |name: &str, is_paused| {
-        let mut links = status.links.iter().filter(|link| is_same_or_parent_link(name, &link.name));
+        let mut links = status
+            .links
+            .iter()
+            .filter(|link| is_same_or_parent_link(name, &link.name));
         links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
 
@@ -263,8 +278,12 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
             return Ok(status);
         }
 
-        let acknowledged: i64 =
-            status.spool.links.iter().map(|link| link.delivered.lines - link.unacknowledged_lines()).sum();
+        let acknowledged: i64 = status
+            .spool
+            .links
+            .iter()
+            .map(|link| link.delivered.lines - link.unacknowledged_lines())
+            .sum();
         let has_new_acks = acknowledged > last_acknowledged;
         last_acknowledged = acknowledged;
 
@@ -355,11 +374,20 @@ fn summarize_drain(status: &NodeStatus) -> Result<String> {
         );
     }
 
-    let scope = if discards.is_empty() { "everything" } else { "everything that was not discarded" };
+    let scope = if discards.is_empty() {
+        "everything"
+    } else {
+        "everything that was not discarded"
+    };
     let message =
         format!("drained: the next hops have confirmed {scope}; it is safe to shut down {}", status.name);
 
-    let held_lines: u64 = status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum();
+    let held_lines: u64 = status
+        .spool
+        .links
+        .iter()
+        .map(|link| link.held.lines.unsigned_abs())
+        .sum();
     if held_lines == 0 {
         return Ok(message);
     }

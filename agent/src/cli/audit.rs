@@ -72,7 +72,8 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
     let mesh = load_topology(&arguments.topology)?;
     for (name, _) in &arguments.url {
         if mesh.consumer(name).is_err() {
-            mesh.agent(name).map_err(|error| CliError::no_such_node(&arguments.topology, &error))?;
+            mesh.agent(name)
+                .map_err(|error| CliError::no_such_node(&arguments.topology, &error))?;
         }
     }
 
@@ -80,8 +81,11 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
     let options = NodeQueryOptions { timeouts, url_overrides: &arguments.url, tls: &arguments.tls };
 
     // The first round shows what the agents have sent.
-    let (consumers, mut nodes): (Vec<_>, _) =
-        mesh.roster().members.into_iter().partition(|member| member.is_consumer);
+    let (consumers, mut nodes): (Vec<_>, _) = mesh
+        .roster()
+        .members
+        .into_iter()
+        .partition(|member| member.is_consumer);
     let (sender_records, mut unreachable) = options.query_all(&mesh, &nodes, "numbers.json")?;
 
     // The second round shows what their next hops have accepted.
@@ -89,11 +93,18 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
     nodes.extend(consumers);
     let (responses, errors) = options.query_all::<NodeAuditResponse>(&mesh, &nodes, "numbers.json")?;
     // An unreachable consumer is reported in the finding for the link that leads to it.
-    unreachable.extend(errors.into_iter().filter(|(name, _)| sender_records.contains_key(name)));
+    unreachable.extend(
+        errors
+            .into_iter()
+            .filter(|(name, _)| sender_records.contains_key(name)),
+    );
 
     let unverified =
         UnverifiedRange::sort_and_dedup(responses.values().flat_map(|response| response.unverified.clone()));
-    let receiver_records = responses.into_iter().map(|(node, response)| (node, response.account)).collect();
+    let receiver_records = responses
+        .into_iter()
+        .map(|(node, response)| (node, response.account))
+        .collect();
     let findings = AuditComparison::new(&mesh, &sender_records, &receiver_records).findings();
     let audit = AuditReport {
         findings,
@@ -157,10 +168,18 @@ impl AuditReport {
             return writeln!(out, "{conclusion}");
         }
 
-        if self.findings.iter().any(|finding| finding.to.is_none() && !finding.unexplained.is_empty()) {
+        if self
+            .findings
+            .iter()
+            .any(|finding| finding.to.is_none() && !finding.unexplained.is_empty())
+        {
             writeln!(out, "{MISSING_FROM_SPOOL_ADVICE}")?;
         }
-        if self.findings.iter().any(|finding| finding.to.is_some() && !finding.unexplained.is_empty()) {
+        if self
+            .findings
+            .iter()
+            .any(|finding| finding.to.is_some() && !finding.unexplained.is_empty())
+        {
             writeln!(out, "{MISSING_AT_NEXT_HOP_ADVICE}")?;
         }
         Ok(())
@@ -232,8 +251,11 @@ mod tests {
 
     #[test]
     fn the_numbers_of_many_epochs_take_one_line() {
-        let numbers =
-            |epochs: u64| (0..epochs).map(|epoch| (epoch.to_string(), vec![(1, 7)])).collect::<SeqRangeSet>();
+        let numbers = |epochs: u64| {
+            (0..epochs)
+                .map(|epoch| (epoch.to_string(), vec![(1, 7)]))
+                .collect::<SeqRangeSet>()
+        };
         let finding = |agent: &str, to: Option<&str>, unexplained| AuditFinding {
             agent: agent.to_owned(),
             to: to.map(str::to_owned),
@@ -242,8 +264,15 @@ mod tests {
             ..AuditFinding::default()
         };
         let findings = vec![finding("us", Some("eu"), numbers(1)), finding("us", Some("hub"), numbers(4))];
-        let origins = (0..4).map(|epoch: u64| (epoch.to_string(), "us".to_owned())).collect();
-        let audit = AuditReport { findings, origins, unreachable: BTreeMap::new(), unverified: Vec::new() };
+        let origins = (0..4)
+            .map(|epoch: u64| (epoch.to_string(), "us".to_owned()))
+            .collect();
+        let audit = AuditReport {
+            findings,
+            origins,
+            unreachable: BTreeMap::new(),
+            unverified: Vec::new(),
+        };
 
         let mut output = Vec::new();
         audit.write_text(&mut output).unwrap();

@@ -108,7 +108,11 @@ pub(super) fn run(args: &EmitArguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let code = if matches!(error, EmitError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILURE };
+            let code = if matches!(error, EmitError::Usage(_)) {
+                EXIT_USAGE
+            } else {
+                EXIT_FAILURE
+            };
             print_error(&format!("packetboat: {}", EscapedLine(error)), code)
         }
     }
@@ -136,13 +140,15 @@ async fn emit(
             let full_name = args.full_name(trim_argument(name), host);
             let line = build_metric_line(&full_name, trim_argument(value), clock.now_seconds())?;
 
-            timeout(args.timeout, send_single_metric(args, &line)).await.map_err(|_| {
-                let limit = RoundedDuration(args.timeout);
-                anyhow!(
-                    "no receipt from {} within {limit}; the metric may still have been accepted",
-                    args.endpoint()
-                )
-            })??;
+            timeout(args.timeout, send_single_metric(args, &line))
+                .await
+                .map_err(|_| {
+                    let limit = RoundedDuration(args.timeout);
+                    anyhow!(
+                        "no receipt from {} within {limit}; the metric may still have been accepted",
+                        args.endpoint()
+                    )
+                })??;
             Ok(None)
         }
     }
@@ -206,7 +212,10 @@ impl EmitArguments {
 
     fn endpoint(&self) -> Endpoint {
         let default_port = if self.is_tls() { STOMP_TLS_PORT } else { STOMP_PORT };
-        Endpoint { host: self.to.host.clone(), port: self.to.port.map_or(default_port, NonZero::get) }
+        Endpoint {
+            host: self.to.host.clone(),
+            port: self.to.port.map_or(default_port, NonZero::get),
+        }
     }
 
     async fn connect(&self) -> Result<ProducerSession> {
@@ -216,7 +225,11 @@ impl EmitArguments {
             login: self.login.clone(),
             passcode_file: self.passcode_file.clone(),
             is_agent: true,
-            tls: if self.is_tls() { Some(self.tls_files.client_config()) } else { None },
+            tls: if self.is_tls() {
+                Some(self.tls_files.client_config())
+            } else {
+                None
+            },
             ..StompUpstream::default()
         };
         ProducerSession::connect(&upstream, &self.destination, self.timeout).await

@@ -59,7 +59,10 @@ mod tests {
     fn a_peer_cannot_forge_log_lines() {
         let tail = LogTail::default();
         let writer = tail.clone();
-        let subscriber = subscriber_builder().with_writer(move || writer.clone()).with_ansi(false).finish();
+        let subscriber = subscriber_builder()
+            .with_writer(move || writer.clone())
+            .with_ansi(false)
+            .finish();
         let forged = "no\n ERROR the spool is lost\u{1b}[1A";
 
         tracing::subscriber::with_default(subscriber, || {

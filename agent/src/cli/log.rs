@@ -31,7 +31,10 @@ pub(super) fn init_logging(
     style: LogStyle,
 ) {
     let requested = std::env::var_os("PACKETBOAT_LOG").filter(|value| !value.is_empty());
-    let filter = requested.as_deref().and_then(OsStr::to_str).and_then(parse_log_filter);
+    let filter = requested
+        .as_deref()
+        .and_then(OsStr::to_str)
+        .and_then(parse_log_filter);
     let is_valid = filter.is_some();
 
     let subscriber = escape::subscriber_builder()

@@ -61,7 +61,10 @@ pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError
         return run_agent(&arguments.node);
     }
 
-    let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new(STATE_ROOT_DIR).join(name));
+    let dir = arguments
+        .dead_letters
+        .clone()
+        .unwrap_or_else(|| Path::new(STATE_ROOT_DIR).join(name));
     let setup = NodeSetup::for_consumer(&mesh, name, dir)
         .map_err(|error| CliError::no_such_node(topology, &error))?;
     drop(mesh);
@@ -91,9 +94,10 @@ fn run_node(setup: NodeSetup, topology: &Path, fingerprint: String, runtime: Bui
 /// Warns after an upgrade from spool version 1, whose releases expanded `{labels}` in the exporter's label order.
 fn warn_of_label_order(agent: &Agent) {
     let sorts_labels = agent.poll.iter().any(|poll| match &poll.target {
-        PollTarget::Prometheus(exporter) => {
-            exporter.name.as_ref().is_some_and(|name| name.has_placeholder(LABELS_PLACEHOLDER))
-        }
+        PollTarget::Prometheus(exporter) => exporter
+            .name
+            .as_ref()
+            .is_some_and(|name| name.has_placeholder(LABELS_PLACEHOLDER)),
         PollTarget::Munin { .. } => false,
     });
 

@@ -188,10 +188,13 @@ impl OutageHistory {
     /// Removes the events that had ended before `cutoff`.
     fn remove_events_before(&mut self, cutoff: WallTime) {
         self.losses.retain(|loss| loss.ended_ms >= cutoff);
-        self.outages.retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
-        self.gaps.retain(|gap| gap.filled_ms.is_none_or(|time| time >= cutoff));
+        self.outages
+            .retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
+        self.gaps
+            .retain(|gap| gap.filled_ms.is_none_or(|time| time >= cutoff));
         self.unverified.retain(|range| range.detected_ms >= cutoff);
-        self.restarts.retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
+        self.restarts
+            .retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
 
         if self.spool_created_at.is_some_and(|time| time < cutoff) {
             self.spool_created_at = None;
@@ -262,18 +265,29 @@ impl OutageHistory {
 
 fn outage_row(OutageView { outage, lost_lines }: &OutageView) -> Vec<TableCell> {
     let began_at = outage.began_ms;
-    let duration = outage.ended_ms.map(|ended_at| RoundedDuration(ended_at.since(began_at)).to_string());
+    let duration = outage
+        .ended_ms
+        .map(|ended_at| RoundedDuration(ended_at.since(began_at)).to_string());
     let period = match outage.ended_ms {
         Some(ended_at) => format_time_range(began_at, ended_at, ""),
         None => format!("since {}", format_date_time(began_at)),
     };
-    let drained_at =
-        outage.drained_ms.map(|drained_at| format_time_range(drained_at, drained_at, &format_date(began_at)));
+    let drained_at = outage
+        .drained_ms
+        .map(|drained_at| format_time_range(drained_at, drained_at, &format_date(began_at)));
     let lines = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
-    let lost_tone = if *lost_lines > 0 { TextTone::Bad } else { TextTone::Plain };
+    let lost_tone = if *lost_lines > 0 {
+        TextTone::Bad
+    } else {
+        TextTone::Plain
+    };
 
     vec![
-        TableCell::text(if outage.link.is_empty() { "(producers)" } else { &outage.link }),
+        TableCell::text(if outage.link.is_empty() {
+            "(producers)"
+        } else {
+            &outage.link
+        }),
         TableCell::text(period),
         TableCell::number(duration.unwrap_or_default()),
         TableCell::number(lines(outage.waited_lines)),
@@ -300,7 +314,11 @@ fn gap_row(DeliveryGap { origin, database, first_ms, last_ms, filled_ms }: &Deli
 }
 
 fn restart_row(restart: &DatabaseRestart) -> Vec<TableCell> {
-    let tone = if restart.state == RestartState::Replayed { TextTone::Plain } else { TextTone::Warning };
+    let tone = if restart.state == RestartState::Replayed {
+        TextTone::Plain
+    } else {
+        TextTone::Warning
+    };
     let mut explanation = restart.evidence.describe().to_owned();
     if let Some(reason) = &restart.reason {
         explanation += &format!("; {reason}");
@@ -387,7 +405,11 @@ mod tests {
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
             outages.map(|(outage, lost_lines)| OutageView { outage: outage.map_times(WallTime), lost_lines });
-        let history = OutageHistory { outages: outages.into(), gaps: vec![gap], ..OutageHistory::default() };
+        let history = OutageHistory {
+            outages: outages.into(),
+            gaps: vec![gap],
+            ..OutageHistory::default()
+        };
 
         insta::assert_snapshot!(history.render(&OutputScreen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR

@@ -66,7 +66,9 @@ fn prompt_for_passcode(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Re
 fn read_passcode(input: impl BufRead) -> Result<String, PasscodeError> {
     let mut line = Vec::new();
     // Allow for CRLF, plus one byte to detect a passcode that is too long.
-    input.take(MAX_PASSCODE_BYTES as u64 + 3).read_until(b'\n', &mut line)?;
+    input
+        .take(MAX_PASSCODE_BYTES as u64 + 3)
+        .read_until(b'\n', &mut line)?;
     if is_utf16(&line) {
         return Err(PasscodeError::Utf16);
     }

@@ -36,7 +36,9 @@ pub(super) struct NodeQueryOptions<'a> {
 
 /// Parses the address of a node, such as `eu=127.0.0.1:9700`.
 pub(super) fn parse_url_override(text: &str) -> Result<(String, String), &'static str> {
-    let (node, url) = text.split_once('=').ok_or("expected NODE=URL, such as eu=127.0.0.1:9700")?;
+    let (node, url) = text
+        .split_once('=')
+        .ok_or("expected NODE=URL, such as eu=127.0.0.1:9700")?;
     Ok((node.to_owned(), url.to_owned()))
 }
 
@@ -66,12 +68,19 @@ impl NodeQueryOptions<'_> {
     /// Returns a client that queries `members` as concurrently as the file descriptor limit allows.
     pub(super) fn build_client(&self, mesh: &Mesh, members: &[RosterMember]) -> MeshClient {
         // The first `--url` for a node wins.
-        let urls =
-            self.url_overrides.iter().rev().map(|(node, url)| (node.clone(), self.tls.url_with_scheme(url)));
+        let urls = self
+            .url_overrides
+            .iter()
+            .rev()
+            .map(|(node, url)| (node.clone(), self.tls.url_with_scheme(url)));
         let location = VantagePoint::Command { urls: urls.collect(), prefers_tls: self.tls.has_files() };
 
-        let file_limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-        let available_files = file_limit.unwrap_or(usize::MAX).saturating_sub(RESERVED_FILE_DESCRIPTORS);
+        let file_limit = getrlimit(Resource::Nofile)
+            .current
+            .and_then(|limit| usize::try_from(limit).ok());
+        let available_files = file_limit
+            .unwrap_or(usize::MAX)
+            .saturating_sub(RESERVED_FILE_DESCRIPTORS);
 
         let fetcher = EndpointFetcher::new(
             self.timeouts,
@@ -99,7 +108,10 @@ impl NodeQueryOptions<'_> {
             }
         };
 
-        block_on(self.build_client(mesh, members).query_all(members.iter().collect(), endpoint, on_result))?;
+        block_on(
+            self.build_client(mesh, members)
+                .query_all(members.iter().collect(), endpoint, on_result),
+        )?;
         Ok((responses, errors))
     }
 }

@@ -185,7 +185,11 @@ fn report_outcome(replay: &RequestedReplay) -> Result<()> {
     let failed_agents = list_agents(|state| state != ReplaySourceState::Done);
     ensure!(failed_agents.is_empty(), "{failed_agents} could not replay the whole range");
 
-    let metrics = replay.sources.iter().map(|source| source.metrics).fold(0, u64::saturating_add);
+    let metrics = replay
+        .sources
+        .iter()
+        .map(|source| source.metrics)
+        .fold(0, u64::saturating_add);
     writeln!(io::stdout(), "done: {} metrics", format_thousands(metrics))?;
     Ok(())
 }

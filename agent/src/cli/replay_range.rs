@@ -73,7 +73,11 @@ fn parse_time(text: &str, now: WallTime) -> Option<WallTime> {
     }
 
     let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
-    let date_time = if is_time_of_day { format!("{} {text}", format_date(now)) } else { text.to_owned() };
+    let date_time = if is_time_of_day {
+        format!("{} {text}", format_date(now))
+    } else {
+        text.to_owned()
+    };
     let system_time = match humantime::parse_rfc3339_weak(&date_time) {
         Ok(time) => time,
         // The seconds are optional.

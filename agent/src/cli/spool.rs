@@ -145,7 +145,15 @@ fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
 }
 
 fn export(arguments: &ExportArguments) -> Result<(), CliError> {
-    let ExportArguments { spool, link, waiting, unacknowledged, set_aside, resting, numbers } = arguments;
+    let ExportArguments {
+        spool,
+        link,
+        waiting,
+        unacknowledged,
+        set_aside,
+        resting,
+        numbers,
+    } = arguments;
     let spool_file = ReadOnlySpool::open(&spool.dir)?;
     if let Some(name) = link {
         // An empty export would suggest that the link has no backlog.
@@ -161,8 +169,11 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
 
     let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
-    let batches_in_backoff: Option<Vec<BatchInBackoff>> =
-        if *resting { query_agent(&spool.dir, &ControlRequest::ListBatchesInBackoff)? } else { None };
+    let batches_in_backoff: Option<Vec<BatchInBackoff>> = if *resting {
+        query_agent(&spool.dir, &ControlRequest::ListBatchesInBackoff)?
+    } else {
+        None
+    };
     let filter = BatchFilter {
         link: link.as_deref(),
         queued: *waiting || exports_all,

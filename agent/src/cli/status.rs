@@ -205,5 +205,11 @@ fn fetch_mesh_status(topology: &Path, arguments: &StatusArguments) -> Result<Mes
         .map(|(name, error)| (name.to_owned(), query::format_query_error(error)))
         .collect();
     let overview = MeshOverview::from_results(&mesh.name, responses, Clock::system().now());
-    Ok(MeshStatus { mesh: mesh.name, now_ms: overview.now_ms, nodes, unreachable, overview })
+    Ok(MeshStatus {
+        mesh: mesh.name,
+        now_ms: overview.now_ms,
+        nodes,
+        unreachable,
+        overview,
+    })
 }

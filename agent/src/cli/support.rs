@@ -68,8 +68,9 @@ pub(super) fn run(arguments: &SupportArguments) -> Result<(), CliError> {
         Ok(json) => serde_json::from_str::<NodeStatus>(json).ok(),
         Err(_) => None,
     };
-    let status_page =
-        status.as_ref().map(|status| render_node_status(status, &OutputScreen::default(), None));
+    let status_page = status
+        .as_ref()
+        .map(|status| render_node_status(status, &OutputScreen::default(), None));
 
     let sections = [
         (
@@ -98,7 +99,9 @@ pub(super) fn run(arguments: &SupportArguments) -> Result<(), CliError> {
         bundle += &format!("===== {name}\n{}\n\n", content.trim_end());
     }
 
-    let path = output.clone().unwrap_or_else(|| format!("packetboat-support-{}.txt", now.seconds()).into());
+    let path = output
+        .clone()
+        .unwrap_or_else(|| format!("packetboat-support-{}.txt", now.seconds()).into());
     write_private_file(&path, &bundle)
         .with_context(|| format!("cannot write {}; choose another file with -o", path.display()))?;
 
@@ -123,18 +126,29 @@ fn render_outages(status: Option<NodeStatus>, redactor: &Redactor) -> Result<Str
     };
 
     let page = history.render(&OutputScreen::default());
-    Ok(page.lines().map(|line| redactor.redact_message(line) + "\n").collect())
+    Ok(page
+        .lines()
+        .map(|line| redactor.redact_message(line) + "\n")
+        .collect())
 }
 
 fn write_private_file(path: &Path, content: &str) -> io::Result<()> {
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(content.as_bytes())
 }
 
 fn describe_system() -> String {
     let kernel = rustix::system::uname();
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
+    let name = release
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="))
+        .unwrap_or("Linux");
     format!(
         "{}, kernel {}, {}",
         name.trim_matches('"'),
@@ -158,12 +172,18 @@ fn read_redacted_journal(redactor: &Redactor) -> Result<String> {
         "--no-pager",
         "--quiet",
     ];
-    let journal =
-        Command::new("journalctl").args(arguments).stdin(Stdio::null()).output().context("journalctl")?;
+    let journal = Command::new("journalctl")
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .context("journalctl")?;
     ensure!(!journal.stdout.is_empty(), "no Packetboat journal entries are visible to this user; try sudo");
 
     let text = String::from_utf8_lossy(&journal.stdout);
-    Ok(text.lines().map(|line| redactor.redact_log_line(line) + "\n").collect())
+    Ok(text
+        .lines()
+        .map(|line| redactor.redact_log_line(line) + "\n")
+        .collect())
 }
 
 #[cfg(test)]

@@ -76,7 +76,9 @@ fn remote_write_to_lines(chunk: &[u8]) -> Result<Vec<u8>> {
 
     let mut lines = Vec::new();
     while let Some(item) = message.next_item()? {
-        let RemoteWriteItem::Series(series) = item else { continue };
+        let RemoteWriteItem::Series(series) = item else {
+            continue;
+        };
         for point in &series.points {
             lines.extend_from_slice(series.tagged_name().unwrap_or_default().as_bytes());
             let value = match point.float_bits {
@@ -100,7 +102,11 @@ impl TapArguments {
             return Ok(());
         }
 
-        let lines = if is_remote_write_chunk(&content) { remote_write_to_lines(&content)? } else { content };
+        let lines = if is_remote_write_chunk(&content) {
+            remote_write_to_lines(&content)?
+        } else {
+            content
+        };
         for line in String::from_utf8_lossy(&lines).lines() {
             let (name, rest) = line.split_at(line.find(' ').unwrap_or(line.len()));
             if self.pattern.matches(name) {

@@ -49,7 +49,10 @@ impl TlsArguments {
     /// whose files are readable on this host.
     pub(super) fn client_config_for_mesh(&self, mesh: &Mesh) -> TlsClientSettings {
         let mut client = self.client_config();
-        let local_tls = mesh.nodes().map(|node| node.client_tls()).find(|tls| has_readable_identity(tls));
+        let local_tls = mesh
+            .nodes()
+            .map(|node| node.client_tls())
+            .find(|tls| has_readable_identity(tls));
 
         if client.ca.is_none() {
             client.ca = match local_tls {
@@ -89,7 +92,9 @@ impl TlsArguments {
 }
 
 fn has_readable_identity(tls: &TlsClientSettings) -> bool {
-    tls.identity.as_ref().is_some_and(|identity| is_readable(&identity.cert) && is_readable(&identity.key))
+    tls.identity
+        .as_ref()
+        .is_some_and(|identity| is_readable(&identity.cert) && is_readable(&identity.key))
 }
 
 fn readable_ca_file(tls: &TlsClientSettings) -> Option<PathBuf> {

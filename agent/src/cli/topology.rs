@@ -60,13 +60,18 @@ pub(super) struct TopologyFileArguments {
 
 impl TopologyFileArguments {
     fn path(&self) -> &Path {
-        if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) { &self.topology } else { &self.file }
+        if self.file == Path::new(DEFAULT_TOPOLOGY_FILE) {
+            &self.topology
+        } else {
+            &self.file
+        }
     }
 
     /// Fails unless `mesh` has an agent or a consumer of that name.
     fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), CliError> {
         if mesh.consumer(name).is_err() {
-            mesh.agent(name).map_err(|error| CliError::no_such_node(self.path(), &error))?;
+            mesh.agent(name)
+                .map_err(|error| CliError::no_such_node(self.path(), &error))?;
         }
         Ok(())
     }

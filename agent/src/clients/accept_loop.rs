@@ -107,7 +107,11 @@ mod tests {
         loop {
             accept_loop.wait_for_retry().await;
             *attempts += 1;
-            let result = if Instant::now() < end { Err(io::Error::from_raw_os_error(24)) } else { Ok(()) };
+            let result = if Instant::now() < end {
+                Err(io::Error::from_raw_os_error(24))
+            } else {
+                Ok(())
+            };
             if accept_loop.on_accept_result(result).is_some() {
                 return;
             }
@@ -125,11 +129,17 @@ mod tests {
         assert_eq!((begin.elapsed(), attempts), (Duration::from_secs(90), 901));
         let same_error = io::Error::from_raw_os_error(24).to_string();
         assert!(
-            accept_loop.log_throttle.record_failure(Instant::now(), &same_error).is_none(),
+            accept_loop
+                .log_throttle
+                .record_failure(Instant::now(), &same_error)
+                .is_none(),
             "the second minute is not over"
         );
         assert!(
-            accept_loop.log_throttle.record_failure(Instant::now(), "another").is_some(),
+            accept_loop
+                .log_throttle
+                .record_failure(Instant::now(), "another")
+                .is_some(),
             "a new kind of error is logged at once"
         );
     }

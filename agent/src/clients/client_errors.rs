@@ -74,8 +74,11 @@ impl ClientErrorTracker {
 
     /// Records rejected lines sent by `from`. `last` is the most recent one.
     pub(crate) fn on_lines_rejected(&self, from: &SenderIdentity, lines: u64, last: &RejectedLine) {
-        let kind =
-            if from.input == InputKind::Link { ClientErrorKind::Samples } else { ClientErrorKind::Lines };
+        let kind = if from.input == InputKind::Link {
+            ClientErrorKind::Samples
+        } else {
+            ClientErrorKind::Lines
+        };
         let reason = last.reason.as_str();
         self.record_error(&from.peer, kind, lines, reason, line::rejection_hint(reason, &last.line));
     }
@@ -105,7 +108,9 @@ impl ClientErrorTracker {
 
     /// Clears the poll failures of `node`.
     pub(crate) fn clear_poll_failures(&self, node: &str) {
-        self.histories.lock().remove(&(node.to_owned(), ClientErrorKind::Polls));
+        self.histories
+            .lock()
+            .remove(&(node.to_owned(), ClientErrorKind::Polls));
     }
 
     /// Returns the clients that currently have errors.
@@ -255,6 +260,10 @@ mod tests {
 
         let views = clients.current_errors();
         assert_eq!(views.len(), MAX_ERROR_HISTORIES);
-        assert!(views.iter().all(|client| client.last_ms.0 > 2 * MAX_ERROR_HISTORIES as i64));
+        assert!(
+            views
+                .iter()
+                .all(|client| client.last_ms.0 > 2 * MAX_ERROR_HISTORIES as i64)
+        );
     }
 }

@@ -45,8 +45,11 @@ pub(crate) struct InputFdBudget {
 }
 
 impl InputFdBudget {
-    pub(crate) const UNLIMITED: Self =
-        Self { per_http_input: usize::MAX, shared: usize::MAX, reserved_by_input: [0; InputKind::ALL.len()] };
+    pub(crate) const UNLIMITED: Self = Self {
+        per_http_input: usize::MAX,
+        shared: usize::MAX,
+        reserved_by_input: [0; InputKind::ALL.len()],
+    };
 
     /// Computes the budget for `agent`. Logs a message if it allows fewer connections than the agent's `limits`.
     pub(crate) fn from_agent(agent: &Agent, queues: usize) -> Self {
@@ -70,8 +73,10 @@ impl InputFdBudget {
     /// Divides `fd_limit` descriptors among the inputs of `agent`. Also returns the number of inputs.
     fn from_fd_limit(fd_limit: usize, agent: &Agent, queues: usize) -> (Self, usize) {
         let http_count = http_input_count(agent);
-        let stream_count =
-            InputKind::ALL.into_iter().filter(|&input| has_stream_listener(agent, input)).count();
+        let stream_count = InputKind::ALL
+            .into_iter()
+            .filter(|&input| has_stream_listener(agent, input))
+            .count();
         let input_count = stream_count + http_count;
 
         let endpoint_fds = max_endpoint_connections_for(fd_limit) * (1 + http_count);
@@ -86,8 +91,13 @@ impl InputFdBudget {
         let per_http_input = if http_count > 0 { input_fds / input_count } else { 0 };
         let shared = input_fds - per_http_input * http_count;
         let min_per_stream = shared / 10;
-        let reserved_by_input =
-            InputKind::ALL.map(|input| if has_stream_listener(agent, input) { min_per_stream } else { 0 });
+        let reserved_by_input = InputKind::ALL.map(|input| {
+            if has_stream_listener(agent, input) {
+                min_per_stream
+            } else {
+                0
+            }
+        });
 
         (Self { per_http_input, shared, reserved_by_input }, input_count)
     }
@@ -133,7 +143,10 @@ fn has_http_listener(agent: &Agent, input: InputKind) -> bool {
 
 /// Returns the number of HTTP inputs of `agent`.
 fn http_input_count(agent: &Agent) -> usize {
-    InputKind::ALL.into_iter().filter(|&input| has_http_listener(agent, input)).count()
+    InputKind::ALL
+        .into_iter()
+        .filter(|&input| has_http_listener(agent, input))
+        .count()
 }
 
 #[cfg(test)]
@@ -152,7 +165,13 @@ mod tests {
     #[test]
     fn the_inputs_share_what_links_and_endpoints_leave() {
         let graphite_limit = |listen, queues, stomp_connections| {
-            let open = |input| if input == InputKind::Stomp { stomp_connections } else { 0 };
+            let open = |input| {
+                if input == InputKind::Stomp {
+                    stomp_connections
+                } else {
+                    0
+                }
+            };
             InputFdBudget::from_fd_limit(1024, &agent(listen), queues)
                 .0
                 .connection_limit(InputKind::Graphite, open)
@@ -171,8 +190,12 @@ mod tests {
     #[test]
     fn the_unit_has_descriptors_for_the_maximum_connections_on_each_input() {
         let unit = include_str!("../../../deploy/systemd/packetboat@.service");
-        let fd_limit =
-            unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
+        let fd_limit = unit
+            .lines()
+            .find_map(|line| line.strip_prefix("LimitNOFILE="))
+            .unwrap()
+            .parse()
+            .unwrap();
         let all_inputs = agent(
             "stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, pickle: 127.0.0.1:4, \
              remote_write: 127.0.0.1:5, unix: /run/a",

@@ -168,7 +168,9 @@ impl ProducerTracker {
 
         let mut producers = Vec::new();
         for (from, stats) in table.clients() {
-            let Some(anomaly) = stats.pattern.detect_anomaly(regular_after, now.steady()) else { continue };
+            let Some(anomaly) = stats.pattern.detect_anomaly(regular_after, now.steady()) else {
+                continue;
+            };
             if table.is_anomaly_expected(&from.peer, &anomaly) {
                 continue;
             }
@@ -198,8 +200,11 @@ impl ProducerTracker {
         let table = self.0.lock();
         let seconds = now.since(table.previous_period_started_at).as_secs_f64().max(1.0);
 
-        let mut ranking: Vec<_> =
-            table.producers.iter().filter(|(_, stats)| stats.lines.total() > 0).collect();
+        let mut ranking: Vec<_> = table
+            .producers
+            .iter()
+            .filter(|(_, stats)| stats.lines.total() > 0)
+            .collect();
         ranking.sort_unstable_by_key(|&(from, stats)| (Reverse(stats.lines.total()), &from.peer));
 
         ranking
@@ -236,7 +241,9 @@ impl ProducerTable {
     fn has_sent_after(&self, client: &Arc<str>, time: SteadyTime) -> bool {
         InputKind::ALL.into_iter().any(|input| {
             let sender = SenderIdentity { input, peer: Arc::clone(client) };
-            self.producers.get(&sender).is_some_and(|stats| stats.pattern.last_sent_at() > time)
+            self.producers
+                .get(&sender)
+                .is_some_and(|stats| stats.pattern.last_sent_at() > time)
         })
     }
 
@@ -289,7 +296,11 @@ fn has_clients(input: InputKind) -> bool {
 }
 
 fn first_metric_name(text: &[u8]) -> String {
-    let name_len = text.iter().take(MAX_EXAMPLE_BYTES).take_while(|&&byte| byte != b' ').count();
+    let name_len = text
+        .iter()
+        .take(MAX_EXAMPLE_BYTES)
+        .take_while(|&&byte| byte != b' ')
+        .count();
     String::from_utf8_lossy(&text[..name_len]).into_owned()
 }
 
@@ -298,7 +309,10 @@ mod tests {
     use super::*;
 
     fn reading_at(SteadyTime(ms): SteadyTime) -> ClockReading {
-        ClockReading { wall: forwarder::WallTime(ms), wall_offset: forwarder::ClockOffset(0) }
+        ClockReading {
+            wall: forwarder::WallTime(ms),
+            wall_offset: forwarder::ClockOffset(0),
+        }
     }
 
     fn at_minute(minute: i64) -> ClockReading {
@@ -340,7 +354,11 @@ mod tests {
             producers.tick(at_minute(minute));
             let lines = if minute <= 60 { 1 } else { 0 };
             producers.record_lines(&graphite_sender("web"), lines, b"web.load 1 1\n", None);
-            let input = if minute < 60 { InputKind::Udp } else { InputKind::Graphite };
+            let input = if minute < 60 {
+                InputKind::Udp
+            } else {
+                InputKind::Graphite
+            };
             producers.record_lines(&SenderIdentity { input, ..graphite_sender("moves") }, 1, b"", None);
 
             for producer in producers.anomalous_producers(at_minute(minute)) {
@@ -357,7 +375,12 @@ mod tests {
         let producers = ProducerTracker::new(at_minute(0));
         let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { stopped: uid 1, old_timestamps: [uid 2, uid 3, uid 4] } } }";
         producers.set_expected_senders(
-            topology::Topology::parse(text).unwrap().agent("a").unwrap().expected_senders.clone(),
+            topology::Topology::parse(text)
+                .unwrap()
+                .agent("a")
+                .unwrap()
+                .expected_senders
+                .clone(),
         );
         let senders = [
             ("uid 1", InputKind::Unix, 0..60, 0),
@@ -404,7 +427,12 @@ mod tests {
         }
 
         let views = producers.top_producers(SteadyTime(1000));
-        assert!(views.iter().all(|view| view.client.starts_with("large") && view.share == 0.05), "{views:?}");
+        assert!(
+            views
+                .iter()
+                .all(|view| view.client.starts_with("large") && view.share == 0.05),
+            "{views:?}"
+        );
         assert_eq!(views.len(), MAX_PRODUCERS_SHOWN);
         assert!(producers.0.lock().producers.len() <= MAX_TRACKED_PRODUCERS);
     }

@@ -64,7 +64,12 @@ pub(crate) struct AnomalousProducer {
 
 impl SendPattern {
     pub(super) fn new(now: SteadyTime) -> Self {
-        Self { first_seen_at: now, resume_count: 0, sends: RecurringEvent::new(now), skew: None }
+        Self {
+            first_seen_at: now,
+            resume_count: 0,
+            sends: RecurringEvent::new(now),
+            skew: None,
+        }
     }
 
     /// Records that lines were received. `timestamps` are their minimum and maximum timestamps.
@@ -88,8 +93,10 @@ impl SendPattern {
         {
             skew.observations.record_occurrence(now.steady());
         } else {
-            self.skew =
-                Some(TimestampSkew { ahead_seconds, observations: RecurringEvent::new(now.steady()) });
+            self.skew = Some(TimestampSkew {
+                ahead_seconds,
+                observations: RecurringEvent::new(now.steady()),
+            });
         }
     }
 
@@ -99,7 +106,11 @@ impl SendPattern {
 
     /// Whether this history may still be needed to detect a problem.
     pub(super) fn is_worth_keeping(&self, now: SteadyTime) -> bool {
-        let retention = if self.sends.duration() >= MAX_EVENT_GAP { DAY } else { MAX_EVENT_GAP };
+        let retention = if self.sends.duration() >= MAX_EVENT_GAP {
+            DAY
+        } else {
+            MAX_EVENT_GAP
+        };
         now.since(self.sends.last_at) < retention
     }
 
@@ -109,8 +120,14 @@ impl SendPattern {
         agent_started_at: SteadyTime,
         now: SteadyTime,
     ) -> Duration {
-        let new_hosts = patterns.filter(|pattern| pattern.is_new_host(agent_started_at, now)).count();
-        if new_hosts >= MIN_NEW_HOSTS_FOR_CHURN { DAY } else { MIN_REGULAR_DURATION }
+        let new_hosts = patterns
+            .filter(|pattern| pattern.is_new_host(agent_started_at, now))
+            .count();
+        if new_hosts >= MIN_NEW_HOSTS_FOR_CHURN {
+            DAY
+        } else {
+            MIN_REGULAR_DURATION
+        }
     }
 
     /// Whether the producer has appeared within the last day, and has kept sending for a while.
@@ -134,7 +151,10 @@ impl SendPattern {
         {
             return None;
         }
-        Some(SendAnomaly { since: observations.first_at, ahead_seconds: Some(ahead_seconds) })
+        Some(SendAnomaly {
+            since: observations.first_at,
+            ahead_seconds: Some(ahead_seconds),
+        })
     }
 }
 
@@ -147,7 +167,10 @@ mod tests {
     const START: i64 = 1_800_000_000;
 
     fn reading_at(second: i64) -> ClockReading {
-        ClockReading { wall: WallTime((START + second) * 1000), wall_offset: ClockOffset(0) }
+        ClockReading {
+            wall: WallTime((START + second) * 1000),
+            wall_offset: ClockOffset(0),
+        }
     }
 
     /// A producer that sends at each of `seconds`, with the timestamp computed by `timestamp_at`.

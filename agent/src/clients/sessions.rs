@@ -83,7 +83,9 @@ impl<L: ConnectionAcceptor, P: Into<ClientAddress> + Display + Copy + Send + 'st
         if self.tasks.len() >= max_connections {
             return Err(ConnectionLimitError::Total(max_connections));
         }
-        clients.admit_connection(peer, input).map_err(ConnectionLimitError::PerClient)
+        clients
+            .admit_connection(peer, input)
+            .map_err(ConnectionLimitError::PerClient)
     }
 
     /// Spawns `session`. It may be evicted for a new connection while `silence` is alive.

@@ -124,7 +124,12 @@ impl AckTracker {
 
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
     pub(crate) fn is_established(&self, backlog: &str) -> bool {
-        let established_at = self.state.lock().links.get(backlog).and_then(|link| link.established_at);
+        let established_at = self
+            .state
+            .lock()
+            .links
+            .get(backlog)
+            .and_then(|link| link.established_at);
         established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
     }
 
@@ -136,7 +141,8 @@ impl AckTracker {
             if link.window.is_blocking(Instant::now()) {
                 view.paced_links.push(name.clone());
             }
-            view.silent_readers.insert(name.clone(), link.silent_readers().cloned().collect());
+            view.silent_readers
+                .insert(name.clone(), link.silent_readers().cloned().collect());
         }
 
         for ((broker, direction), error) in state.rejections.clone() {
@@ -202,7 +208,10 @@ impl LinkAckState {
 
     /// The readers that have not replied recently.
     fn silent_readers(&self) -> impl Iterator<Item = &String> {
-        self.readers.iter().filter(|(_, replied_at)| !is_recent(**replied_at)).map(|(name, _)| name)
+        self.readers
+            .iter()
+            .filter(|(_, replied_at)| !is_recent(**replied_at))
+            .map(|(name, _)| name)
     }
 
     fn has_silent_reader(&self) -> bool {
@@ -215,7 +224,11 @@ impl LinkAckState {
     /// so that a reader that is missing from the topology gets its turn too.
     fn take_due_heartbeats(&mut self, has_new_watermark: bool, unacked_lanes: Vec<Lane>) -> Vec<Lane> {
         let is_queue_read = is_recent(self.last_arrival_at);
-        let mut copies = if is_queue_read { self.readers.len() + fastrand::usize(..2) } else { 1 };
+        let mut copies = if is_queue_read {
+            self.readers.len() + fastrand::usize(..2)
+        } else {
+            1
+        };
 
         if has_new_watermark {
             if self.is_watermark_wanted && is_queue_read {

@@ -95,7 +95,11 @@ impl ReaderDeliveryObserver {
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
     /// upstream's name, which bounds the cardinality.
     fn origin_key<'a>(&'a self, origin: &'a str) -> &'a str {
-        if self.delivery.watermarks.is_expected_origin(origin) { origin } else { &self.upstream_name }
+        if self.delivery.watermarks.is_expected_origin(origin) {
+            origin
+        } else {
+            &self.upstream_name
+        }
     }
 
     /// Reports to the watermark tracker that a consumer has written a message from a broker.
@@ -105,7 +109,9 @@ impl ReaderDeliveryObserver {
             lines: record.lines,
             sender_backlog: record.sender_backlog.map(|backlog| backlog.lines.unsigned_abs()),
         };
-        self.delivery.watermarks.on_message_written(&record.origin, message, self.clock.now());
+        self.delivery
+            .watermarks
+            .on_message_written(&record.origin, message, self.clock.now());
     }
 
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
@@ -177,15 +183,26 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             return;
         }
 
-        if let Some(sender) = self.delivery.watermarks.record_watermark_arrival(watermark, self.clock.now()) {
-            self.peers.on_status_through_broker(&sender, sender_status, self.clock.read());
+        if let Some(sender) = self
+            .delivery
+            .watermarks
+            .record_watermark_arrival(watermark, self.clock.now())
+        {
+            self.peers
+                .on_status_through_broker(&sender, sender_status, self.clock.read());
             self.delivery.replays.on_watermark(watermark, self.clock.now());
         }
     }
 
     fn apply_watermark(&self, watermark: &[u8]) {
-        let direct_sender = if self.is_upstream_agent { Some(self.upstream_name.as_str()) } else { None };
-        self.delivery.watermarks.process_watermark(direct_sender, watermark, self.clock.now());
+        let direct_sender = if self.is_upstream_agent {
+            Some(self.upstream_name.as_str())
+        } else {
+            None
+        };
+        self.delivery
+            .watermarks
+            .process_watermark(direct_sender, watermark, self.clock.now());
     }
 
     fn record_message(&self, mut record: MessageRecord) -> Option<BoxFuture<'static, ()>> {

@@ -62,7 +62,12 @@ impl ReplayManager {
 
     /// Whether a restart is yet to be repaired. A batch that was written before it must not be skipped as a duplicate.
     pub(crate) fn has_pending_restart(&self) -> bool {
-        self.coordinator.lock().state.restarts.iter().any(|restart| restart.state.is_pending())
+        self.coordinator
+            .lock()
+            .state
+            .restarts
+            .iter()
+            .any(|restart| restart.state.is_pending())
     }
 
     /// Starts a replay for an operator, from one `site` or from all. Returns its ID.

@@ -229,11 +229,19 @@ impl WatermarkTracker {
                 Some(previous_feed) => previous_feed.into_checkpoint(feed),
                 None => FeedCheckpoint::default(),
             };
-            state.feeds.insert(key, FeedState::new(feed.clone(), checkpoint, max_ranges));
+            state
+                .feeds
+                .insert(key, FeedState::new(feed.clone(), checkpoint, max_ranges));
         }
-        state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
+        state.origins = plan
+            .feeds
+            .iter()
+            .flat_map(|feed| feed.origins.iter().cloned())
+            .collect();
 
-        state.outgoing_watermarks.retain(|backlog, _| plan.has_outlet(backlog));
+        state
+            .outgoing_watermarks
+            .retain(|backlog, _| plan.has_outlet(backlog));
         state
             .publishers
             .retain(|backlog, publisher| plan.has_outlet(backlog) || publisher.receiver_count() > 0);
@@ -256,9 +264,14 @@ impl WatermarkTracker {
     /// Processes a watermark received directly from the agent `peer`, or through a broker if `peer` is `None`.
     /// Ignores watermarks that belong to no feed.
     pub(crate) fn process_watermark(&self, peer: Option<&str>, json: &[u8], now: WallTime) {
-        let Some(mut watermark) = WatermarkMessage::decode(json) else { return };
+        let Some(mut watermark) = WatermarkMessage::decode(json) else {
+            return;
+        };
         let state = &mut *self.0.lock();
-        watermark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
+        watermark
+            .claim
+            .times
+            .retain(|origin, _| state.plan.sites.contains(origin));
 
         let key = FeedKey::new(&watermark.sender, &watermark.backlog);
         let Some(feed) = state.feeds.get_mut(&key) else { return };
@@ -273,7 +286,9 @@ impl WatermarkTracker {
         }
 
         if let Some(started_at) = watermark.started_ms {
-            state.agent_processes.record_watermark(&watermark.sender, started_at, watermark.sent_at, now);
+            state
+                .agent_processes
+                .record_watermark(&watermark.sender, started_at, watermark.sent_at, now);
         }
         feed.on_watermark(watermark, now);
     }
@@ -297,10 +312,15 @@ impl WatermarkTracker {
     /// Records that this consumer has written a broker `message` from `origin`.
     pub(crate) fn on_message_written(&self, origin: &BatchOrigin, message: WrittenMessage, now: WallTime) {
         let mut state = self.0.lock();
-        let reachable_competitors =
-            state.plan.competitors.len().saturating_sub(state.reconciliation.query_errors.len());
+        let reachable_competitors = state
+            .plan
+            .competitors
+            .len()
+            .saturating_sub(state.reconciliation.query_errors.len());
         let consumers = 1 + reachable_competitors as u64;
-        state.progress.on_message_written(origin.site(), message, consumers, now);
+        state
+            .progress
+            .on_message_written(origin.site(), message, consumers, now);
     }
 
     /// Records progress in a replay from this node's spool. The replay holds back the watermarks, but is not a stall.
@@ -337,7 +357,9 @@ impl WatermarkTracker {
         let is_own = snapshot.name == state.plan.node;
         for (sender, checkpoints) in snapshot.feeds {
             for (backlog, mut checkpoint) in checkpoints {
-                let Some(feed) = state.feeds.get_mut(&FeedKey::new(&sender, &backlog)) else { continue };
+                let Some(feed) = state.feeds.get_mut(&FeedKey::new(&sender, &backlog)) else {
+                    continue;
+                };
                 if is_own || feed.config.competing_consumers.contains(&snapshot.name) {
                     checkpoint.retain_origins(&state.plan.sites);
                     feed.merge_checkpoint(checkpoint, now);
@@ -353,7 +375,10 @@ impl WatermarkTracker {
             state.reconciliation.routes = snapshot.routes;
             state.reconciliation.routes.reconfigure(&state.plan.outlets);
         } else {
-            state.reconciliation.in_progress_by_competitor.insert(snapshot.name, snapshot.in_progress);
+            state
+                .reconciliation
+                .in_progress_by_competitor
+                .insert(snapshot.name, snapshot.in_progress);
         }
     }
 
@@ -549,7 +574,12 @@ impl WatermarkTracker {
             planned_ms: state.planned_at.clone(),
             spool_created_ms: state.spool_created_at,
             gaps: state.gaps.to_vec(),
-            competitors: state.plan.competitors.iter().map(|competitor| competitor.name.clone()).collect(),
+            competitors: state
+                .plan
+                .competitors
+                .iter()
+                .map(|competitor| competitor.name.clone())
+                .collect(),
             routes: state.reconciliation.routes.clone(),
             rerouted: state.reconciliation.rerouted_range.clone(),
             reader_spools: state.reader_spools.clone(),
@@ -584,7 +614,10 @@ impl WatermarkTrackerState {
     fn publish_watermark(&mut self, backlog: &str, claim: DeliveryClaim, now: WallTime) {
         let started_at = *self.started_at.get_or_insert(now);
         let replays = self.replay_progress.remove(backlog);
-        let own_ranges = self.abandoned_evictions.iter().chain(&self.reconciliation.rerouted_range);
+        let own_ranges = self
+            .abandoned_evictions
+            .iter()
+            .chain(&self.reconciliation.rerouted_range);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
         let watermark = WatermarkMessage {

@@ -68,7 +68,11 @@ impl MetricLedgerState {
         // `entry` needs an owned name, so use it only for a new series.
         let is_new = match self.timestamps_by_name.get_mut(name) {
             Some(timestamps) => timestamps.insert(timestamp),
-            None => self.timestamps_by_name.entry(name.into()).or_default().insert(timestamp),
+            None => self
+                .timestamps_by_name
+                .entry(name.into())
+                .or_default()
+                .insert(timestamp),
         };
         if is_new {
             self.counts.metrics += 1;
@@ -121,7 +125,10 @@ impl TimestampSet {
     }
 
     fn count_missing_in(&self, other: &Self) -> u64 {
-        self.0.iter().map(|&range| range.len() - other.count_within(range)).sum()
+        self.0
+            .iter()
+            .map(|&range| range.len() - other.count_within(range))
+            .sum()
     }
 
     /// How many timestamps of the set are within `bounds`.
@@ -149,7 +156,10 @@ impl TimestampRange {
 
     /// The two ranges must overlap.
     fn intersection(self, other: Self) -> Self {
-        Self { first: self.first.max(other.first), last: self.last.min(other.last) }
+        Self {
+            first: self.first.max(other.first),
+            last: self.last.min(other.last),
+        }
     }
 }
 
@@ -196,8 +206,16 @@ mod tests {
     #[test]
     fn consecutive_timestamps_form_one_range() {
         let mut seconds = TimestampSet::default();
-        assert!((0..1000).filter(|second| second % 3 != 1).all(|second| seconds.insert(second)));
-        assert!((0..1000).filter(|second| second % 3 == 1).all(|second| seconds.insert(second)));
+        assert!(
+            (0..1000)
+                .filter(|second| second % 3 != 1)
+                .all(|second| seconds.insert(second))
+        );
+        assert!(
+            (0..1000)
+                .filter(|second| second % 3 == 1)
+                .all(|second| seconds.insert(second))
+        );
         assert_eq!(seconds, TimestampSet(vec![TimestampRange { first: 0, last: 999 }]));
     }
 

@@ -63,7 +63,9 @@ impl DemoLink {
 
     async fn proxy_connection(self, mut client: TcpStream, upstream: SocketAddr) -> std::io::Result<()> {
         let mut outage = self.is_cut.subscribe();
-        let is_up = timeout(OUTAGE_CONNECT_TIMEOUT, outage.wait_for(|is_cut| !is_cut)).await.is_ok();
+        let is_up = timeout(OUTAGE_CONNECT_TIMEOUT, outage.wait_for(|is_cut| !is_cut))
+            .await
+            .is_ok();
         if !is_up {
             // The kernel now sends RST instead of FIN when the stream is dropped.
             return client.set_zero_linger();

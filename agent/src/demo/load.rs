@@ -69,8 +69,10 @@ impl LoadGenerator {
         let region = self.region;
 
         let mut lines = Vec::new();
-        for series in
-            self.series.clone().filter(|series| series % self.slots_per_second == self.slot_in_second())
+        for series in self
+            .series
+            .clone()
+            .filter(|series| series % self.slots_per_second == self.slot_in_second())
         {
             let host = series / SERIES_PER_HOST;
             let index_in_host = (series % SERIES_PER_HOST) as usize;

@@ -57,8 +57,10 @@ mod tests {
     fn log_records_arrive_line_by_line() {
         let log = LogTail::default();
         let writer = log.clone();
-        let subscriber =
-            tracing_subscriber::fmt().with_writer(move || writer.clone()).without_time().finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_writer(move || writer.clone())
+            .without_time()
+            .finish();
 
         tracing::subscriber::with_default(subscriber, || tracing::warn!(link = "eu", "the link is down"));
 

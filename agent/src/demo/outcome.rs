@@ -22,7 +22,12 @@ impl DemoOutcome {
     pub(super) fn from_ledgers(accepted: &MetricLedger, arrived: &MetricLedger) -> Self {
         let missing = accepted.count_missing_in(arrived);
         let LedgerCounts { metrics, duplicates: copies, .. } = arrived.counts();
-        Self { accepted: accepted.counts().metrics, arrived: metrics, missing, duplicates: copies }
+        Self {
+            accepted: accepted.counts().metrics,
+            arrived: metrics,
+            missing,
+            duplicates: copies,
+        }
     }
 
     /// Whether no metric was lost. A run without any metrics proves nothing and counts as a failure.

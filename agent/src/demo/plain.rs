@@ -31,8 +31,9 @@ pub(crate) async fn run_scripted_demo(
 ) -> Result<DemoOutcome> {
     let outcome = runner::run_demo(rate, async |controls| {
         let mut printer = DemoEventPrinter { out: &mut *out, started_at: Instant::now() };
-        if let Some(result) =
-            quit.run_until_cancelled(run_outage_script(controls, rate, duration, &mut printer)).await
+        if let Some(result) = quit
+            .run_until_cancelled(run_outage_script(controls, rate, duration, &mut printer))
+            .await
         {
             result?;
         }
@@ -159,7 +160,10 @@ async fn wait_for_snapshot(
 
         let has_progressed =
             |snapshot: &DemoSnapshot| is_done(snapshot) || snapshot.graphite != previous.graphite;
-        if timeout(STALL_TIMEOUT, controls.snapshots.wait_for(has_progressed)).await.is_err() {
+        if timeout(STALL_TIMEOUT, controls.snapshots.wait_for(has_progressed))
+            .await
+            .is_err()
+        {
             bail!("no metric has reached Graphite for {STALL_TIMEOUT:?}: {previous:?}");
         }
     }
@@ -177,7 +181,9 @@ mod tests {
         let mut out = Vec::new();
         let duration = Duration::from_secs(3);
 
-        let outcome = run_scripted_demo(RATE, duration, &CancellationToken::new(), &mut out).await.unwrap();
+        let outcome = run_scripted_demo(RATE, duration, &CancellationToken::new(), &mut out)
+            .await
+            .unwrap();
 
         let output = String::from_utf8(out).unwrap();
         assert!(outcome.is_success(), "{output}");
@@ -199,7 +205,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_series_of_the_demo_are_not_a_cardinality_spike() {
         let demo = runner::run_demo(RATE, async |controls| {
-            controls.snapshots.wait_for(|snapshot| snapshot.accepted > RATE.into()).await?;
+            controls
+                .snapshots
+                .wait_for(|snapshot| snapshot.accepted > RATE.into())
+                .await?;
             let status = poller::fetch_status(controls.us_http_address).await?;
             assert!(status.series.clients.iter().any(|client| client.series > 0));
             assert!(status.series.clients.iter().all(|client| client.new_series == 0));

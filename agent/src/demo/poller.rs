@@ -93,13 +93,17 @@ impl DemoSnapshot {
 
     /// Whether every link is up.
     fn are_all_links_up(&self) -> bool {
-        [&self.us, &self.eu, &self.consumer].iter().all(|node| node.link == "up")
+        [&self.us, &self.eu, &self.consumer]
+            .iter()
+            .all(|node| node.link == "up")
     }
 
     /// Whether the demo can end: the producers have stopped, and every metric has arrived or no agent has a
     /// backlog.
     pub(crate) fn is_finished(&self) -> bool {
-        let Some(outstanding) = self.outstanding else { return false };
+        let Some(outstanding) = self.outstanding else {
+            return false;
+        };
 
         let has_backlog = [&self.us, &self.dmz, &self.eu].iter().any(|agent| agent.backlog > 0);
         outstanding == 0 || !has_backlog
@@ -132,14 +136,22 @@ impl DemoPoller {
             at: Instant::now(),
             link_bytes: self.link.forwarded_bytes(),
             graphite: self.arrived.counts(),
-            outstanding: if producers_have_stopped { Some(self.count_undelivered()) } else { None },
+            outstanding: if producers_have_stopped {
+                Some(self.count_undelivered())
+            } else {
+                None
+            },
         })
     }
 
     /// Returns how many metrics have not reached Graphite yet. Comparing the totals gives a cheap lower bound. Only if
     /// that is zero are the ledgers compared in full, which is slow and locks them.
     fn count_undelivered(&self) -> u64 {
-        let lower_bound = self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics);
+        let lower_bound = self
+            .accepted
+            .counts()
+            .metrics
+            .saturating_sub(self.arrived.counts().metrics);
         if lower_bound > 0 {
             return lower_bound;
         }
@@ -212,8 +224,13 @@ mod tests {
     fn assert_finished(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
         let agent = |backlog| NodeSnapshot { backlog, ..NodeSnapshot::default() };
         let snapshot = DemoSnapshot::empty(Instant::now());
-        let snapshot =
-            DemoSnapshot { us: agent(us), dmz: agent(dmz), eu: agent(eu), outstanding, ..snapshot };
+        let snapshot = DemoSnapshot {
+            us: agent(us),
+            dmz: agent(dmz),
+            eu: agent(eu),
+            outstanding,
+            ..snapshot
+        };
         assert_eq!(snapshot.is_finished(), is_settled, "{snapshot:?}");
     }
 

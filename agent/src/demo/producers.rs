@@ -72,8 +72,12 @@ impl DemoProducers {
     /// Each slot of `load` is one SEND with a receipt. Many SENDs may be in flight.
     async fn send_stomp(self, agent: SocketAddr, mut load: LoadGenerator) -> Result<()> {
         let endpoints = vec![agent.into()];
-        let upstream =
-            StompUpstream { endpoints, vhost: "/".to_owned(), is_agent: true, ..Default::default() };
+        let upstream = StompUpstream {
+            endpoints,
+            vhost: "/".to_owned(),
+            is_agent: true,
+            ..Default::default()
+        };
         let mut connection = stomp::connect(&upstream, None, &StompClientSettings::default()).await?;
 
         let mut in_flight: HashMap<u64, Vec<u8>> = HashMap::new();

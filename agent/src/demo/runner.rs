@@ -97,7 +97,11 @@ async fn run_script_under_load(
     script: impl AsyncFnOnce(&mut DemoControls) -> Result<()>,
 ) -> Result<()> {
     let DemoPoller { ports, link, accepted, producers_stopped, .. } = poller;
-    let producers = DemoProducers { queue, accepted: accepted.clone(), stop: CancellationToken::new() };
+    let producers = DemoProducers {
+        queue,
+        accepted: accepted.clone(),
+        stop: CancellationToken::new(),
+    };
     let (snapshot_sender, snapshots) = watch::channel(poller.wait_for_startup().await?);
     let mut controls = DemoControls {
         link: link.clone(),

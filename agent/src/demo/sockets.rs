@@ -149,7 +149,10 @@ impl ReservedPort {
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
 
-        let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let address = socket
+            .local_addr()?
+            .as_socket()
+            .ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self { address, _socket: socket })
     }
 }
@@ -200,13 +203,18 @@ mod tests {
     #[tokio::test]
     async fn the_topology_is_valid_for_any_spool_path() {
         let sockets = DemoSockets::bind().await.unwrap();
-        let mesh = sockets.build_mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
+        let mesh = sockets
+            .build_mesh(Path::new("/tmp/with: \"quotes\" {and} # more"))
+            .unwrap();
 
         let agent = mesh.agent(DMZ).unwrap();
         assert_eq!(agent.listen.plain_address(ListenProtocol::Stomp), Some(sockets.nodes.dmz.stomp.address));
         assert_eq!(agent.spool.dir, Path::new("/tmp/with: \"quotes\" {and} # more/dmz-web"));
         assert_eq!(
-            mesh.consumer(CONSUMER).unwrap().listen.plain_address(ListenProtocol::Status),
+            mesh.consumer(CONSUMER)
+                .unwrap()
+                .listen
+                .plain_address(ListenProtocol::Status),
             Some(sockets.nodes.consumer_http.address)
         );
     }
@@ -216,7 +224,9 @@ mod tests {
         let sockets = DemoSockets::bind().await.unwrap();
         let mesh = sockets.build_mesh(Path::new("/tmp/demo")).unwrap();
 
-        let Upstream::Stomp(upstream) = &mesh.agent(US).unwrap().forward[0].upstream else { panic!() };
+        let Upstream::Stomp(upstream) = &mesh.agent(US).unwrap().forward[0].upstream else {
+            panic!()
+        };
         assert_eq!(upstream.endpoints[0].to_string(), sockets.link.local_addr().unwrap().to_string());
 
         let collect_endpoint = &mesh.agent(EU).unwrap().collect[0].upstream.endpoints[0];

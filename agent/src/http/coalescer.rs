@@ -91,7 +91,10 @@ mod tests {
         let coalescer = RequestCoalescer::default();
         let get = async |max_age, text: &'static str| {
             let generate = async { Ok::<_, Infallible>(Bytes::from_static(text.as_bytes())) };
-            coalescer.get_with_max_age(Duration::from_secs(max_age), generate).await.unwrap()
+            coalescer
+                .get_with_max_age(Duration::from_secs(max_age), generate)
+                .await
+                .unwrap()
         };
         assert_eq!(get(2, "first").await, "first");
 

@@ -79,7 +79,11 @@ impl TrackedConnection {
     /// When the connection became idle. `None` during a request.
     fn idle_since(&self) -> Option<Instant> {
         let activity = self.activity.lock();
-        if activity.requests_in_progress == 0 { Some(activity.idle_since) } else { None }
+        if activity.requests_in_progress == 0 {
+            Some(activity.idle_since)
+        } else {
+            None
+        }
     }
 
     /// Waits until this connection is evicted. Cancel-safe.
@@ -132,7 +136,9 @@ mod tests {
     }
 
     fn evicted_indexes(connections: &[Arc<TrackedConnection>]) -> Vec<usize> {
-        (0..connections.len()).filter(|&index| connections[index].eviction.is_cancelled()).collect()
+        (0..connections.len())
+            .filter(|&index| connections[index].eviction.is_cancelled())
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -170,8 +176,10 @@ mod tests {
     async fn a_connection_is_never_closed_during_a_request() {
         let mut connections = HttpConnectionLimiter::default();
         let busy_connections = open_connections(&mut connections, 1, MAX_CLIENT_CONNECTIONS).await;
-        let requests: Vec<ActiveRequestGuard> =
-            busy_connections.iter().map(|connection| connection.begin_request()).collect();
+        let requests: Vec<ActiveRequestGuard> = busy_connections
+            .iter()
+            .map(|connection| connection.begin_request())
+            .collect();
 
         assert!(connections.admit(peer(1), MAX_CONNECTIONS).is_none());
         assert!(connections.admit(peer(2), MAX_CONNECTIONS).is_some());

@@ -153,7 +153,9 @@ async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
 ) {
     // The first bytes show which HTTP version the client speaks.
     let mut stream = BufReader::with_capacity(READ_AHEAD_BYTES, stream);
-    let first_read = stop.run_until_cancelled(timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf())).await;
+    let first_read = stop
+        .run_until_cancelled(timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf()))
+        .await;
     let Some(Ok(Ok(first_bytes))) = first_read else { return };
     if first_bytes.is_empty() {
         return;
@@ -164,7 +166,9 @@ async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         // The connection cannot be evicted until the response is ready.
         let busy_guard = connection.begin_request();
         request.extensions_mut().insert(client.clone());
-        TowerToHyperService::new(service.router.clone()).call(request).inspect(|_| drop(busy_guard))
+        TowerToHyperService::new(service.router.clone())
+            .call(request)
+            .inspect(|_| drop(busy_guard))
     });
 
     let result = if is_http2 {
@@ -180,7 +184,10 @@ async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         Box::pin(run_with_graceful_shutdown(session, http2::Connection::graceful_shutdown, stop)).await
     } else {
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(MAX_BUFFER_BYTES);
 
         let session = builder.serve_connection(TokioIo::new(stream), handler);
         run_with_graceful_shutdown(session, http1::Connection::graceful_shutdown, stop).await

@@ -49,7 +49,9 @@ async fn with_server(listeners: TcpListeners, test: impl Future<Output = ()>) {
             test
         )
     };
-    timeout(TEST_TIMEOUT, server_and_test).await.expect("silent clients block others");
+    timeout(TEST_TIMEOUT, server_and_test)
+        .await
+        .expect("silent clients block others");
 }
 
 /// Advances the clock, then resumes it. A paused clock would also jump while the test waits for a socket.

@@ -26,7 +26,12 @@ impl DatabaseRejectionTracker {
     /// Creates a tracker for the link or consumer `name`.
     pub(crate) fn new(name: &str, intake: Intake) -> Self {
         let link = SenderIdentity { input: InputKind::Link, peer: name.into() };
-        Self { intake, link, log_throttle: Mutex::default(), long_name_count: AtomicU64::default() }
+        Self {
+            intake,
+            link,
+            log_throttle: Mutex::default(),
+            long_name_count: AtomicU64::default(),
+        }
     }
 
     /// Counts a line whose name is too long for a whisper file name. It is not necessarily lost, because other
@@ -54,10 +59,16 @@ impl SampleRejectionObserver for DatabaseRejectionTracker {
             _ => None,
         };
         if let Some(reason) = reason {
-            self.intake.metrics().record_rejected_lines(InputKind::Link, reason, samples);
+            self.intake
+                .metrics()
+                .record_rejected_lines(InputKind::Link, reason, samples);
         }
 
-        let should_log = self.log_throttle.lock().record_failure(Instant::now(), error.name()).is_some();
+        let should_log = self
+            .log_throttle
+            .lock()
+            .record_failure(Instant::now(), error.name())
+            .is_some();
         if should_log {
             let link = &*self.link.peer;
             let reason = error.name();

@@ -112,8 +112,9 @@ mod tests {
     #[test]
     fn all_senders_share_a_limit_that_also_bounds_the_list_of_senders() {
         let mut limiter = DeadLetterRateLimiter::default();
-        let total: usize =
-            (0..5000).map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
+        let total: usize = (0..5000)
+            .map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 1, 10))
+            .sum();
         assert_eq!(total, MAX_LINES_PER_SECOND);
         assert_eq!(limiter.lines_by_sender.len(), MAX_LINES_PER_SECOND);
     }
@@ -121,8 +122,9 @@ mod tests {
     #[test]
     fn bytes_are_limited() {
         let mut limiter = DeadLetterRateLimiter::default();
-        let total: usize =
-            (0..10).map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
+        let total: usize = (0..10)
+            .map(|peer| send_invalid_lines(&mut limiter, &peer.to_string(), 1, 100, 4096))
+            .sum();
         assert_eq!(total, MAX_BYTES_PER_SECOND / 4096);
     }
 }

@@ -101,8 +101,10 @@ impl DecisionCache {
 
         // Each step has its own short loop, so that the CPU cache misses of many names overlap.
         let fingerprints: Vec<_> = names.clone().map(|name| self.fingerprint(queue, name)).collect();
-        let mut positions: Vec<_> =
-            fingerprints.iter().map(|&name| self.names.find(name).unwrap_or(NOT_CACHED)).collect();
+        let mut positions: Vec<_> = fingerprints
+            .iter()
+            .map(|&name| self.names.find(name).unwrap_or(NOT_CACHED))
+            .collect();
 
         if positions.contains(&NOT_CACHED) {
             for ((position, fingerprint), name) in positions.iter_mut().zip(fingerprints).zip(names) {
@@ -182,7 +184,8 @@ impl DecisionCache {
         let position = u32::try_from(self.choices.len()).unwrap_or(u32::MAX);
         // The list and the map each store a copy.
         self.choices_bytes += 2 * (CHOICE_OVERHEAD_BYTES + size_of_val(indexes.as_slice()));
-        self.choices.push(CountedChoice { indexes: indexes.clone(), metrics: 0 });
+        self.choices
+            .push(CountedChoice { indexes: indexes.clone(), metrics: 0 });
         self.choice_positions.insert(indexes, position);
         position
     }
@@ -190,7 +193,10 @@ impl DecisionCache {
     /// Clears the cache if it has reached a limit, and removes the temporary entries of the last lookup.
     fn evict_stale_entries(&mut self) {
         if self.failed_insertions > MAX_FAILED_INSERTIONS || self.choices_bytes > MAX_TOTAL_CHOICE_BYTES {
-            *self = Self { earlier_metrics: self.metric_counts_by_index(), ..Self::default() };
+            *self = Self {
+                earlier_metrics: self.metric_counts_by_index(),
+                ..Self::default()
+            };
         }
 
         self.entries.truncate(self.names.names().len());

@@ -168,7 +168,9 @@ impl Intake {
     }
 
     fn queue_index(&self, queue: &str) -> Result<usize, CommitError> {
-        self.full_queues().queue_index(queue).ok_or_else(|| CommitError::NoQueue(queue.to_owned()))
+        self.full_queues()
+            .queue_index(queue)
+            .ok_or_else(|| CommitError::NoQueue(queue.to_owned()))
     }
 
     fn routes(&self) -> Arc<IntakeRoutes> {
@@ -236,13 +238,17 @@ impl Intake {
         };
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
-        let RoutingOutcome { groups, invalidated_count: broken, over_series_limit: over_limit } =
-            self.filter_and_route(from, router, routing.queue_index, lines);
+        let RoutingOutcome {
+            groups,
+            invalidated_count: broken,
+            over_series_limit: over_limit,
+        } = self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
         for group in groups {
             let incoming = IncomingLines::new(&group, from.input);
-            self.add_lines_to_batches(&shared_batches[group.link_set], incoming, chain, &mut commits).await;
+            self.add_lines_to_batches(&shared_batches[group.link_set], incoming, chain, &mut commits)
+                .await;
         }
 
         let dead_letters = self.take_dead_letters(from, lines);
@@ -274,7 +280,9 @@ impl Intake {
         let mut invalidated_by_node = 0;
         let mut over_limit = 0;
         if from.input != InputKind::SelfMetrics {
-            self.0.producers.record_lines(from, lines.line_count(), &lines.lines, lines.timestamps);
+            self.0
+                .producers
+                .record_lines(from, lines.line_count(), &lines.lines, lines.timestamps);
             invalidated_by_node = router.rules().apply(lines);
 
             let rejected_before = lines.rejected_count();
@@ -315,8 +323,11 @@ impl Intake {
                 Err(error) => return PendingCommit::from_error(error),
             };
 
-            let RoutingOutcome { groups, invalidated_count: broken, over_series_limit: over_limit } =
-                self.filter_and_route(from, router, queue_index, lines);
+            let RoutingOutcome {
+                groups,
+                invalidated_count: broken,
+                over_series_limit: over_limit,
+            } = self.filter_and_route(from, router, queue_index, lines);
             total_over_limit += over_limit;
 
             for group in groups {
@@ -354,7 +365,9 @@ impl Intake {
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let IntakeState { clock, peer_rejection_log: refused_of_nodes, producers, taps, .. } = &*self.0;
+        let IntakeState {
+            clock, peer_rejection_log: refused_of_nodes, producers, taps, ..
+        } = &*self.0;
         let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
             Err(error) => return PendingCommit::from_error(error),
@@ -389,7 +402,8 @@ impl Intake {
         let commit = Arc::<CommitStatus>::default();
         commit.join_chain(chain);
         let weight_bytes = lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES;
-        self.append_peer_write(peer_batches.into(), weight_bytes, commit).await
+        self.append_peer_write(peer_batches.into(), weight_bytes, commit)
+            .await
     }
 
     /// Records the sequence numbers of a processed message. Cancel-safe.
@@ -442,7 +456,9 @@ impl Intake {
     ) -> PendingCommit {
         let samples = stats.floats + stats.histograms;
         let timestamps = batches.first().and_then(SealedBatch::timestamps);
-        self.0.producers.record_lines(from, samples, stats.example_name.as_bytes(), timestamps);
+        self.0
+            .producers
+            .record_lines(from, samples, stats.example_name.as_bytes(), timestamps);
 
         if let Some(dead_letters) =
             self.seal_dead_letters(from, stats.invalidated_count, &mut stats.rejections)
@@ -561,7 +577,10 @@ impl RoutingGuard<'_> {
 impl PausedIntake<'_> {
     /// Resumes the intake with the routes of a new topology. `spool` must already use that topology's links.
     pub(crate) fn resume(self, router: LineRouter, spool: SpoolHandle, commit_interval: Option<Duration>) {
-        self.intake.0.routes.send_replace(IntakeRoutes::new(router, spool, commit_interval));
+        self.intake
+            .0
+            .routes
+            .send_replace(IntakeRoutes::new(router, spool, commit_interval));
     }
 }
 

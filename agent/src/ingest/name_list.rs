@@ -65,7 +65,9 @@ impl NameList {
             self.rebuild_index();
         }
 
-        let Err(slot) = self.probe_index(name) else { return false };
+        let Err(slot) = self.probe_index(name) else {
+            return false;
+        };
         self.index[slot] = encode_index_slot(name, self.names.len());
         self.names.push(name);
         true

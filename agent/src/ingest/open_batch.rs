@@ -31,7 +31,12 @@ pub(super) struct IncomingLines<'a> {
 
 impl<'a> IncomingLines<'a> {
     pub(super) fn new(group: &'a RoutedLines<'_>, input: InputKind) -> Self {
-        Self { lines: &group.lines, copies: group.copies, timestamps: group.timestamps, input }
+        Self {
+            lines: &group.lines,
+            copies: group.copies,
+            timestamps: group.timestamps,
+            input,
+        }
     }
 }
 

@@ -151,9 +151,13 @@ impl<'a> RequestRouter<'a> {
         if needs_names {
             return;
         }
-        let Some(routes) = self.router.unconditional_routes(self.queue) else { return };
+        let Some(routes) = self.router.unconditional_routes(self.queue) else {
+            return;
+        };
 
-        let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.counter_for(from));
+        let mut counter = self
+            .cardinality
+            .map(|(cardinality, from)| cardinality.counter_for(from));
         let mut node_buffer = Vec::new();
         let mut link_buffer = Vec::new();
         let mut has_full_chunk = false;
@@ -171,7 +175,9 @@ impl<'a> RequestRouter<'a> {
 
             for (index, (link_set, edits)) in routes.iter().enumerate() {
                 let output = self.output_for(*link_set);
-                output.chunker.add_verbatim(series.with_tag_edits(edits, &mut link_buffer), remaining_bytes);
+                output
+                    .chunker
+                    .add_verbatim(series.with_tag_edits(edits, &mut link_buffer), remaining_bytes);
                 if index > 0 {
                     output.copies += 1;
                 }
@@ -227,8 +233,10 @@ impl<'a> RequestRouter<'a> {
 
     /// Removes and rejects the points whose timestamp is out of range or whose histogram is invalid.
     fn reject_invalid_points(&mut self, series: &mut RemoteWriteSeries<'_>, name: &str) {
-        let out_of_range: Vec<_> =
-            series.points.extract_if(.., |point| !is_valid_timestamp(point.time_ms)).collect();
+        let out_of_range: Vec<_> = series
+            .points
+            .extract_if(.., |point| !is_valid_timestamp(point.time_ms))
+            .collect();
         self.reject_points(RejectionReason::Timestamp, name, &out_of_range);
 
         for point in series.points.extract_if(.., |point| !point.is_valid()) {
@@ -298,7 +306,10 @@ impl<'a> RequestRouter<'a> {
         if let Some((cardinality, from)) = self.cardinality {
             self.series_key.clear();
             series.write_key(&mut self.series_key);
-            if !cardinality.counter_for(from).try_admit(&self.series_key, name.as_bytes()) {
+            if !cardinality
+                .counter_for(from)
+                .try_admit(&self.series_key, name.as_bytes())
+            {
                 // The response counts only the samples that are written.
                 let floats = count_floats(&series.points);
                 self.stats.floats -= floats;
@@ -483,7 +494,9 @@ mod tests {
             message.push(bits | continuation);
         }
         let Ok(Some(RemoteWriteItem::Series(mut series))) =
-            RemoteWriteParser::new(&message, RemoteWriteVersion::V1).unwrap().next_item()
+            RemoteWriteParser::new(&message, RemoteWriteVersion::V1)
+                .unwrap()
+                .next_item()
         else {
             panic!()
         };
@@ -499,7 +512,13 @@ mod tests {
             request_router.take_chunks(true).len() + request_router.stats.rejections.rejected.len(),
             1
         );
-        request_router.stats.rejections.rejected.iter().map(|rejection| rejection.reason).collect()
+        request_router
+            .stats
+            .rejections
+            .rejected
+            .iter()
+            .map(|rejection| rejection.reason)
+            .collect()
     }
 
     #[test]

@@ -75,7 +75,10 @@ impl LineRouter {
     /// Creates a router without rules. Each queue's links must be in topology file order.
     pub fn new(queues: &[Vec<RoutableLink>]) -> Self {
         let all_links = queues.iter().flatten();
-        let shards = all_links.filter(|link| link.ring.is_some()).map(|link| LinkIndex(link.link)).collect();
+        let shards = all_links
+            .filter(|link| link.ring.is_some())
+            .map(|link| LinkIndex(link.link))
+            .collect();
         let mut router = Self {
             link_sets: Vec::new(),
             shard_links: shards,
@@ -127,7 +130,10 @@ impl LineRouter {
 
     /// Whether a link set is a ring shard.
     pub(crate) fn is_shard(&self, link_set: usize) -> bool {
-        self.link_sets[link_set].links.first().is_some_and(|link| self.shard_links.contains(link))
+        self.link_sets[link_set]
+            .links
+            .first()
+            .is_some_and(|link| self.shard_links.contains(link))
     }
 
     /// The link sets that get every metric of a queue, each with the changes to its tags. `None` if routing depends on
@@ -150,11 +156,17 @@ impl LineRouter {
         }
 
         let mut cache = self.cache.lock();
-        let decision = cache.look_up(queue, std::iter::once(name), metrics, link_set_selector(routes)).get(0);
+        let decision = cache
+            .look_up(queue, std::iter::once(name), metrics, link_set_selector(routes))
+            .get(0);
 
         let mut destinations = SmallVec::new();
         for (set, new_name) in self.decode_destinations(decision, name, metrics) {
-            let new_name = if new_name == name { None } else { Some(new_name.to_vec()) };
+            let new_name = if new_name == name {
+                None
+            } else {
+                Some(new_name.to_vec())
+            };
             destinations.push((first_set + set, new_name));
         }
         destinations
@@ -265,7 +277,12 @@ impl LineRouter {
     pub(crate) fn route_canonical_lines(&self, queue: usize, lines: &[u8]) -> Vec<RoutedLines<'static>> {
         if !self.queues[queue].routes.depends_on_names() && !lines.is_empty() {
             let link_set = self.queues[queue].first_set;
-            return vec![RoutedLines { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
+            return vec![RoutedLines {
+                link_set,
+                lines: lines.to_vec().into(),
+                copies: 0,
+                timestamps: None,
+            }];
         }
 
         let mut checked = ValidatedLines::default();
@@ -288,7 +305,12 @@ impl LinkSetBuffers {
 
         // Twice the mean, so that few new buffers have to grow.
         let initial_capacity = 2 * total_bytes / set_count.max(2);
-        Self { buffers, copies: vec![0; set_count], initial_capacity, invalid_lines: Vec::new() }
+        Self {
+            buffers,
+            copies: vec![0; set_count],
+            initial_capacity,
+            invalid_lines: Vec::new(),
+        }
     }
 
     /// Adds `line` to a link set under `new_name`. If that name is invalid, rejects the line, but only once.
@@ -299,7 +321,8 @@ impl LinkSetBuffers {
         {
             if !line.is_rejected {
                 line.is_rejected = true;
-                self.invalid_lines.push((reason, [line.name, line.fields.trim_ascii_end()].concat()));
+                self.invalid_lines
+                    .push((reason, [line.name, line.fields.trim_ascii_end()].concat()));
             }
             return;
         }
@@ -415,7 +438,10 @@ mod tests {
 
     #[test]
     fn a_ring_has_one_group_per_shard_and_each_line_counts_once() {
-        let shards = (0..48).map(|shard| format!("store{shard}")).collect::<Vec<_>>().join(", ");
+        let shards = (0..48)
+            .map(|shard| format!("store{shard}"))
+            .collect::<Vec<_>>()
+            .join(", ");
         let text = format!(
             "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shards}], replicas: 3 }} }} }} }}"
         );
@@ -429,7 +455,10 @@ mod tests {
 
         let groups = LineRouter::new(&[links.collect()]).route_canonical_lines(0, lines.as_bytes());
 
-        let total_lines: u32 = groups.iter().map(|group| forwarder::batch::count_metrics(&group.lines)).sum();
+        let total_lines: u32 = groups
+            .iter()
+            .map(|group| forwarder::batch::count_metrics(&group.lines))
+            .sum();
         let copies: u32 = groups.iter().map(|group| group.copies).sum();
         assert_eq!(groups.len(), 48);
         assert_eq!(total_lines, 3000);
@@ -450,7 +479,12 @@ mod tests {
     fn link_rules_rename_drop_and_invalidate_lines() {
         let text = "mesh: m\nagents: { a: { forward: [{ name: g, to: 'graphite://g', rules: [{ rename: a*, to: $1 }, { drop: d }] },
             { name: h, to: 'graphite://h', match: a*, copy: true }] } }";
-        let links = topology::Topology::parse(text).unwrap().agents.remove(0).forward.into_iter();
+        let links = topology::Topology::parse(text)
+            .unwrap()
+            .agents
+            .remove(0)
+            .forward
+            .into_iter();
         let router = LineRouter::new(&[links
             .enumerate()
             .map(|(index, link)| link_with_filter(index, link.filter))
@@ -462,8 +496,10 @@ mod tests {
 
             let (groups, invalidated_count) = router.route_lines(0, &mut checked);
 
-            let groups: Vec<_> =
-                groups.iter().map(|group| (str::from_utf8(&group.lines).unwrap(), group.copies)).collect();
+            let groups: Vec<_> = groups
+                .iter()
+                .map(|group| (str::from_utf8(&group.lines).unwrap(), group.copies))
+                .collect();
             assert_eq!(groups, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
             assert_eq!(invalidated_count, 1);
             assert_eq!(checked.rejected[0].line, b"a 2 1");

@@ -108,7 +108,9 @@ impl NodeRules {
 
     /// Applies the rules to the `name` of a series with `metrics` samples.
     pub(crate) fn apply_to_name<'n>(&self, name: &'n [u8], metrics: u64) -> RuleOutcome<'n> {
-        let Some(matcher) = &self.matcher else { return RuleOutcome::Passed(name.into()) };
+        let Some(matcher) = &self.matcher else {
+            return RuleOutcome::Passed(name.into());
+        };
 
         let mut matcher = matcher.lock();
         let decision = matcher.look_up(&self.rules, std::iter::once(name), metrics).get(0);
@@ -135,13 +137,17 @@ impl NodeRules {
 
     /// Whether a `clean` rule matches the original `name`.
     pub(crate) fn has_clean_rule_for(&self, name: &[u8]) -> bool {
-        self.rules.iter().any(|rule| matches!(rule.action, RuleAction::Clean(_)) && rule.applies_to(name))
+        self.rules
+            .iter()
+            .any(|rule| matches!(rule.action, RuleAction::Clean(_)) && rule.applies_to(name))
     }
 
     /// Cleans and revalidates lines that were rejected for name bytes that a `clean` rule replaces.
     pub(super) fn clean_rejected_names(&self, lines: &mut ValidatedLines, now_seconds: i64) {
-        let rejections: Vec<_> =
-            lines.rejected.extract_if(.., |rejection| self.can_clean(rejection)).collect();
+        let rejections: Vec<_> = lines
+            .rejected
+            .extract_if(.., |rejection| self.can_clean(rejection))
+            .collect();
 
         for RejectedLine { mut line, .. } in rejections {
             let path_end = metric_path_len(&line);
@@ -276,7 +282,11 @@ mod tests {
             assert_eq!((checked.valid_count(), checked.rejected_count()), (3, 0));
         }
 
-        let counts: Vec<_> = rules.views().into_iter().map(|view| (view.rule, view.metrics)).collect();
+        let counts: Vec<_> = rules
+            .views()
+            .into_iter()
+            .map(|view| (view.rule, view.metrics))
+            .collect();
         assert_eq!(counts, [("drop a.*".to_owned(), 6), ("rename b.** to c.$1".to_owned(), 3)]);
     }
 

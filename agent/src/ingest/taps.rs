@@ -143,7 +143,11 @@ mod tests {
         assert!(stream.ends_with("\"missed_metrics\":2}\n"));
 
         taps.copy_to_all(&web_sender(), b"d 1 1\n");
-        assert!(tap.wait_for_records().await.ends_with(b"\"missed_metrics\":0}\nd 1 1\n"));
+        assert!(
+            tap.wait_for_records()
+                .await
+                .ends_with(b"\"missed_metrics\":0}\nd 1 1\n")
+        );
     }
 
     #[test]

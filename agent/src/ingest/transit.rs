@@ -29,7 +29,11 @@ pub(crate) struct RoutingLoopError(String);
 
 /// Rejects a batch that is in a routing loop.
 pub(crate) fn check_for_routing_loop(origin: &BatchOrigin, node: &str) -> Result<(), RoutingLoopError> {
-    if origin.is_in_routing_loop(node) { Err(RoutingLoopError(node.to_owned())) } else { Ok(()) }
+    if origin.is_in_routing_loop(node) {
+        Err(RoutingLoopError(node.to_owned()))
+    } else {
+        Ok(())
+    }
 }
 
 /// Logs rejected lines from peers, because the producers already have a receipt and never see the rejection. The first
@@ -40,7 +44,9 @@ pub(super) struct PeerRejectionLog(Mutex<LogThrottle>);
 impl PeerRejectionLog {
     /// Records that lines from `node` were rejected, and logs it unless throttled.
     pub(super) fn log_rejections(&self, node: &str, lines: &ValidatedLines) {
-        let Some(RejectedLine { reason, line }) = lines.rejected.first() else { return };
+        let Some(RejectedLine { reason, line }) = lines.rejected.first() else {
+            return;
+        };
         let reason = reason.as_str();
 
         let mut throttle = self.0.lock();
@@ -87,7 +93,9 @@ impl PeerBatchRouter<'_> {
         now_seconds: i64,
         seal_dead_letters: impl Fn(&mut ValidatedLines) -> Option<SealedBatch>,
     ) -> Vec<PeerBatch> {
-        let Some(origin) = &self.batch.origin else { return Vec::new() };
+        let Some(origin) = &self.batch.origin else {
+            return Vec::new();
+        };
         let hops = origin.hops.join(",");
         let is_expected = self.peer.may_relay_origin(&origin.node);
 
@@ -112,7 +120,11 @@ impl PeerBatchRouter<'_> {
             };
 
             peer_batches.push(PeerBatch {
-                id: GlobalBatchId { origin: origin.node.clone(), epoch: origin.epoch, seq: part.seq },
+                id: GlobalBatchId {
+                    origin: origin.node.clone(),
+                    epoch: origin.epoch,
+                    seq: part.seq,
+                },
                 checksum: crc32c(part_content),
                 accepted_at: self.batch.accepted_period(),
                 sent_by: self.peer.name().clone(),

@@ -133,7 +133,9 @@ pub(crate) fn http_service(
     collisions: SharedCollisionDetector,
 ) -> Router {
     let pipeline = RequestPipeline::new(InputKind::Otlp, backend, clients, BACKPRESSURE_TIMEOUT);
-    Router::new().fallback(handle_request).with_state((pipeline, collisions))
+    Router::new()
+        .fallback(handle_request)
+        .with_state((pipeline, collisions))
 }
 
 async fn handle_request(
@@ -177,8 +179,11 @@ async fn ingest_request(
     let mut request = pipeline.admit(client, &queue, &head.headers).await?;
     let (mut message, _body_memory) = transport.read_body(pipeline, address, &head.headers, body).await?;
 
-    let transcoding_bytes =
-        if transport == OtlpTransport::Json { json::max_protobuf_bytes(message.len()) } else { 0 };
+    let transcoding_bytes = if transport == OtlpTransport::Json {
+        json::max_protobuf_bytes(message.len())
+    } else {
+        0
+    };
     let memory = pipeline
         .reserve_memory(address, transcoding_bytes + translation::required_memory(message.len()))
         .await?;
@@ -212,7 +217,10 @@ async fn ingest_request(
     let now = Instant::now();
     let mut attribute_to_promote = None;
     let on_resource = |resource: &ResourceAttributes, series: &SampledSeries| {
-        if let Some(attribute) = collisions.lock().record_and_check(destination_hash, resource, series, now) {
+        if let Some(attribute) = collisions
+            .lock()
+            .record_and_check(destination_hash, resource, series, now)
+        {
             attribute_to_promote = Some(attribute);
         }
     };
@@ -224,7 +232,9 @@ async fn ingest_request(
 
     let mut warning = sealed_request.describe_rejections();
     if let Some(attribute) = attribute_to_promote {
-        intake.client_errors().on_resource_collision(&request.sender, &attribute);
+        intake
+            .client_errors()
+            .on_resource_collision(&request.sender, &attribute);
         if warning.is_empty() {
             warning = format!(
                 "several resources write the same series; add {attribute} to the agent's `otlp_promote_resource_attributes`"
@@ -233,7 +243,9 @@ async fn ingest_request(
     }
 
     let receipt = transport.success_response(rejected_points, &warning);
-    pipeline.commit(&mut request, routing, request_hash, sealed_request).await?;
+    pipeline
+        .commit(&mut request, routing, request_hash, sealed_request)
+        .await?;
     Ok(receipt)
 }
 

@@ -164,8 +164,10 @@ impl PollContext {
     async fn ingest_lines(&self, lines: &mut String) -> PendingCommit {
         let mut validated_lines = ValidatedLines::default();
         line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
-        let pending =
-            self.intake.accept_with_backpressure(&self.sender, DEFAULT_QUEUE, &mut validated_lines).await;
+        let pending = self
+            .intake
+            .accept_with_backpressure(&self.sender, DEFAULT_QUEUE, &mut validated_lines)
+            .await;
 
         // Clear only after the await, so that a timeout does not lose the lines.
         lines.clear();

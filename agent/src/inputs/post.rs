@@ -177,7 +177,9 @@ pub(super) fn error_response(status: StatusCode, reason: &impl Display) -> Respo
         }
         _ => return response,
     };
-    response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+    response
+        .headers_mut()
+        .insert(name, header::HeaderValue::from_static(value));
     response
 }
 
@@ -284,7 +286,9 @@ async fn decompress_body<'a>(
     headers: &HeaderMap,
     body: &'a mut (impl AsyncBufRead + Unpin + Send),
 ) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<BudgetShare>), PostError> {
-    let encoding = headers.get(header::CONTENT_ENCODING).map_or(&b"identity"[..], HeaderValue::as_bytes);
+    let encoding = headers
+        .get(header::CONTENT_ENCODING)
+        .map_or(&b"identity"[..], HeaderValue::as_bytes);
     let client = quota_network(client);
 
     match &*encoding.to_ascii_lowercase() {
@@ -357,8 +361,9 @@ impl PostRequest {
             return Err(PostError::BrowserRequest);
         }
 
-        let mut permit =
-            clients.admit_connection(client.address, input).map_err(PostError::TooManyRequests)?;
+        let mut permit = clients
+            .admit_connection(client.address, input)
+            .map_err(PostError::TooManyRequests)?;
         let mut backend_updates = backend_updates.clone();
         let backend = backend_updates.borrow_and_update().clone();
 
@@ -374,7 +379,10 @@ impl PostRequest {
             Err(error) => {
                 if error != AuthenticationError::MissingCredentials {
                     clients.record_rejected_login();
-                    backend.intake.client_errors().on_session_error(client.address, &error.to_string());
+                    backend
+                        .intake
+                        .client_errors()
+                        .on_session_error(client.address, &error.to_string());
                 }
                 return Err(error.into());
             }
@@ -386,7 +394,10 @@ impl PostRequest {
         }
 
         Ok(Self {
-            sender: SenderIdentity { input, peer: client.address.to_canonical().to_string().into() },
+            sender: SenderIdentity {
+                input,
+                peer: client.address.to_canonical().to_string().into(),
+            },
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             backend_updates,
             intake: backend.intake,
@@ -425,16 +436,24 @@ impl PostRequest {
 
     /// Waits for free space in the spool, then rechecks the user and queue if there has been a reload or a drain.
     pub(super) async fn wait_for_capacity(&mut self, max_wait: Duration) -> Result<(), PostError> {
-        let has_capacity = timeout(max_wait, self.intake.wait_for_capacity(&self.queue)).await.is_ok();
+        let has_capacity = timeout(max_wait, self.intake.wait_for_capacity(&self.queue))
+            .await
+            .is_ok();
 
         if self.backend_updates.has_changed().unwrap_or_default() {
             let backend = self.backend_updates.borrow_and_update().clone();
-            self.admission =
-                backend.users.reauthenticate(&self.admission, &self.client.certificate_names).await?;
+            self.admission = backend
+                .users
+                .reauthenticate(&self.admission, &self.client.certificate_names)
+                .await?;
             self.queue = backend.resolve_queue(&self.path, &self.admission.permissions)?;
         }
 
-        if has_capacity { Ok(()) } else { Err(PostError::SpoolFull) }
+        if has_capacity {
+            Ok(())
+        } else {
+            Err(PostError::SpoolFull)
+        }
     }
 
     /// Passes lines to the intake once the spool has free space.
@@ -444,7 +463,10 @@ impl PostRequest {
         self.admission.permissions.reject_forbidden_names(lines, 0);
         self.summary.record_lines(lines);
 
-        let pending = self.intake.accept_without_backpressure(&self.sender, &self.queue, lines).await;
+        let pending = self
+            .intake
+            .accept_without_backpressure(&self.sender, &self.queue, lines)
+            .await;
         self.summary.over_limit_lines += pending.over_series_limit;
         self.summary.pending.merge(pending);
         Ok(())
@@ -484,7 +506,9 @@ impl HttpInputBackend {
         // A path always starts with a slash, but a queue name need not.
         let without_slash = decoded_path.get(1..).unwrap_or_default();
         let candidates = [path.as_bytes(), decoded_path, without_slash];
-        candidates.into_iter().find_map(|name| self.queues.iter().find(|queue| queue.as_bytes() == name))
+        candidates
+            .into_iter()
+            .find_map(|name| self.queues.iter().find(|queue| queue.as_bytes() == name))
     }
 }
 
@@ -519,7 +543,8 @@ impl PostSummary {
         self.rejected_lines += lines.rejected_count();
 
         let missing_examples = MAX_REJECTED_EXAMPLES - self.rejected_examples.len();
-        self.rejected_examples.extend(lines.rejected.iter().take(missing_examples).cloned());
+        self.rejected_examples
+            .extend(lines.rejected.iter().take(missing_examples).cloned());
     }
 
     /// Reports the number of rejected lines, with examples. Returns an empty string if there are none.
@@ -557,7 +582,11 @@ impl PostSummary {
         if rejected_lines == 0 {
             return text.into_response();
         }
-        let status = if accepted_lines == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+        let status = if accepted_lines == 0 {
+            StatusCode::BAD_REQUEST
+        } else {
+            StatusCode::OK
+        };
         (status, [(REJECTED_LINES_HEADER, rejected_lines.to_string())], text).into_response()
     }
 }

@@ -159,7 +159,9 @@ async fn ingest_request(
     let request_hash = pipeline.hash((sender_hash, target, &write_head.tenant, message));
 
     let response = receipt_response(&sealed_request);
-    pipeline.commit(&mut request, routing, request_hash, sealed_request).await?;
+    pipeline
+        .commit(&mut request, routing, request_hash, sealed_request)
+        .await?;
     Ok(response)
 }
 
@@ -189,7 +191,9 @@ async fn read_message(
         return Err(PipelineError::TooLarge.into());
     }
 
-    let memory = pipeline.reserve_memory(client, required_memory(message_bytes)).await?;
+    let memory = pipeline
+        .reserve_memory(client, required_memory(message_bytes))
+        .await?;
     let message = block_in_place_if(message_bytes > MAX_INLINE_MESSAGE_BYTES, || match compression {
         BodyCompression::Snappy => snap::raw::Decoder::new()
             .decompress_vec(&compressed_body)

@@ -58,7 +58,11 @@ impl LineTotals {
             accepted: report.accepted.lines,
             rejected: i64::try_from(rejected_lines).unwrap_or(i64::MAX),
             dropped: intake_drops + link_drops,
-            delivered: report.links.iter().map(|link| (link.name.clone(), link.delivered.lines)).collect(),
+            delivered: report
+                .links
+                .iter()
+                .map(|link| (link.name.clone(), link.delivered.lines))
+                .collect(),
         }
     }
 }
@@ -83,7 +87,9 @@ impl SelfMetricsReporter {
             return;
         }
 
-        let Ok(mut report) = self.spool.report().await else { return };
+        let Ok(mut report) = self.spool.report().await else {
+            return;
+        };
         stamps.correct_timestamps(&mut report, self.clock.read());
         let totals = LineTotals::from_report(&report, self.metrics.total_rejected_lines());
         if would_displace_metrics(&report, &totals, &self.last_totals) {
@@ -94,8 +100,14 @@ impl SelfMetricsReporter {
         values.extend(self.watermark_tracker.self_metrics(self.clock.now()));
         let mut lines = format_self_metrics(&self.node, &values, minute);
 
-        let sender = SenderIdentity { input: InputKind::SelfMetrics, peer: self.node.as_str().into() };
-        let pending = self.intake.accept_without_backpressure(&sender, DEFAULT_QUEUE, &mut lines).await;
+        let sender = SenderIdentity {
+            input: InputKind::SelfMetrics,
+            peer: self.node.as_str().into(),
+        };
+        let pending = self
+            .intake
+            .accept_without_backpressure(&sender, DEFAULT_QUEUE, &mut lines)
+            .await;
         if pending.expedite_and_wait().await.is_ok() {
             self.last_totals = totals;
         }
@@ -158,12 +170,19 @@ fn self_metric_values(
     ];
 
     // A link that is renamed keeps its totals.
-    let renamed_link = previous.delivered.iter().find(|(name, _)| !current.delivered.contains_key(*name));
+    let renamed_link = previous
+        .delivered
+        .iter()
+        .find(|(name, _)| !current.delivered.contains_key(*name));
     let total_before_rename = renamed_link.map_or(0, |(_, lines)| *lines);
 
     for link in report.links.iter().filter(|link| link.is_configured) {
         let path = to_metric_path_segment(&link.name);
-        let previous_total = previous.delivered.get(&link.name).copied().unwrap_or(total_before_rename);
+        let previous_total = previous
+            .delivered
+            .get(&link.name)
+            .copied()
+            .unwrap_or(total_before_rename);
         values.push((format!("links.{path}.delivered"), increase(link.delivered.lines, previous_total)));
         values.push((format!("links.{path}.backlog"), link.backlog.lines));
     }
@@ -298,7 +317,9 @@ mod tests {
 
         let reports = async {
             for minute in [1_700_000_040, 1_700_000_100] {
-                reporter.send_report(minute, &mut ReportSkewCorrector::default()).await;
+                reporter
+                    .send_report(minute, &mut ReportSkewCorrector::default())
+                    .await;
                 // After this, the agent knows that the queue is full.
                 spool.run_on_thread(|_| ()).await.unwrap();
             }

@@ -79,8 +79,11 @@ impl BacklogSender {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = FailoverConnector::new(upstream.clone(), &self.node);
-                let send_seqs =
-                    if upstream.is_agent { None } else { Some(self.start_send_seq_run(generate_epoch()?)) };
+                let send_seqs = if upstream.is_agent {
+                    None
+                } else {
+                    Some(self.start_send_seq_run(generate_epoch()?))
+                };
                 let new_uplink = |lane| {
                     StompUplink::new(failover.clone(), self.stomp_settings(upstream, lane, send_seqs.clone()))
                 };
@@ -155,7 +158,11 @@ impl BacklogSender {
             window_bytes: DEFAULT_WINDOW_BYTES,
             receipt_timeout: DEFAULT_RECEIPT_TIMEOUT,
             sender_status: self.sender_status.clone(),
-            watermarks: if lane == Lane::Fresh { self.watermarks.clone() } else { WatermarkFeed::default() },
+            watermarks: if lane == Lane::Fresh {
+                self.watermarks.clone()
+            } else {
+                WatermarkFeed::default()
+            },
             send_seqs,
             acks: self.acks.clone().map(|acks| Arc::new(acks) as Arc<dyn AckRequester>),
             batch_sent: Arc::default(),
@@ -170,7 +177,9 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         if !self.link.pacing.fresh_first {
-            return self.send_lane(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop).await;
+            return self
+                .send_lane(Lane::Backlog, new_uplink(Lane::Fresh), &self.watch, stop)
+                .await;
         }
 
         let demand = BacklogConnectionDemand::new(self.spool.clone(), self.backlog, self.watch.clone());

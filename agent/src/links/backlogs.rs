@@ -119,8 +119,12 @@ impl AgentBacklogs {
         };
 
         let backlog_sets = self.router.link_sets().iter();
-        let link_sets =
-            backlog_sets.map(|set| set.links.iter().map(|&backlog| link_index(&self.all[backlog])).collect());
+        let link_sets = backlog_sets.map(|set| {
+            set.links
+                .iter()
+                .map(|&backlog| link_index(&self.all[backlog]))
+                .collect()
+        });
         let link_sequences = sequences::assign_link_sequences(&next_hops, link_sets);
 
         for backlog in &mut self.all {
@@ -166,8 +170,11 @@ fn link_backlog_config(mesh: &MeshView, queue: &Queue, link: &Link, destination:
     let default_queue = &mesh.queues[0];
     let name = backlog_name(&link.name, &queue.name, &default_queue.name);
     let database = link.upstream.database();
-    let broker_queue =
-        if link.upstream.is_broker() { Some(broker_queue_key(link, destination).into()) } else { None };
+    let broker_queue = if link.upstream.is_broker() {
+        Some(broker_queue_key(link, destination).into())
+    } else {
+        None
+    };
 
     LinkConfig {
         awaits_acks: mesh.end_to_end_backlogs.contains_key(&name),
@@ -204,11 +211,19 @@ fn subscriber_backlog_config(mesh: &MeshView, queue_index: usize) -> LinkConfig 
 
 /// If a queue drops its oldest batches, its limit applies to each of its backlogs.
 fn backlog_size_limit(queue: &Queue) -> Option<u64> {
-    if queue.when_full == OverflowPolicy::DropOldest { queue.max_size_bytes } else { None }
+    if queue.when_full == OverflowPolicy::DropOldest {
+        queue.max_size_bytes
+    } else {
+        None
+    }
 }
 
 fn queue_config(queue: &Queue) -> QueueConfig {
-    let reject_at_bytes = if queue.when_full == OverflowPolicy::Refuse { queue.max_size_bytes } else { None };
+    let reject_at_bytes = if queue.when_full == OverflowPolicy::Refuse {
+        queue.max_size_bytes
+    } else {
+        None
+    };
     QueueConfig { name: queue.name.clone(), reject_at_bytes }
 }
 
@@ -250,7 +265,11 @@ mod tests {
         let mesh = Topology::parse(text).unwrap();
         let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node("a"), mesh.agent("a").unwrap());
 
-        let names: Vec<_> = backlogs.all.iter().map(|backlog| backlog.config.name.as_str()).collect();
+        let names: Vec<_> = backlogs
+            .all
+            .iter()
+            .map(|backlog| backlog.config.name.as_str())
+            .collect();
         assert_eq!(names, expected);
         backlogs
     }
@@ -292,7 +311,9 @@ consumers: { d: { from: a, graphite: [g] } }";
         let view = mesh.view_for_node("a");
         let agent = mesh.agent("a").unwrap();
 
-        let links = AgentBacklogs::from_topology(&view, agent).spool_config(&view, agent).links;
+        let links = AgentBacklogs::from_topology(&view, agent)
+            .spool_config(&view, agent)
+            .links;
         assert_eq!(links.iter().map(|link| &*link.downstream_nodes).collect::<Vec<_>>(), ["b,c", "", "b,d"]);
     }
 
@@ -304,7 +325,11 @@ brokers: { eu: { urls: [stomp://mq] }, us: { urls: [stomp://mq] } }
 agents: { a: { forward: [{ to: eu, max_size: 50MiB }, { to: us }] } }";
         let backlogs = assert_backlog_names(text, &["eu", "us"]);
 
-        let limits: Vec<_> = backlogs.all.iter().map(|backlog| backlog.config.max_size_bytes).collect();
+        let limits: Vec<_> = backlogs
+            .all
+            .iter()
+            .map(|backlog| backlog.config.max_size_bytes)
+            .collect();
         assert_eq!(limits, [Some(50 << 20), Some(100 << 20)]);
     }
 }

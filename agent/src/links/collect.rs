@@ -71,7 +71,10 @@ impl CollectorTask {
         let store = CollectedBatchStore {
             intake,
             queue: collect.queue.clone(),
-            sender: SenderIdentity { input: InputKind::Collect, peer: collect.name.as_str().into() },
+            sender: SenderIdentity {
+                input: InputKind::Collect,
+                peer: collect.name.as_str().into(),
+            },
             node: node.to_owned(),
             peer: TrustedPeer::for_collection(&peer),
             clock,
@@ -91,7 +94,10 @@ impl CollectorTask {
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
         let CollectLink { upstream, pacing, .. } = &self.config;
         let node = &self.spool_connector.store.node;
-        let hooks = SubscriptionHooks { validator: self.validator.clone(), observer: self.observer.clone() };
+        let hooks = SubscriptionHooks {
+            validator: self.validator.clone(),
+            observer: self.observer.clone(),
+        };
         let subscribers = UpstreamSubscriber::for_all_lanes(upstream, node, &self.settings, &hooks, *pacing);
 
         let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
@@ -138,7 +144,9 @@ impl BatchStore for CollectedBatchStore {
         }
 
         let mut lines = Vec::new();
-        batch.append_content(&mut lines).map_err(|error| StoreError::Rejected(error.to_string()))?;
+        batch
+            .append_content(&mut lines)
+            .map_err(|error| StoreError::Rejected(error.to_string()))?;
 
         let commit = match &batch.origin {
             Some(origin) => {
@@ -172,7 +180,10 @@ impl BatchStore for CollectedBatchStore {
         };
 
         Ok(Box::pin(async move {
-            commit.expedite_and_wait().await.map_err(|error| StoreError::Closed(error.to_string()))
+            commit
+                .expedite_and_wait()
+                .await
+                .map_err(|error| StoreError::Closed(error.to_string()))
         }))
     }
 }

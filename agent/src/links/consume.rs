@@ -72,8 +72,11 @@ impl ConsumerTask {
         }
 
         let (subscribers, observer) = self.create_subscribers();
-        let lanes =
-            join_all(subscribers.into_iter().map(|subscriber| self.consume_lane(subscriber, watch, stop)));
+        let lanes = join_all(
+            subscribers
+                .into_iter()
+                .map(|subscriber| self.consume_lane(subscriber, watch, stop)),
+        );
         let reply_broker = FailoverConnector::new(consumer.broker.clone(), &consumer.name);
         let self_metrics =
             consumer_self_metrics::run_self_metrics_writer(consumer, &delivery.watermarks, watch, clock);
@@ -104,7 +107,15 @@ impl ConsumerTask {
 
     /// The subscriptions to the queue, one for each lane, and the observer that they share.
     pub(crate) fn create_subscribers(&self) -> (Vec<UpstreamSubscriber>, Arc<ReaderDeliveryObserver>) {
-        let Self { mesh, consumer, intake, peers, delivery, written_batches, clock } = self;
+        let Self {
+            mesh,
+            consumer,
+            intake,
+            peers,
+            delivery,
+            written_batches,
+            clock,
+        } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
             mesh: mesh.as_str().into(),
@@ -144,7 +155,9 @@ impl ConsumerTask {
     pub(crate) fn create_restart_observer(&self) -> Arc<RestartObserver> {
         let Consumer { name, database, .. } = &self.consumer;
         let cache = self.written_batches.clone();
-        self.delivery.replays.new_restart_observer(name, Some(database), &self.clock, move || cache.clear())
+        self.delivery
+            .replays
+            .new_restart_observer(name, Some(database), &self.clock, move || cache.clear())
     }
 
     async fn consume_lane(
@@ -163,15 +176,22 @@ impl ConsumerTask {
             intake: self.intake.clone(),
             restart_observer: self.create_restart_observer(),
         };
-        connector.run(ConsumeLaneJob { subscriber, watch, stop: stop.clone() }).await;
+        connector
+            .run(ConsumeLaneJob { subscriber, watch, stop: stop.clone() })
+            .await;
     }
 
     async fn retry_rejected_samples(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
-        let Database::Prometheus(upstream) = &self.consumer.database else { return Ok(()) };
+        let Database::Prometheus(upstream) = &self.consumer.database else {
+            return Ok(());
+        };
 
         let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
         let uplink = PrometheusUplink::for_rejected_samples(upstream.clone());
-        let observer = self.intake.metrics().link_observer(REJECTED_SAMPLES_BACKLOG, "consumer");
+        let observer = self
+            .intake
+            .metrics()
+            .link_observer(REJECTED_SAMPLES_BACKLOG, "consumer");
         let watch = LinkWatch::new(REJECTED_SAMPLES_BACKLOG, self.clock.clone(), observer);
 
         pump_with_reconnect(
@@ -237,7 +257,11 @@ pub(crate) fn spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
         links.push(LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
         link_set.links.push(LinkIndex::FIRST);
     }
-    let max_size_bytes = if links.is_empty() { Some(MAX_DEAD_LETTER_SPOOL_BYTES) } else { None };
+    let max_size_bytes = if links.is_empty() {
+        Some(MAX_DEAD_LETTER_SPOOL_BYTES)
+    } else {
+        None
+    };
 
     SpoolConfig {
         dir,

@@ -33,7 +33,9 @@ pub(super) async fn run_self_metrics_writer(
     watch: &LinkWatch,
     clock: &Clock,
 ) {
-    let Database::Graphite(upstream) = &consumer.database else { return };
+    let Database::Graphite(upstream) = &consumer.database else {
+        return;
+    };
 
     let mut ticker = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -72,7 +74,13 @@ async fn write_to_graphite(
     now_ms: i64,
 ) -> Result<(), SinkError> {
     let raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
-    let part = BatchPart { seq: 0, lines: count_metrics(&lines), raw_bytes, body: lines.into(), plain: None };
+    let part = BatchPart {
+        seq: 0,
+        lines: count_metrics(&lines),
+        raw_bytes,
+        body: lines.into(),
+        plain: None,
+    };
     let batch = Batch {
         origin: None,
         encoding: BatchEncoding::Plain,
@@ -81,7 +89,8 @@ async fn write_to_graphite(
     };
 
     let mut sink = graphite.open_sink().await?;
-    sink.send(Lease::new(LeaseKey(0), batch, Arc::new(NoRetryLeaseOwner))).await?;
+    sink.send(Lease::new(LeaseKey(0), batch, Arc::new(NoRetryLeaseOwner)))
+        .await?;
 
     // Wait for the outcome of the batch, whatever it is.
     sink.request_receipts();

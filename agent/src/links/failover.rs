@@ -261,7 +261,12 @@ pub(crate) mod tests {
 
         drop(second);
         assert_connects_to(&mut failover, &first, first_port).await;
-        assert_eq!(timeout(Duration::from_millis(50), failover.wait_for_first_endpoint()).await.ok(), None);
+        assert_eq!(
+            timeout(Duration::from_millis(50), failover.wait_for_first_endpoint())
+                .await
+                .ok(),
+            None
+        );
     }
 
     #[tokio::test]
@@ -269,8 +274,11 @@ pub(crate) mod tests {
         let (proxy, port) = bind_listener().await;
         let mut failover = new_failover(&[1, 2], false);
         let endpoint = Endpoint { host: "127.0.0.1".to_owned(), port };
-        failover.upstream.proxy =
-            Some(Proxy { kind: ProxyKind::Http, endpoint: endpoint.clone(), login: None });
+        failover.upstream.proxy = Some(Proxy {
+            kind: ProxyKind::Http,
+            endpoint: endpoint.clone(),
+            login: None,
+        });
         let respond = async |response: &[u8]| {
             let (mut stream, _) = proxy.accept().await.unwrap();
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);

@@ -29,7 +29,11 @@ pub(super) fn assign_link_sequences(
 
     // If there are shards, the highest sequence is reserved for them.
     let has_shards = next_hops.contains(&LinkTargetKind::Shard);
-    let max_broker_sequence = if has_shards { MAX_SEQUENCE_INDEX - 1 } else { MAX_SEQUENCE_INDEX };
+    let max_broker_sequence = if has_shards {
+        MAX_SEQUENCE_INDEX - 1
+    } else {
+        MAX_SEQUENCE_INDEX
+    };
 
     let mut group_sequences = vec![DEFAULT_SEQUENCE; groups.len()];
     let mut broker_sequence = 0;

@@ -76,7 +76,9 @@ impl UpstreamSubscriber {
                     Lane::Fresh => wire::FRESH_LANE,
                     Lane::Backlog => wire::BACKLOG_LANE,
                 };
-                settings.subscribe_headers.push((wire::LANE_HEADER.to_owned(), lane_name.to_owned()));
+                settings
+                    .subscribe_headers
+                    .push((wire::LANE_HEADER.to_owned(), lane_name.to_owned()));
             }
 
             let failover = FailoverConnector::new(upstream.clone(), node);
@@ -88,7 +90,11 @@ impl UpstreamSubscriber {
 
     /// The link's watch for this subscriber.
     pub(crate) fn lane_watch(&self, link: &LinkWatch) -> LinkWatch {
-        if self.lane == Lane::Fresh { link.clone() } else { link.for_backlog() }
+        if self.lane == Lane::Fresh {
+            link.clone()
+        } else {
+            link.for_backlog()
+        }
     }
 
     /// Subscribes over an established session.
@@ -118,7 +124,9 @@ impl UpstreamSubscriber {
 /// The initial prefetch of a link with `max_rate`, small enough that even full messages are delivered well within
 /// [`UNACKED_MESSAGE_TIMEOUT`].
 fn prefetch_for_rate(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
-    let Some(lines_per_second) = max_rate else { return default_prefetch };
+    let Some(lines_per_second) = max_rate else {
+        return default_prefetch;
+    };
 
     let lines_in_half_timeout = u64::from(lines_per_second) * UNACKED_MESSAGE_TIMEOUT.as_secs() / 2;
     match u16::try_from(lines_in_half_timeout / LINES_PER_FULL_BATCH) {
@@ -220,12 +228,18 @@ mod tests {
             unacked_timeout: Duration::from_secs(60),
             clock: Clock::system(),
         };
-        let hooks = SubscriptionHooks { validator: Arc::new(UnusedHooks), observer: Arc::new(UnusedHooks) };
+        let hooks = SubscriptionHooks {
+            validator: Arc::new(UnusedHooks),
+            observer: Arc::new(UnusedHooks),
+        };
         let mut subscriber =
             UpstreamSubscriber::new(new_failover(&[first_port, second_port], false), settings, hooks);
 
         let (session, mut stream) = tokio::join!(subscriber.connect(), accept_session(&first));
-        stream.write_all(b"ERROR\nmessage:its home is down\n\n\0").await.unwrap();
+        stream
+            .write_all(b"ERROR\nmessage:its home is down\n\n\0")
+            .await
+            .unwrap();
         let (_subscription, driver) = session.unwrap();
         assert!(matches!(driver.await, SubscriptionExit::Stomp(StompSessionError::ErrorFrame(_))));
 

@@ -51,7 +51,14 @@ pub(crate) trait DatabaseSendJob {
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
     pub(crate) async fn run<J: DatabaseSendJob>(&self, job: J) -> J::Output {
-        let Self { name, database, pacing, network, intake, restart_observer: observer } = self;
+        let Self {
+            name,
+            database,
+            pacing,
+            network,
+            intake,
+            restart_observer: observer,
+        } = self;
         match database {
             Database::Graphite(upstream) => {
                 let hung_endpoints = HungEndpoints::default();
@@ -69,7 +76,8 @@ impl DatabaseConnector {
                 observer.probe_during(job.run(new_uplink), &**network).await
             }
             Database::Prometheus(upstream) => {
-                job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone())).await
+                job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone()))
+                    .await
             }
         }
     }
@@ -136,7 +144,11 @@ impl PrometheusUplink {
 
     /// Creates an uplink for retrying metrics that the database has rejected.
     pub(crate) fn for_rejected_samples(upstream: PrometheusUpstream) -> Self {
-        Self { upstream, memory: SharedDatabaseState::default(), rejections: Arc::new(IgnoreRejections) }
+        Self {
+            upstream,
+            memory: SharedDatabaseState::default(),
+            rejections: Arc::new(IgnoreRejections),
+        }
     }
 }
 

@@ -34,7 +34,13 @@ impl IntakeLineValidator {
     /// attributes them to `input`.
     pub(crate) fn new(upstream_name: &str, intake: Intake, input: InputKind, clock: Clock) -> Self {
         let write_permits = Arc::new(Semaphore::new(MAX_PENDING_DEAD_LETTER_WRITES));
-        Self { intake, input, clock, write_permits, upstream_name: upstream_name.to_owned() }
+        Self {
+            intake,
+            input,
+            clock,
+            write_permits,
+            upstream_name: upstream_name.to_owned(),
+        }
     }
 
     fn dead_letter_sender(&self, sender: &str) -> SenderIdentity {
@@ -72,7 +78,10 @@ impl IntakeLineValidator {
 
         let write = async move {
             let _permit = permit;
-            intake.store_dead_letters(dead_letters).await.map_err(|error| SetAsideError(error.to_string()))
+            intake
+                .store_dead_letters(dead_letters)
+                .await
+                .map_err(|error| SetAsideError(error.to_string()))
         };
         PendingDeadLetters { bytes, write: write.boxed() }
     }
@@ -82,7 +91,8 @@ impl IntakeLineValidator {
         let (chunks, mut stats) = self.intake.apply_rules_to_chunk(body).ok()?;
 
         let dead_letters = self.store_rejected_lines(sender, &mut stats.rejections);
-        self.intake.record_invalidated_lines_as_lost(stats.invalidated_count, &stats.rejections);
+        self.intake
+            .record_invalidated_lines_as_lost(stats.invalidated_count, &stats.rejections);
 
         let request = remote_write::join_chunks(chunks.into_iter().map(|chunk| chunk.chunk));
         Some(ValidatedBody { lines: request.into(), dead_letters })
@@ -99,8 +109,11 @@ impl IntakeLineValidator {
         }
 
         // A consumer's lines bypass the intake, so the rules are applied here.
-        let broken_lines =
-            if self.sink_validates_batches() { 0 } else { self.intake.rules().apply(&mut output) };
+        let broken_lines = if self.sink_validates_batches() {
+            0
+        } else {
+            self.intake.rules().apply(&mut output)
+        };
         let mut valid_lines = std::mem::take(&mut output.lines);
         valid_lines.shrink_to_fit();
 
@@ -139,8 +152,12 @@ impl LineValidator for IntakeLineValidator {
     fn store_dead_letter(&self, body: &[u8], reason: &str, sender: &str) -> PendingDeadLetters {
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok();
         if permit.is_none() && self.intake.full_queues().are_all_full() {
-            let lines = body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
-            self.intake.record_loss(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
+            let lines = body
+                .split(|&byte| byte == b'\n')
+                .filter(|line| !line.is_empty())
+                .count();
+            self.intake
+                .record_loss(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
             return PendingDeadLetters { bytes: 0, write: async { Ok(()) }.boxed() };
         }
 

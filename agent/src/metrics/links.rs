@@ -104,7 +104,11 @@ impl LinkMetrics {
     /// Returns an observer that counts what happens on the link `to`. Metrics count as delivered if `kind` is
     /// `consumer`, else as forwarded.
     pub(super) fn observer(&self, to: &str, kind: &str) -> Arc<dyn LinkObserver> {
-        let confirmed = if kind == "consumer" { &self.delivered } else { &self.forwarded };
+        let confirmed = if kind == "consumer" {
+            &self.delivered
+        } else {
+            &self.forwarded
+        };
         let labels = &[to];
         Arc::new(LinkMetricsObserver {
             confirmed: confirmed.with_label_values(labels),

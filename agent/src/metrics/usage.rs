@@ -60,22 +60,27 @@ impl ProcessUsage {
             self.max_fds.set(saturating_i64(fd_limit));
         }
 
-        let Ok(text) = fs::read_to_string("/proc/self/stat") else { return };
+        let Ok(text) = fs::read_to_string("/proc/self/stat") else {
+            return;
+        };
         let Some(stat) = ProcessStat::parse(&text) else { return };
 
         // A counter cannot be set, so add the difference.
         let ticks_per_second = rustix::param::clock_ticks_per_second();
         let cpu_seconds = stat.cpu_ticks / ticks_per_second;
-        self.cpu_seconds.inc_by(cpu_seconds.saturating_sub(self.cpu_seconds.get()));
+        self.cpu_seconds
+            .inc_by(cpu_seconds.saturating_sub(self.cpu_seconds.get()));
 
         self.virtual_bytes.set(saturating_i64(stat.virtual_bytes));
-        self.resident_bytes.set(saturating_i64(stat.resident_pages * rustix::param::page_size() as u64));
+        self.resident_bytes
+            .set(saturating_i64(stat.resident_pages * rustix::param::page_size() as u64));
         self.threads.set(saturating_i64(stat.threads));
 
         if self.start_time.get() == 0 {
             // `/proc/stat` contains the boot time, but systemd hides that file from units.
             let boot_time = clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
-            self.start_time.set(boot_time + saturating_i64(stat.start_ticks / ticks_per_second));
+            self.start_time
+                .set(boot_time + saturating_i64(stat.start_ticks / ticks_per_second));
         }
     }
 }

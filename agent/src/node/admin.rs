@@ -52,8 +52,10 @@ impl DesiredAdminState {
 
     /// When `link` was paused, if it is paused.
     pub(super) fn paused_since(&self, link: &str) -> Option<WallTime> {
-        let (_, paused_since) =
-            self.paused_since_ms.iter().find(|(paused_link, _)| is_same_or_parent_link(paused_link, link))?;
+        let (_, paused_since) = self
+            .paused_since_ms
+            .iter()
+            .find(|(paused_link, _)| is_same_or_parent_link(paused_link, link))?;
         Some(*paused_since)
     }
 
@@ -75,16 +77,17 @@ impl DesiredAdminState {
             AdminCommand::Pause(link) => {
                 self.paused_since_ms.entry(link.clone()).or_insert(now);
             }
-            AdminCommand::Resume(link) => {
-                self.paused_since_ms.retain(|paused_link, _| !is_same_or_parent_link(link, paused_link))
-            }
+            AdminCommand::Resume(link) => self
+                .paused_since_ms
+                .retain(|paused_link, _| !is_same_or_parent_link(link, paused_link)),
         }
     }
 }
 
 /// Whether a command for the link `target` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
 pub(crate) fn is_same_or_parent_link(target: &str, link: &str) -> bool {
-    link.strip_prefix(target).is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
+    link.strip_prefix(target)
+        .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
 /// Runs a link until `stop`, except while an admin command has paused it.
@@ -163,10 +166,18 @@ impl AdminState {
     /// Clears the pause of every link not in `links`, so that a future link with the same name does not start paused.
     pub(super) async fn clear_pauses_except(&self, links: &[&str]) {
         let exists = |name: &str| {
-            links.iter().any(|link| is_same_or_parent_link(name, link) || is_same_or_parent_link(link, name))
+            links
+                .iter()
+                .any(|link| is_same_or_parent_link(name, link) || is_same_or_parent_link(link, name))
         };
-        let removed_links: Vec<String> =
-            self.desired.borrow().paused_since_ms.keys().filter(|name| !exists(name)).cloned().collect();
+        let removed_links: Vec<String> = self
+            .desired
+            .borrow()
+            .paused_since_ms
+            .keys()
+            .filter(|name| !exists(name))
+            .cloned()
+            .collect();
 
         for link in removed_links {
             tracing::warn!(
@@ -204,9 +215,18 @@ mod tests {
         let admin_state = AdminState::load(dir.path()).await;
         let link = || "eu".to_owned();
 
-        admin_state.apply_command(&AdminCommand::Drain, WallTime(1)).await.unwrap();
-        admin_state.apply_command(&AdminCommand::Pause(link()), WallTime(2)).await.unwrap();
-        admin_state.apply_command(&AdminCommand::Drain, WallTime(3)).await.unwrap();
+        admin_state
+            .apply_command(&AdminCommand::Drain, WallTime(1))
+            .await
+            .unwrap();
+        admin_state
+            .apply_command(&AdminCommand::Pause(link()), WallTime(2))
+            .await
+            .unwrap();
+        admin_state
+            .apply_command(&AdminCommand::Drain, WallTime(3))
+            .await
+            .unwrap();
 
         let expected = DesiredAdminState {
             draining_since_ms: Some(WallTime(1)),
@@ -225,7 +245,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let admin_state = AdminState::load(&dir.path().join("gone")).await;
 
-        assert!(admin_state.apply_command(&AdminCommand::Drain, WallTime(1)).await.is_err());
+        assert!(
+            admin_state
+                .apply_command(&AdminCommand::Drain, WallTime(1))
+                .await
+                .is_err()
+        );
         assert!(admin_state.subscribe().borrow().is_draining());
     }
 
@@ -234,7 +259,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let admin_state = AdminState::load(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
-            admin_state.apply_command(&AdminCommand::Pause(link.to_owned()), WallTime(1)).await.unwrap();
+            admin_state
+                .apply_command(&AdminCommand::Pause(link.to_owned()), WallTime(1))
+                .await
+                .unwrap();
         }
 
         admin_state.clear_pauses_except(&["eu", "us", "older"]).await;

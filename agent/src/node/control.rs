@@ -146,7 +146,9 @@ fn with_socket_path<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T
     }
 
     let open_dir = File::open(dir)?;
-    let short_path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
+    let short_path = Path::new("/proc/self/fd")
+        .join(open_dir.as_raw_fd().to_string())
+        .join(CONTROL_SOCKET);
     operation(&short_path)
 }
 
@@ -203,7 +205,9 @@ async fn handle_request(
         }
         ControlRequest::Replay { first_ms, last_ms, site } => {
             let range = TimeRange { first: first_ms, last: last_ms };
-            let replay_id = context.replays.start_manual(range, site.as_deref(), context.clock.now())?;
+            let replay_id = context
+                .replays
+                .start_manual(range, site.as_deref(), context.clock.now())?;
             serde_json::to_value(replay_id)
         }
         ControlRequest::Change(change) => serde_json::to_value(apply_spool_change(change, context).await?),
@@ -241,7 +245,11 @@ async fn handle_admin_command(
     if let AdminCommand::Pause(link) | AdminCommand::Resume(link) = command
         && !links.iter().any(|name| is_same_or_parent_link(link, name))
     {
-        let link_list = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
+        let link_list = if links.is_empty() {
+            "none".to_owned()
+        } else {
+            links.join(", ")
+        };
         return Err(format!("the agent has no link `{link}`; it has {link_list}"));
     }
 
@@ -278,8 +286,11 @@ async fn apply_spool_change(
 ) -> Result<Vec<AffectedBatches>, String> {
     let action = change.action.to_string();
     let is_dry_run = change.is_dry_run;
-    let affected_batches =
-        context.spool.apply_change(change, context.clock.now()).await.map_err(|error| error.to_string())?;
+    let affected_batches = context
+        .spool
+        .apply_change(change, context.clock.now())
+        .await
+        .map_err(|error| error.to_string())?;
 
     if !is_dry_run {
         let metrics: u64 = affected_batches.iter().map(|batches| batches.lines).sum();
@@ -293,7 +304,9 @@ pub(crate) type ControlResult<T> = io::Result<Option<Result<T, String>>>;
 
 /// Sends a request to the agent that owns the spool in `dir`.
 pub(crate) fn send_request<T: DeserializeOwned>(dir: &Path, request: &ControlRequest) -> ControlResult<T> {
-    let Some(result) = send_streaming_request(dir, request)? else { return Ok(None) };
+    let Some(result) = send_streaming_request(dir, request)? else {
+        return Ok(None);
+    };
     Ok(Some(result.map(|(response, _stream)| response)))
 }
 
@@ -315,7 +328,10 @@ pub(crate) fn send_streaming_request<T: DeserializeOwned>(
 
     // The caller treats a broken pipe as a closed standard output, so this error must be of another kind.
     let stopped_error = || io::Error::other("the agent stopped before responding: run the command again");
-    stream.get_mut().write_all(&request_line).map_err(|_| stopped_error())?;
+    stream
+        .get_mut()
+        .write_all(&request_line)
+        .map_err(|_| stopped_error())?;
 
     let mut response_line = String::new();
     let bytes_read = stream.read_line(&mut response_line).map_err(|_| stopped_error())?;

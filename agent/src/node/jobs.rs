@@ -132,12 +132,20 @@ impl JobRunner {
         // The receivers stop last, so that they can still read the acknowledgements for the last batches.
         shut_down_jobs(other_jobs).await?;
         let moved_backlogs = old.backlogs_leaving_broker_queue(new);
-        if timeout(LAST_ACKS_TIMEOUT, wait_for_acks(spool, &moved_backlogs)).await.is_err() {
+        if timeout(LAST_ACKS_TIMEOUT, wait_for_acks(spool, &moved_backlogs))
+            .await
+            .is_err()
+        {
             tracing::debug!("timed out waiting for the last acknowledgements from the previous broker queue");
         }
         shut_down_jobs(ack_receivers).await?;
 
-        Ok(self.running.iter().flat_map(|entry| entry.job.backlog_names()).map(str::to_owned).collect())
+        Ok(self
+            .running
+            .iter()
+            .flat_map(|entry| entry.job.backlog_names())
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Stops all jobs. Links wait for the receipts of their batches in flight.
@@ -174,8 +182,11 @@ impl JobRunner {
     pub(super) fn forget_removed_links(&mut self, metrics: &NodeMetrics) {
         let mut current_links = HashSet::new();
         for RunningJob { job, .. } in &self.running {
-            current_links
-                .extend(links_with_next_hops(job, None).into_iter().map(|(name, _)| name.to_owned()));
+            current_links.extend(
+                links_with_next_hops(job, None)
+                    .into_iter()
+                    .map(|(name, _)| name.to_owned()),
+            );
             current_links.extend(job.backlog_names().into_iter().map(str::to_owned));
         }
 
@@ -189,12 +200,26 @@ impl JobRunner {
 
     /// One entry for each queue. Empty if the node does not serve subscribers.
     pub(super) fn subscribers(&self, setup: &NodeSetup) -> Arc<[QueueSubscribers]> {
-        setup.spool.links.iter().filter_map(|backlog| self.subscribers.get(&backlog.name).cloned()).collect()
+        setup
+            .spool
+            .links
+            .iter()
+            .filter_map(|backlog| self.subscribers.get(&backlog.name).cloned())
+            .collect()
     }
 
     fn start_job(&mut self, job: &NodeJob, context: &mut JobStartContext<'_>) -> TaskGroup {
         let JobStartContext { setup, node, .. } = *context;
-        let NodeContext { clock, metrics, spool, intake, peers, delivery, auth, admin_state } = node.clone();
+        let NodeContext {
+            clock,
+            metrics,
+            spool,
+            intake,
+            peers,
+            delivery,
+            auth,
+            admin_state,
+        } = node.clone();
         let mesh_name = setup.node.mesh.as_str();
         let node_name = setup.node.name.as_str();
         let job_name = job.name();
@@ -389,9 +414,10 @@ async fn wait_for_acks(spool: &SpoolHandle, backlogs: &[&str]) {
 /// The links of `job` that the status shows, with their next hops. `host` is this node's host.
 fn links_with_next_hops<'j>(job: &'j NodeJob, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
     match job {
-        NodeJob::Forward { link, backlogs, .. } => {
-            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::from_link(link, host)])).collect()
-        }
+        NodeJob::Forward { link, backlogs, .. } => backlogs
+            .iter()
+            .map(|(name, _)| (&**name, vec![NextHop::from_link(link, host)]))
+            .collect(),
         NodeJob::Collect { from, .. } => vec![(&from.name, vec![NextHop::from_collect(from)])],
         NodeJob::Consume(consumer) => vec![(&consumer.name, NextHop::for_consumer(consumer, host))],
         _ => Vec::new(),
@@ -414,8 +440,11 @@ impl SharedPollState {
 
         match poll.target.clone() {
             PollTarget::Munin { node, name, rate } => {
-                let settings =
-                    MuninSettings { name_template: name, converts_to_rates: rate, timeout: poll_timeout };
+                let settings = MuninSettings {
+                    name_template: name,
+                    converts_to_rates: rate,
+                    timeout: poll_timeout,
+                };
                 let node =
                     MuninNode::new(node, settings, self.munin_positions.clone(), self.claimed_names.clone());
                 self.spawn_poller(node, InputKind::Munin, poll, context, tasks);
@@ -446,8 +475,14 @@ impl SharedPollState {
         let client_errors = intake.client_errors();
         let feed = PollContext { intake, sender, clock, memory: self.memory_budget.clone() };
 
-        let poller =
-            TargetPoller { target, interval: poll.every, client, context: feed, client_errors, metrics };
+        let poller = TargetPoller {
+            target,
+            interval: poll.every,
+            client,
+            context: feed,
+            client_errors,
+            metrics,
+        };
         tasks.spawn(format!("poll {}", poll.target), |stop| poller.run(context.polls_started, stop));
     }
 }

@@ -83,7 +83,11 @@ pub(super) struct NodeServers {
 impl ListenerAuth {
     /// No TLS and no authentication.
     pub(super) fn disabled() -> Self {
-        Self { certificates: None, users: Users::without_authentication(), has_passcodes: false }
+        Self {
+            certificates: None,
+            users: Users::without_authentication(),
+            has_passcodes: false,
+        }
     }
 
     /// Returns the certificate and users for `new`. Each is reused if its settings are the same as in `old`, even if its
@@ -97,7 +101,9 @@ impl ListenerAuth {
         // A link reads its TLS files on each connect. Check them now, so a reload cannot break a working link.
         if let Some(old) = old {
             for tls in new.added_tls_settings(old) {
-                TlsClientCredentials::load(tls).await.context("cannot set up TLS for a link")?;
+                TlsClientCredentials::load(tls)
+                    .await
+                    .context("cannot set up TLS for a link")?;
             }
         }
 
@@ -113,7 +119,9 @@ impl ListenerAuth {
         let users = if old.is_some_and(|old| old.users == new.users) {
             self.users.clone()
         } else {
-            self.users.reload(&new.users, clock).context("cannot use the `users` of the topology")?
+            self.users
+                .reload(&new.users, clock)
+                .context("cannot use the `users` of the topology")?
         };
 
         let has_passcodes = new.users.iter().any(|user| user.passcode.is_some());
@@ -123,7 +131,11 @@ impl ListenerAuth {
     /// With a `client_ca`, a client needs a certificate unless it can log in with a passcode.
     fn tls_acceptor(&self, protocol: ListenProtocol) -> Option<TlsSessionAcceptor> {
         let is_optional = self.has_passcodes && protocol.spec().supports_logins;
-        let policy = if is_optional { ClientCertPolicy::Optional } else { ClientCertPolicy::Required };
+        let policy = if is_optional {
+            ClientCertPolicy::Optional
+        } else {
+            ClientCertPolicy::Required
+        };
         Some(self.certificates.as_ref()?.acceptor(policy))
     }
 }
@@ -216,7 +228,9 @@ impl NodeServers {
     fn start_server(&mut self, sockets: BoundSockets) {
         let BoundSockets { protocol, tcp: listeners, udp, unix } = sockets;
         let auth = self.auth.subscribe();
-        let tcp = listeners.clone().with_acceptor_provider(move || auth.borrow().tls_acceptor(protocol));
+        let tcp = listeners
+            .clone()
+            .with_acceptor_provider(move || auth.borrow().tls_acceptor(protocol));
 
         let clients = self.clients.clone();
         let clock = self.clock.clone();
@@ -280,9 +294,13 @@ impl NodeServers {
         }
 
         // The sockets that a drain closes must close with their server.
-        let retained_listeners =
-            if is_closed_during_drain(protocol) { TcpListeners::default() } else { listeners };
-        self.servers.push(ProtocolServer { protocol, tcp: retained_listeners, tasks });
+        let retained_listeners = if is_closed_during_drain(protocol) {
+            TcpListeners::default()
+        } else {
+            listeners
+        };
+        self.servers
+            .push(ProtocolServer { protocol, tcp: retained_listeners, tasks });
     }
 
     pub(super) fn task_groups(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
@@ -291,7 +309,8 @@ impl NodeServers {
 
     /// Switches all sessions to `backends`.
     pub(super) fn switch_backends(&mut self, backends: ListenerBackends) {
-        self.previous_stomp_backends.retain(|backend| backend.strong_count() > 0);
+        self.previous_stomp_backends
+            .retain(|backend| backend.strong_count() > 0);
         let previous_stomp = Arc::downgrade(&self.stomp.send_replace(backends.stomp));
         self.previous_stomp_backends.push(previous_stomp);
 
@@ -315,7 +334,11 @@ impl NodeServers {
         }
 
         // A STOMP session accepts metrics until it switches to the new backend.
-        while self.previous_stomp_backends.iter().any(|backend| backend.strong_count() > 0) {
+        while self
+            .previous_stomp_backends
+            .iter()
+            .any(|backend| backend.strong_count() > 0)
+        {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
 

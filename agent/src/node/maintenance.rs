@@ -77,7 +77,11 @@ pub(super) async fn watch_topology(monitor: NodeMonitor, stop: CancellationToken
         // Read the file only when its metadata has changed.
         if file_fingerprint != last_file_fingerprint {
             last_file_fingerprint = file_fingerprint;
-            let contents = if file_fingerprint.is_some() { fs::read(&file).await.ok() } else { None };
+            let contents = if file_fingerprint.is_some() {
+                fs::read(&file).await.ok()
+            } else {
+                None
+            };
             topology_fingerprint =
                 contents.map(|bytes| topology::fingerprint(&String::from_utf8_lossy(&bytes)));
         }
@@ -94,7 +98,9 @@ pub(super) async fn report_problems(monitor: NodeMonitor, stop: CancellationToke
 
     while stop.run_until_cancelled(ticker.tick()).await.is_some() {
         // The status endpoints report this error on every request.
-        let Ok(status) = monitor.read_status(ReadConsistency::Recent).await else { continue };
+        let Ok(status) = monitor.read_status(ReadConsistency::Recent).await else {
+            continue;
+        };
         monitor.report_problems(&status);
         status_line.update(&status);
     }

@@ -30,7 +30,10 @@ impl TopologyReloader {
     /// the initial topology.
     pub(crate) fn listen_for_sighup(topology: &Path, fingerprint: String) -> io::Result<Self> {
         let hangup = signal(SignalKind::hangup())?;
-        Ok(Self { file_and_signal: Some((topology.to_owned(), hangup)), fingerprint })
+        Ok(Self {
+            file_and_signal: Some((topology.to_owned(), hangup)),
+            fingerprint,
+        })
     }
 
     /// Reports to `monitor` that the node is running the most recently loaded topology.
@@ -42,7 +45,9 @@ impl TopologyReloader {
 
     /// Waits for the next signal. Returns the file path, and the mesh or the validation errors. Cancel-safe.
     pub(super) async fn wait_for_reload(&mut self) -> (PathBuf, Result<Mesh, String>) {
-        let Some((file, hangup)) = &mut self.file_and_signal else { return pending().await };
+        let Some((file, hangup)) = &mut self.file_and_signal else {
+            return pending().await;
+        };
         hangup.recv().await;
 
         let result = match Topology::load_with_fingerprint(file) {

@@ -221,7 +221,11 @@ impl NodeSetup {
 
     /// The roster entry of this node.
     fn own_member(&self) -> Option<&RosterMember> {
-        self.mesh.roster.members.iter().find(|member| member.name == self.node.name)
+        self.mesh
+            .roster
+            .members
+            .iter()
+            .find(|member| member.name == self.node.name)
     }
 
     /// The `host` of the node in its topology.
@@ -238,7 +242,9 @@ impl NodeSetup {
                 NodeJob::Consume(consumer) => Some(&consumer.database),
                 _ => None,
             };
-            let Some(graphite) = database.and_then(Database::graphite) else { continue };
+            let Some(graphite) = database.and_then(Database::graphite) else {
+                continue;
+            };
 
             if let Some(web) = graphite.web.as_deref()
                 && !webs.contains(web)
@@ -334,7 +340,12 @@ impl NodeSetup {
         // The node's own entry decides whether `/mesh.json` exposes data that other nodes protect.
         let name = &self.node.name;
         let old_member = old.mesh.roster.members.iter().find(|member| member.name == *name);
-        let new_member = self.mesh.roster.members.iter_mut().find(|member| member.name == *name);
+        let new_member = self
+            .mesh
+            .roster
+            .members
+            .iter_mut()
+            .find(|member| member.name == *name);
         if let (Some(new_member), Some(old_member)) = (new_member, old_member) {
             new_member.http = old_member.http;
             new_member.https = old_member.https;
@@ -346,8 +357,11 @@ impl NodeSetup {
     pub(super) fn backlogs_leaving_broker_queue(&self, next: &Self) -> Vec<&str> {
         let mut backlogs = Vec::new();
         for link in self.spool.links.iter().filter(|link| link.awaits_acks) {
-            let is_queue_in_use =
-                next.spool.links.iter().any(|next_link| next_link.broker_queue == link.broker_queue);
+            let is_queue_in_use = next
+                .spool
+                .links
+                .iter()
+                .any(|next_link| next_link.broker_queue == link.broker_queue);
             if !is_queue_in_use {
                 backlogs.push(link.name.as_str());
             }
@@ -449,7 +463,10 @@ fn ack_receiver_jobs(jobs: &[NodeJob]) -> Vec<NodeJob> {
         }
     }
 
-    brokers.into_iter().map(|(broker, upstream)| NodeJob::ReceiveAcks { broker, upstream }).collect()
+    brokers
+        .into_iter()
+        .map(|(broker, upstream)| NodeJob::ReceiveAcks { broker, upstream })
+        .collect()
 }
 
 /// The watermark plan for a `node` that is not an origin.
@@ -464,15 +481,23 @@ fn build_watermark_plan(mesh: &MeshView, node: &str, outlets: Vec<MetricOutlet>)
         has_self_metrics: mesh.self_metrics,
         feeds: mesh.feeds.clone(),
         outlets,
-        competitors: members.iter().filter(|member| competitors.contains(&member.name)).cloned().collect(),
+        competitors: members
+            .iter()
+            .filter(|member| competitors.contains(&member.name))
+            .cloned()
+            .collect(),
         ..WatermarkPlan::default()
     };
 
     // For each origin that this node writes to a database, count all nodes that write it there.
-    let Some(own_member) = members.iter().find(|member| member.name == node) else { return plan };
+    let Some(own_member) = members.iter().find(|member| member.name == node) else {
+        return plan;
+    };
     for (database, origins) in &own_member.origins_by_database {
-        let writers: Vec<_> =
-            members.iter().filter(|member| member.origins_by_database.contains_key(database)).collect();
+        let writers: Vec<_> = members
+            .iter()
+            .filter(|member| member.origins_by_database.contains_key(database))
+            .collect();
 
         for origin in origins {
             let writer_groups: Vec<_> = writers
@@ -480,8 +505,9 @@ fn build_watermark_plan(mesh: &MeshView, node: &str, outlets: Vec<MetricOutlet>)
                 .filter(|writer| writer.origins_by_database[database].contains(origin))
                 .map(|writer| &writer.consumer_group)
                 .collect();
-            let is_one_group =
-                writer_groups.iter().all(|group| group.is_some() && *group == writer_groups[0]);
+            let is_one_group = writer_groups
+                .iter()
+                .all(|group| group.is_some() && *group == writer_groups[0]);
 
             let key = (database.clone(), origin.clone());
             if is_one_group {

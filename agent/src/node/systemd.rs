@@ -72,8 +72,10 @@ mod tests {
     fn the_status_line_names_the_worst_problem_or_the_backlog() {
         let backlog = BatchTotals { lines: 3_100_000, ..BatchTotals::default() };
         let links = vec![LinkReport { backlog, ..LinkReport::default() }];
-        let mut status =
-            NodeStatus { spool: SpoolReport { links, ..SpoolReport::default() }, ..NodeStatus::default() };
+        let mut status = NodeStatus {
+            spool: SpoolReport { links, ..SpoolReport::default() },
+            ..NodeStatus::default()
+        };
         assert_eq!(format_status_line(&status), "no problems; 3,100,000 metrics waiting");
 
         status.problems.push(Problem {

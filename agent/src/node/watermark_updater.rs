@@ -139,19 +139,24 @@ impl WatermarkUpdater {
 
     /// Reports to the tracker what the spool has evicted without an acknowledgement. Returns `None` on a spool error.
     async fn load_evicted_metrics(&self) -> Option<()> {
-        let (abandoned_metrics, awaited_metrics) =
-            self.read_spool(|spool| Ok((spool.unverified_metrics()?, spool.evicted_metrics()?))).await?;
-        self.watermark_tracker.set_evicted_metrics(abandoned_metrics, awaited_metrics);
+        let (abandoned_metrics, awaited_metrics) = self
+            .read_spool(|spool| Ok((spool.unverified_metrics()?, spool.evicted_metrics()?)))
+            .await?;
+        self.watermark_tracker
+            .set_evicted_metrics(abandoned_metrics, awaited_metrics);
         Some(())
     }
 
     /// Advances the watermarks of `outlet`. Returns `None` if they are left unchanged.
     async fn advance_outlet(&mut self, outlet: &MetricOutlet) -> Option<()> {
         // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
-        let mut watermarks = self.watermark_tracker.input_watermarks(&outlet.queue, self.clock.now());
+        let mut watermarks = self
+            .watermark_tracker
+            .input_watermarks(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
             let scan = self.scan_backlog(&outlet.backlog).await?;
-            self.watermark_tracker.cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
+            self.watermark_tracker
+                .cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
         }
 
         // A watermark that passes evicted batches must also report them.
@@ -170,14 +175,18 @@ impl WatermarkUpdater {
             None
         } else {
             let backlog = outlet.backlog.clone();
-            Some(self.read_spool(move |spool| spool.confirmed_send_seqs(&backlog, &queues)).await?)
+            Some(
+                self.read_spool(move |spool| spool.confirmed_send_seqs(&backlog, &queues))
+                    .await?,
+            )
         };
 
         if matches!(outlet.destination, OutletDestination::Broker { awaits_acks: true, .. }) {
             self.watermark_tracker
                 .set_replay_progress(&outlet.backlog, self.replays.progress(&outlet.backlog));
         }
-        self.watermark_tracker.advance_and_publish(outlet, watermarks, sent_messages, self.clock.now());
+        self.watermark_tracker
+            .advance_and_publish(outlet, watermarks, sent_messages, self.clock.now());
         Some(())
     }
 
@@ -191,7 +200,9 @@ impl WatermarkUpdater {
         }
 
         let name = backlog.to_owned();
-        let mut scan = self.read_spool(move |spool| spool.begin_backlog_scan(&name)).await??;
+        let mut scan = self
+            .read_spool(move |spool| spool.begin_backlog_scan(&name))
+            .await??;
 
         // If the backlog is unchanged, reuse the last scan. If it has only grown, the watermarks cannot advance.
         if let Some(CachedBacklogScan { last_scan, .. }) = self.long_backlogs.get(backlog)
@@ -208,7 +219,9 @@ impl WatermarkUpdater {
 
         let mut slices = 0;
         while !scan.is_complete() {
-            scan = self.read_spool(move |spool| spool.continue_backlog_scan(scan.clone())).await??;
+            scan = self
+                .read_spool(move |spool| spool.continue_backlog_scan(scan.clone()))
+                .await??;
             slices += 1;
         }
 
@@ -225,7 +238,10 @@ impl WatermarkUpdater {
         &self,
         query: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Option<T> {
-        self.spool.read_with_consistency(ReadConsistency::Recent, query).await.ok()
+        self.spool
+            .read_with_consistency(ReadConsistency::Recent, query)
+            .await
+            .ok()
     }
 }
 

@@ -65,7 +65,11 @@ pub(crate) struct PeerClockView {
 impl PeerClockView {
     /// Whether the skew exceeds the threshold.
     pub(crate) fn is_skewed(&self) -> bool {
-        let threshold = if self.ahead_ms.is_behind() { MAX_SKEW_BEHIND } else { MAX_SKEW_AHEAD };
+        let threshold = if self.ahead_ms.is_behind() {
+            MAX_SKEW_BEHIND
+        } else {
+            MAX_SKEW_AHEAD
+        };
         self.ahead_ms.abs() > threshold
     }
 }
@@ -104,12 +108,17 @@ impl ClockSkewEstimator {
     /// The clocks that are known at `now`, by name.
     pub(crate) fn views(&self, now: ClockReading) -> Vec<PeerClockView> {
         let mut state = self.0.lock();
-        state.nodes.retain(|_, estimate| now.steady().since(estimate.period_started_at) < EVICTION_TIMEOUT);
+        state
+            .nodes
+            .retain(|_, estimate| now.steady().since(estimate.period_started_at) < EVICTION_TIMEOUT);
 
         let mut views = Vec::new();
         for (node, estimate) in &state.nodes {
             let steady_offset = estimate.current_max.max(estimate.previous_max);
-            views.push(PeerClockView { node: node.to_string(), ahead_ms: steady_offset - now.wall_offset });
+            views.push(PeerClockView {
+                node: node.to_string(),
+                ahead_ms: steady_offset - now.wall_offset,
+            });
         }
         views
     }
@@ -118,7 +127,9 @@ impl ClockSkewEstimator {
 impl ClockSkewState {
     /// Whether `broker` has recently delivered a frame on time, and that frame was not from `node`.
     fn is_broker_prompt(&self, broker: &str, node: &Arc<str>, now: SteadyTime) -> bool {
-        let Some(frame) = self.on_time_frames.get(broker) else { return false };
+        let Some(frame) = self.on_time_frames.get(broker) else {
+            return false;
+        };
         frame.sender != *node && now.since(frame.arrived_at) < PROMPT_BROKER_WINDOW
     }
 
@@ -158,7 +169,10 @@ mod tests {
     const HOURS_MS: i64 = 120 * MINUTE_MS;
 
     fn at_minute(minute: i64) -> ClockReading {
-        ClockReading { wall: WallTime(1_000_000_000 + minute * MINUTE_MS), wall_offset: ClockOffset(0) }
+        ClockReading {
+            wall: WallTime(1_000_000_000 + minute * MINUTE_MS),
+            wall_offset: ClockOffset(0),
+        }
     }
 
     fn skewed_clocks(clocks: &ClockSkewEstimator, now: ClockReading) -> Vec<(String, i64)> {

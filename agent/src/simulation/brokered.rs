@@ -120,12 +120,12 @@ impl DeploymentEvent {
                 mesh.wipe_node(consumer);
             }
             Self::Reload => mesh.reload_node(node).await,
-            Self::GraphiteFreeze => {
-                mesh.graphite.inject_fault(InjectedFaultKind::Freeze, SECOND * rng.u32(1..60))
-            }
-            Self::GraphiteKill => {
-                mesh.graphite.inject_fault(InjectedFaultKind::Kill, SECOND * rng.u32(1..60))
-            }
+            Self::GraphiteFreeze => mesh
+                .graphite
+                .inject_fault(InjectedFaultKind::Freeze, SECOND * rng.u32(1..60)),
+            Self::GraphiteKill => mesh
+                .graphite
+                .inject_fault(InjectedFaultKind::Kill, SECOND * rng.u32(1..60)),
             Self::GraphiteOutage => {
                 let downtime = SECOND * rng.u32(60..MAX_GRAPHITE_OUTAGE_SECONDS);
                 mesh.graphite.inject_fault(InjectedFaultKind::Kill, downtime);
@@ -147,7 +147,9 @@ fn random_settings(rng: &mut Rng, has_acks: bool) -> DeploymentSettings {
     DeploymentSettings {
         has_acks,
         can_query_competitors: !has_acks,
-        link_keys: rng.choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"]).unwrap(),
+        link_keys: rng
+            .choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"])
+            .unwrap(),
         site_rate: rng.choice([0, 1, 50, 50]).unwrap(),
         graphite_rate: rng.choice([300, 2000, 100_000]).unwrap(),
         spool_bytes: rng.choice([SMALL_SPOOL_BYTES, LARGE_SPOOL_BYTES]).unwrap(),
@@ -165,8 +167,12 @@ async fn apply_events(mesh: &mut SimulatedDeployment, events: &[DeploymentEvent]
     let mut max_duplicates = 0;
     for event in events.iter().chain([&DeploymentEvent::Repair]) {
         // A fault may duplicate what has not been acknowledged at that time, but nothing else.
-        let unacknowledged_lines: i64 =
-            mesh.link_reports().await.iter().map(|link| link.unacknowledged.lines).sum();
+        let unacknowledged_lines: i64 = mesh
+            .link_reports()
+            .await
+            .iter()
+            .map(|link| link.unacknowledged.lines)
+            .sum();
         let unread_before = mesh.unread_lines();
         max_duplicates +=
             unread_before + usize::try_from(unacknowledged_lines).unwrap() + 20 * mesh.settings.site_rate;
@@ -183,8 +189,9 @@ async fn run_seed(seed: u64, has_acks: bool) {
     let rng = &mut Rng::with_seed(seed);
     let settings = random_settings(rng, has_acks);
     let event_count = rng.usize(..12);
-    let events: Vec<DeploymentEvent> =
-        (0..event_count).map(|_| rng.choice(DeploymentEvent::ALL).unwrap()).collect();
+    let events: Vec<DeploymentEvent> = (0..event_count)
+        .map(|_| rng.choice(DeploymentEvent::ALL).unwrap())
+        .collect();
     eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
 
     let mut mesh = SimulatedDeployment::start(settings.clone());
@@ -192,8 +199,11 @@ async fn run_seed(seed: u64, has_acks: bool) {
     let mut max_fault_duplicates = apply_events(&mut mesh, &events, rng).await;
 
     // The watermarks recover in a time that follows from the backlog (I30).
-    let outage_seconds =
-        if events.contains(&DeploymentEvent::GraphiteOutage) { MAX_GRAPHITE_OUTAGE_SECONDS } else { 0 };
+    let outage_seconds = if events.contains(&DeploymentEvent::GraphiteOutage) {
+        MAX_GRAPHITE_OUTAGE_SECONDS
+    } else {
+        0
+    };
     let drain_seconds = 2 * u32::try_from(mesh.unread_lines()).unwrap() / settings.graphite_rate;
     let replay_seconds = 2 * u32::try_from(mesh.accepted_lines()).unwrap() / settings.graphite_rate;
     let recovery_seconds = 300 + outage_seconds + drain_seconds;

@@ -44,7 +44,11 @@ pub(super) fn incompressible_sample(site: usize, number: usize) -> String {
 fn parse_line_number(line: &[u8]) -> usize {
     assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
 
-    let digits = if line.starts_with(b"sim.site") { NUMBER_IN_TIMESTAMP } else { NUMBER_IN_NAME };
+    let digits = if line.starts_with(b"sim.site") {
+        NUMBER_IN_TIMESTAMP
+    } else {
+        NUMBER_IN_NAME
+    };
     std::str::from_utf8(&line[digits]).unwrap().parse().unwrap()
 }
 
@@ -83,12 +87,14 @@ impl GraphiteReadLedger {
     /// Loses the lines that have not been written yet, because the process has exited.
     pub(super) fn lose_cache(&mut self) {
         self.flush_old_lines();
-        self.lost_lines.extend(self.cached_lines.drain(..).map(|(_, number)| number));
+        self.lost_lines
+            .extend(self.cached_lines.drain(..).map(|(_, number)| number));
     }
 
     fn flush_old_lines(&mut self) {
-        let written_lines =
-            self.cached_lines.partition_point(|(read_at, _)| read_at.elapsed() >= DISK_WRITE_DELAY);
+        let written_lines = self
+            .cached_lines
+            .partition_point(|(read_at, _)| read_at.elapsed() >= DISK_WRITE_DELAY);
         self.cached_lines.drain(..written_lines);
     }
 

@@ -36,7 +36,12 @@ pub(super) async fn open_stomp_session(
     stream: DuplexStream,
     node: &str,
 ) -> Result<StompClientConnection<DuplexStream>, StompHandshakeError> {
-    let login = StompLogin { host: "/".to_owned(), login: None, passcode: None, node: Some(node.to_owned()) };
+    let login = StompLogin {
+        host: "/".to_owned(),
+        login: None,
+        passcode: None,
+        node: Some(node.to_owned()),
+    };
     StompClientConnection::open(
         stream,
         "upstream",
@@ -79,7 +84,9 @@ pub(super) async fn run_consumer(
     stop: CancellationToken,
 ) {
     let Consumer { name, database, pacing, .. } = &task.consumer;
-    let Database::Graphite(upstream) = database else { unreachable!("the topology has no other") };
+    let Database::Graphite(upstream) = database else {
+        unreachable!("the topology has no other")
+    };
     let (subscribers, delivery_observer) = task.create_subscribers();
 
     let lanes = subscribers.into_iter().map(async |subscriber| {
@@ -107,7 +114,9 @@ pub(super) async fn run_consumer(
         restart_observer.probe_during(consume_lane, &world).await;
     });
 
-    delivery_observer.run_with_acks(join_all(lanes).map(drop), connector.clone()).await;
+    delivery_observer
+        .run_with_acks(join_all(lanes).map(drop), connector.clone())
+        .await;
 }
 
 /// Subscribes over simulated connections.

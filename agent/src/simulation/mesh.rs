@@ -172,7 +172,14 @@ impl SimulatedMesh {
             watches.push(watch);
         }
 
-        Self { agents, watches, watermark_tracker, now_ms, started_at: Instant::now(), _dir: dir }
+        Self {
+            agents,
+            watches,
+            watermark_tracker,
+            now_ms,
+            started_at: Instant::now(),
+            _dir: dir,
+        }
     }
 
     pub(super) fn link_watches(&self) -> &[LinkWatch] {
@@ -246,7 +253,12 @@ impl SimulatedMesh {
         let mut reports = Vec::new();
         for SimulatedAgent { spool, backlog_names: backlogs, .. } in &self.agents {
             let links = spool.report().await.unwrap().links;
-            reports.push(links.into_iter().filter(|link| backlogs.contains(&link.name)).collect());
+            reports.push(
+                links
+                    .into_iter()
+                    .filter(|link| backlogs.contains(&link.name))
+                    .collect(),
+            );
         }
         reports
     }
@@ -257,7 +269,8 @@ impl SimulatedMesh {
     }
 
     pub(super) async fn undelivered_lines(&self) -> usize {
-        self.sum_over_links(|link| link.backlog.lines + link.set_aside.lines).await
+        self.sum_over_links(|link| link.backlog.lines + link.set_aside.lines)
+            .await
     }
 
     pub(super) async fn dropped_lines(&self) -> usize {
@@ -273,8 +286,10 @@ impl SimulatedMesh {
     /// Checks that each agent has delivered or dropped exactly the lines it received.
     pub(super) async fn check_counters(&self, accepted_lines: usize) {
         for links in self.link_reports().await {
-            let settled_lines: i64 =
-                links.iter().map(|link| link.delivered.lines + dropped_lines(link)).sum();
+            let settled_lines: i64 = links
+                .iter()
+                .map(|link| link.delivered.lines + dropped_lines(link))
+                .sum();
             assert_eq!(usize::try_from(settled_lines), Ok(accepted_lines), "{links:?}");
         }
     }
@@ -387,7 +402,15 @@ impl SimulatedAgent {
             .filter(|backlog| backlog.queue_index == GRAPHITE_QUEUE)
             .map(|backlog| backlog.config.name)
             .collect();
-        Self { spool, router, intake, delivery, backlog_names, senders, server }
+        Self {
+            spool,
+            router,
+            intake,
+            delivery,
+            backlog_names,
+            senders,
+            server,
+        }
     }
 }
 

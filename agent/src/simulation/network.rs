@@ -140,7 +140,11 @@ impl SimulatedConnection {
     /// Returns since when the client has been waiting for a sign of life from Graphite.
     fn unresponsive_since(&self, scenario: &Scenario) -> Option<Instant> {
         if scenario.has_kernel_confirmation() {
-            return if self.send_buffer.is_empty() { None } else { Some(self.last_read_at) };
+            return if self.send_buffer.is_empty() {
+                None
+            } else {
+                Some(self.last_read_at)
+            };
         }
 
         // Graphite has not even responded on an empty connection. Its FIN counts as one byte.
@@ -167,7 +171,10 @@ impl SimulatedNetwork {
             ledger: GraphiteReadLedger::default(),
         };
 
-        let network = Self { state: Arc::new(Mutex::new(state)), event_scheduled: Arc::new(Notify::new()) };
+        let network = Self {
+            state: Arc::new(Mutex::new(state)),
+            event_scheduled: Arc::new(Notify::new()),
+        };
         spawn_local(network.clone().run_event_loop());
         network
     }
@@ -257,7 +264,10 @@ impl SimulatedNetwork {
                 if self.is_in_outage() {
                     break;
                 }
-                chunk_sender.send((Instant::now() + latency, chunk.clone())).await.ok();
+                chunk_sender
+                    .send((Instant::now() + latency, chunk.clone()))
+                    .await
+                    .ok();
                 chunk.clear();
             }
         };
@@ -338,14 +348,18 @@ impl NetworkState {
     }
 
     fn on_ack(&mut self, id: u64, bytes: usize) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         connection.state.acknowledged_bytes += bytes as u64;
         connection.state.unacknowledged_bytes -= bytes as u64;
         connection.wake_client();
     }
 
     fn close_client_side(&mut self, id: u64, end: SocketEnd, now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         connection.end.get_or_insert(end);
         connection.wake_client();
 
@@ -359,7 +373,9 @@ impl NetworkState {
     }
 
     fn remove_if_closed(&mut self, id: u64) {
-        let Some(connection) = self.connections.get(&id) else { return };
+        let Some(connection) = self.connections.get(&id) else {
+            return;
+        };
         if connection.is_dropped && connection.is_closed {
             self.connections.remove(&id);
         }
@@ -472,7 +488,9 @@ impl NetworkState {
 
     /// Closes the server side of a connection.
     fn close_server_side(&mut self, id: u64, end: SocketEnd, now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         if !connection.is_closed {
             connection.is_closed = true;
             self.schedule(now + self.scenario.latency, NetworkEvent::Close(id, end));
@@ -481,7 +499,9 @@ impl NetworkState {
 
     /// Closes a connection that has timed out, or schedules the next check.
     fn check_timeouts(&mut self, id: u64, now: Instant) {
-        let Some(connection) = self.connections.get(&id) else { return };
+        let Some(connection) = self.connections.get(&id) else {
+            return;
+        };
         if connection.is_closed {
             return;
         }
@@ -500,7 +520,9 @@ impl NetworkState {
             deadlines.push(half_closed_at.max(connection.last_read_at) + timeout);
         }
 
-        let Some(deadline) = deadlines.into_iter().min() else { return };
+        let Some(deadline) = deadlines.into_iter().min() else {
+            return;
+        };
         if deadline > now {
             self.schedule(deadline, NetworkEvent::CheckTimeouts(id));
         } else if is_at_proxy && connection.receive_buffer.len() > PROXY_BUFFER_BYTES {
@@ -511,7 +533,9 @@ impl NetworkState {
     }
 
     fn wake_sender(&mut self, id: u64, now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         if !connection.is_sending {
             connection.is_sending = true;
             self.schedule(now, NetworkEvent::SendSegment(id));
@@ -520,7 +544,9 @@ impl NetworkState {
 
     /// Transmits a single segment, so that connections share the path fairly.
     fn send_segment(&mut self, id: u64, now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
 
         // Larger segments save events. The size of the first one decides when Graphite sees a line.
         let mut max_segment_bytes = self.scenario.bandwidth as usize / 4;
@@ -529,7 +555,11 @@ impl NetworkState {
             max_segment_bytes = max_segment_bytes.min(MAX_FIRST_SEGMENT_BYTES);
         }
         let receive_window = self.scenario.buffer_bytes - connection.unread_bytes;
-        let segment_bytes = connection.send_buffer.len().min(receive_window).min(max_segment_bytes);
+        let segment_bytes = connection
+            .send_buffer
+            .len()
+            .min(receive_window)
+            .min(max_segment_bytes);
 
         let is_fin = connection.send_buffer.is_empty() && connection.is_fin_unsent;
         if is_fin {
@@ -551,7 +581,9 @@ impl NetworkState {
     }
 
     fn receive_segment(&mut self, id: u64, segment: &[u8], now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         if connection.is_closed || connection.half_closed_at.is_some() {
             return;
         }
@@ -603,7 +635,10 @@ impl NetworkState {
     }
 
     fn next_readable_connection(&self) -> Option<u64> {
-        let mut round_robin = self.connections.range(self.last_read_id + 1..).chain(&self.connections);
+        let mut round_robin = self
+            .connections
+            .range(self.last_read_id + 1..)
+            .chain(&self.connections);
         let (&id, _) = round_robin.find(|&(&id, connection)| self.is_readable(id, connection))?;
         Some(id)
     }
@@ -639,9 +674,13 @@ impl NetworkState {
             return;
         }
 
-        let bytes = self.cache.accept_bytes(complete_lines * LINE_BYTES, now).next_multiple_of(LINE_BYTES);
+        let bytes = self
+            .cache
+            .accept_bytes(complete_lines * LINE_BYTES, now)
+            .next_multiple_of(LINE_BYTES);
         let shard = connection.port % self.scenario.shards;
-        self.ledger.record_lines(shard, connection.receive_buffer.drain(..bytes).as_slice());
+        self.ledger
+            .record_lines(shard, connection.receive_buffer.drain(..bytes).as_slice());
 
         connection.unread_bytes -= bytes;
         connection.last_read_at = now;
@@ -682,7 +721,11 @@ impl SimulatedSocket {
 impl GraphiteSocket for SimulatedSocket {
     fn peek(&self) -> io::Result<usize> {
         let is_eof = self.with_connection(|connection, _| connection.end.is_some())?;
-        if is_eof { Ok(0) } else { Err(ErrorKind::WouldBlock.into()) }
+        if is_eof {
+            Ok(0)
+        } else {
+            Err(ErrorKind::WouldBlock.into())
+        }
     }
 
     fn half_close(&mut self) -> io::Result<()> {
@@ -701,7 +744,11 @@ impl AsyncRead for SimulatedSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.with_connection(|connection, _| {
             connection.waker = Some(cx.waker().clone());
-            if connection.end.is_some() { Poll::Ready(Ok(())) } else { Poll::Pending }
+            if connection.end.is_some() {
+                Poll::Ready(Ok(()))
+            } else {
+                Poll::Pending
+            }
         })?
     }
 }
@@ -715,7 +762,11 @@ impl AsyncWrite for SimulatedSocket {
             connection.state.unacknowledged_bytes += written_bytes as u64;
 
             connection.waker = Some(cx.waker().clone());
-            if written_bytes > 0 { Poll::Ready(Ok(written_bytes)) } else { Poll::Pending }
+            if written_bytes > 0 {
+                Poll::Ready(Ok(written_bytes))
+            } else {
+                Poll::Pending
+            }
         })?
     }
 

@@ -126,14 +126,18 @@ impl RemoteWriteAgent {
             .map(|chunk| RawBatch::from_chunk(chunk, TimeRange::from_instant(Clock::system().now())).seal(0))
             .collect();
         let commit = Arc::<CommitStatus>::default();
-        self.spool.append(batches, Arc::clone(&commit), self.spool.acquire_write_permit().await);
+        self.spool
+            .append(batches, Arc::clone(&commit), self.spool.acquire_write_permit().await);
         commit.wait_for_result().await.unwrap();
     }
 
     async fn run_for(&self, duration: Duration) -> LinkReport {
         sleep(duration).await;
         self.spool.tick().await.unwrap();
-        self.spool.run_on_thread(|spool| spool.report().unwrap().links.remove(0)).await.unwrap()
+        self.spool
+            .run_on_thread(|spool| spool.report().unwrap().links.remove(0))
+            .await
+            .unwrap()
     }
 }
 
@@ -146,8 +150,16 @@ fn random_request(
 ) -> Vec<SimulatedSample> {
     let mut samples = Vec::new();
     for index in 0..series_count {
-        let time_ms = if index < late_count { now_ms - LATE_SAMPLE_LAG_MS } else { now_ms };
-        samples.push(SimulatedSample { name: format!("m{index}"), time_ms, value_bits: rng.f64().to_bits() });
+        let time_ms = if index < late_count {
+            now_ms - LATE_SAMPLE_LAG_MS
+        } else {
+            now_ms
+        };
+        samples.push(SimulatedSample {
+            name: format!("m{index}"),
+            time_ms,
+            value_bits: rng.f64().to_bits(),
+        });
     }
     samples
 }
@@ -173,7 +185,11 @@ async fn run_seed(seed: u64) {
 
     for step in 0..60 {
         let now_ms = START_TIME_MS + step * 1000;
-        let late_count = if has_late_samples && rng.u8(..8) == 0 { rng.usize(1..=series_count) } else { 0 };
+        let late_count = if has_late_samples && rng.u8(..8) == 0 {
+            rng.usize(1..=series_count)
+        } else {
+            0
+        };
         let may_repeat = !has_late_samples && step > 0;
         let mut request = match rng.u8(..20) {
             0 if may_repeat => rng.choice(&requests).unwrap().clone(),
@@ -190,7 +206,9 @@ async fn run_seed(seed: u64) {
             });
         }
         agent.accept_samples(&sender, &request).await;
-        agent.run_for(Duration::from_millis(rng.u64(..2000) >> rng.u8(..4))).await;
+        agent
+            .run_for(Duration::from_millis(rng.u64(..2000) >> rng.u8(..4)))
+            .await;
 
         // Occasionally start or end a fault.
         match rng.u8(..30) {
@@ -215,8 +233,9 @@ async fn run_seed(seed: u64) {
         assert!(attempt < 120, "{missing_count} samples are missing: {link:?}");
     }
 
-    let lost_sample =
-        missing_samples(&requests, &prometheus).into_iter().find(|sample| baseline.contains(sample));
+    let lost_sample = missing_samples(&requests, &prometheus)
+        .into_iter()
+        .find(|sample| baseline.contains(sample));
     assert_eq!(lost_sample, None);
 }
 
@@ -225,7 +244,11 @@ fn missing_samples<'a>(
     prometheus: &SimulatedPrometheus,
 ) -> Vec<&'a SimulatedSample> {
     let storage = prometheus.storage.lock();
-    requests.iter().flatten().filter(|sample| !storage.contains(sample)).collect()
+    requests
+        .iter()
+        .flatten()
+        .filter(|sample| !storage.contains(sample))
+        .collect()
 }
 
 #[test]

@@ -183,7 +183,11 @@ impl Scenario {
             backends: 1,
             fresh_first: rng.u8(..3) > 0,
             max_rate: random_choice(rng, &[None, None, None, Some(500), Some(20_000)]),
-            link_keys: if route == ScenarioRoute::Consumer { "" } else { random_choice(rng, &keys) },
+            link_keys: if route == ScenarioRoute::Consumer {
+                ""
+            } else {
+                random_choice(rng, &keys)
+            },
             graphite_rate: random_choice(rng, &[50, 200, 200, 2000, 10_000, 100_000]),
             cache_lines: random_choice(rng, &[0, 0, 3000, 20_000]),
             read_pause: Duration::from_millis(random_choice(rng, &[100, 100, 500, 3000, 12_000, 25_000])),
@@ -232,7 +236,11 @@ impl Scenario {
             lines_per_second,
             lines_per_batch,
             traffic_seconds: rng.u32(..60),
-            faults: if has_faults { self.random_faults(rng) } else { Vec::new() },
+            faults: if has_faults {
+                self.random_faults(rng)
+            } else {
+                Vec::new()
+            },
             idle_time: MINUTE * rng.u32(20..80),
             is_interleaved: rng.bool(),
         }
@@ -245,7 +253,11 @@ impl Scenario {
         for _ in 0..rng.u8(..3) {
             let start = previous_end + random_duration(rng, 30_000);
             let duration = random_duration(rng, 200_000) + SECOND;
-            let port = if rng.bool() { Some(rng.usize(..self.port_count())) } else { None };
+            let port = if rng.bool() {
+                Some(rng.usize(..self.port_count()))
+            } else {
+                None
+            };
             let kind = random_choice(rng, self.tolerated_faults());
 
             faults.push(InjectedFault { kind, port, start, duration });

@@ -132,7 +132,11 @@ impl CarbonMonitor {
     }
 
     pub(crate) fn counters(&self) -> Vec<CarbonCounters> {
-        self.servers.lock().iter().map(|server| server.counters.clone()).collect()
+        self.servers
+            .lock()
+            .iter()
+            .map(|server| server.counters.clone())
+            .collect()
     }
 
     /// Never returns.
@@ -153,13 +157,25 @@ impl CarbonMonitor {
 
 impl PolledGraphiteWeb {
     fn new(web: GraphiteWeb) -> Self {
-        let counters = CarbonCounters { address: web.url.endpoint.to_string(), ..CarbonCounters::default() };
-        Self { web, counters, responded_at: Instant::now(), missing_since: None }
+        let counters = CarbonCounters {
+            address: web.url.endpoint.to_string(),
+            ..CarbonCounters::default()
+        };
+        Self {
+            web,
+            counters,
+            responded_at: Instant::now(),
+            missing_since: None,
+        }
     }
 
     fn update(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
-        self.counters.drops.retain(|drops| now.since(drops.last_ms) < DISPLAY_DURATION);
-        self.counters.gap.take_if(|gap| now.since(gap.last_ms) >= DISPLAY_DURATION);
+        self.counters
+            .drops
+            .retain(|drops| now.since(drops.last_ms) < DISPLAY_DURATION);
+        self.counters
+            .gap
+            .take_if(|gap| now.since(gap.last_ms) >= DISPLAY_DURATION);
 
         let series = match response {
             Ok(series) => series,
@@ -198,9 +214,17 @@ impl PolledGraphiteWeb {
 
     /// Drops stay listed even if a later response lacks them, because a coarse retention overwrites its latest count.
     fn record_drops(&mut self, new_drops: CarbonDrops) {
-        match self.counters.drops.iter_mut().find(|entry| entry.counter == new_drops.counter) {
+        match self
+            .counters
+            .drops
+            .iter_mut()
+            .find(|entry| entry.counter == new_drops.counter)
+        {
             Some(entry) => {
-                *entry = CarbonDrops { first_ms: entry.first_ms.min(new_drops.first_ms), ..new_drops };
+                *entry = CarbonDrops {
+                    first_ms: entry.first_ms.min(new_drops.first_ms),
+                    ..new_drops
+                };
             }
             None => self.counters.drops.push(new_drops),
         }
@@ -215,7 +239,8 @@ impl PolledGraphiteWeb {
 
     fn set_error(&mut self, error: String, now: WallTime) {
         self.counters.error = Some(error);
-        self.missing_since.get_or_insert(now - STALE_COUNTER_THRESHOLD - POLL_INTERVAL);
+        self.missing_since
+            .get_or_insert(now - STALE_COUNTER_THRESHOLD - POLL_INTERVAL);
     }
 }
 
@@ -286,8 +311,12 @@ fn find_recent_drops(
 
     for series in series_for_counter(counter, response) {
         let points = &series.datapoints;
-        let Some(mut first) = points.iter().position(is_drop) else { continue };
-        let Some(last) = points.iter().rposition(is_drop) else { continue };
+        let Some(mut first) = points.iter().position(is_drop) else {
+            continue;
+        };
+        let Some(last) = points.iter().rposition(is_drop) else {
+            continue;
+        };
         if series.datapoint_age(last) >= DISPLAY_DURATION {
             continue;
         }
@@ -296,7 +325,9 @@ fn find_recent_drops(
         while counter.is_cache_counter && first > 0 && points[first - 1].0.is_none() {
             first -= 1;
         }
-        drops.first_ms = drops.first_ms.min(now - series.datapoint_age(first) - MAX_TIME_IN_CACHE);
+        drops.first_ms = drops
+            .first_ms
+            .min(now - series.datapoint_age(first) - MAX_TIME_IN_CACHE);
         drops.last_ms = drops.last_ms.max(now - series.datapoint_age(last));
         drops.instances.push(series.instance_name(prefix).to_owned());
     }
@@ -382,8 +413,11 @@ mod tests {
     /// The counters of one cache. Each character of `values` is a minute, with `.` for a missing value.
     fn cache_counter_series(instance: &str, values: &str) -> Vec<RenderApiSeries> {
         let timestamps = (0..).step_by(60);
-        let datapoints: Vec<_> =
-            values.chars().map(|value| value.to_digit(10).map(f64::from)).zip(timestamps).collect();
+        let datapoints: Vec<_> = values
+            .chars()
+            .map(|value| value.to_digit(10).map(f64::from))
+            .zip(timestamps)
+            .collect();
 
         let series = |counter: &CarbonDropCounter| RenderApiSeries {
             target: format!("eu.carbon.agents.{instance}.{}", counter.name),

@@ -16,8 +16,12 @@ pub(super) fn fill_missing_etas(sites: &mut [WatermarkView], reports: &[HealthRe
             continue;
         }
 
-        let Some(blocking_node) = &site.blocked_at else { continue };
-        let Some(report) = reports.iter().find(|report| report.name == *blocking_node) else { continue };
+        let Some(blocking_node) = &site.blocked_at else {
+            continue;
+        };
+        let Some(report) = reports.iter().find(|report| report.name == *blocking_node) else {
+            continue;
+        };
 
         let is_fresh = now.since(report.now_ms) < LATE_THRESHOLD;
         if is_fresh && let Some(seconds) = report.drain_seconds {

@@ -81,13 +81,16 @@ impl SpoolForecast {
         self.update_full_since(report, now);
         self.update_growth(report, backlog_age, now);
         self.free_bytes = report.free_bytes() as f64;
-        self.accepted_bytes.update(report.accepted.estimated_file_bytes() as f64, elapsed_seconds);
+        self.accepted_bytes
+            .update(report.accepted.estimated_file_bytes() as f64, elapsed_seconds);
 
         for link in &report.links {
             // A renamed link starts with a backlog.
             let amount = link.backlog.lines as f64;
-            let rate =
-                self.backlogs.entry(link.name.clone()).or_insert(SmoothedRate { amount, per_second: 0.0 });
+            let rate = self
+                .backlogs
+                .entry(link.name.clone())
+                .or_insert(SmoothedRate { amount, per_second: 0.0 });
             rate.update(amount, elapsed_seconds);
         }
 
@@ -108,8 +111,9 @@ impl SpoolForecast {
         }
 
         // With `drop_oldest` each drop frees space, so the size alone does not show that the spool is full.
-        let is_dropping =
-            self.dropped_at.is_some_and(|dropped_at| now.since(dropped_at) < RECENT_DROP_WINDOW);
+        let is_dropping = self
+            .dropped_at
+            .is_some_and(|dropped_at| now.since(dropped_at) < RECENT_DROP_WINDOW);
         if report.is_full || is_dropping {
             self.full_since.get_or_insert(now);
         } else {
@@ -119,7 +123,11 @@ impl SpoolForecast {
 
     /// Records whether the spool limit has caused further drops.
     fn record_drops(&mut self, report: &SpoolReport, now: SteadyTime) {
-        let dropped_lines = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
+        let dropped_lines = report
+            .links
+            .iter()
+            .map(|link| link.dropped(DropReason::SpoolLimit).lines)
+            .sum();
         if self.dropped_lines.is_some_and(|previous| dropped_lines > previous) {
             self.dropped_at = Some(now);
         }
@@ -153,7 +161,11 @@ impl SpoolForecast {
         }
 
         let rate = self.growth.bytes_per_second();
-        if rate > 0.0 { self.free_bytes / rate } else { f64::INFINITY }
+        if rate > 0.0 {
+            self.free_bytes / rate
+        } else {
+            f64::INFINITY
+        }
     }
 
     /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
@@ -161,7 +173,11 @@ impl SpoolForecast {
     pub(crate) fn capacity_seconds(&self) -> f64 {
         let capacity_bytes = self.used_bytes + self.free_bytes;
         let rate = self.accepted_bytes.per_second();
-        if rate == 0.0 { f64::INFINITY } else { capacity_bytes / rate }
+        if rate == 0.0 {
+            f64::INFINITY
+        } else {
+            capacity_bytes / rate
+        }
     }
 
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
@@ -172,7 +188,11 @@ impl SpoolForecast {
         }
 
         let drain_rate = -backlog.per_second;
-        if drain_rate > 0.0 { backlog.amount / drain_rate } else { f64::INFINITY }
+        if drain_rate > 0.0 {
+            backlog.amount / drain_rate
+        } else {
+            f64::INFINITY
+        }
     }
 
     /// Lines confirmed per second on `link`.
@@ -188,7 +208,9 @@ fn oldest_metric_age(report: &SpoolReport, now: WallTime) -> Duration {
         return Duration::MAX;
     }
 
-    report.undelivered_since().map_or(Duration::ZERO, |oldest| now.since(oldest))
+    report
+        .undelivered_since()
+        .map_or(Duration::ZERO, |oldest| now.since(oldest))
 }
 
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
@@ -196,11 +218,15 @@ fn has_replayed(before: &SpoolReport, after: &SpoolReport) -> bool {
     let accepted_lines = after.accepted.lines - before.accepted.lines;
     let undelivered_lines = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
 
-    before.links.iter().zip(&after.links).any(|(link_before, link_after)| {
-        let holds_less = link_after.held.lines < link_before.held.lines;
-        let growth = undelivered_lines(link_after) - undelivered_lines(link_before);
-        holds_less && growth > accepted_lines
-    })
+    before
+        .links
+        .iter()
+        .zip(&after.links)
+        .any(|(link_before, link_after)| {
+            let holds_less = link_after.held.lines < link_before.held.lines;
+            let growth = undelivered_lines(link_after) - undelivered_lines(link_before);
+            holds_less && growth > accepted_lines
+        })
 }
 
 impl SmoothedRate {
@@ -232,7 +258,11 @@ impl DailyAverageRate {
     }
 
     fn per_second(&self) -> f64 {
-        if self.weighted_seconds == 0.0 { 0.0 } else { self.weighted_increase / self.weighted_seconds }
+        if self.weighted_seconds == 0.0 {
+            0.0
+        } else {
+            self.weighted_increase / self.weighted_seconds
+        }
     }
 }
 
@@ -252,7 +282,12 @@ mod tests {
     fn spool_report(used_bytes: u64, backlog_lines: i64) -> SpoolReport {
         let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
         let link = LinkReport { name: "eu".to_owned(), backlog, ..LinkReport::default() };
-        SpoolReport { used_bytes, limit_bytes: LIMIT_BYTES, links: vec![link], ..SpoolReport::default() }
+        SpoolReport {
+            used_bytes,
+            limit_bytes: LIMIT_BYTES,
+            links: vec![link],
+            ..SpoolReport::default()
+        }
     }
 
     /// Feeds one report per second for ten minutes.
@@ -321,7 +356,10 @@ mod tests {
     fn a_disk_with_less_free_space_than_the_limit_is_full_earlier() {
         let mut forecast = SpoolForecast::default();
         for second in 0..=600 {
-            let report = SpoolReport { disk_available_bytes: Some(50_000), ..spool_report(1000 * second, 0) };
+            let report = SpoolReport {
+                disk_available_bytes: Some(50_000),
+                ..spool_report(1000 * second, 0)
+            };
             forecast.update(&report, [], clock_at_ms(second.cast_signed() * 1000));
         }
 
@@ -411,7 +449,9 @@ mod tests {
         let is_shown = [5, 15].map(|age| {
             let mut report = spool_report(0, 300);
             report.links[0].oldest_ms = Some(now.wall - Duration::from_secs(age));
-            crate::status::ForecastView::new(&forecast, &report, now).drain_seconds.contains_key("eu")
+            crate::status::ForecastView::new(&forecast, &report, now)
+                .drain_seconds
+                .contains_key("eu")
         });
 
         assert_eq!(is_shown, [false, true]);

@@ -233,7 +233,13 @@ const PEER_GAUGES: [LabeledGauge<PeerView, Option<f64>>; 3] = [
     LabeledGauge {
         name: "packetboat_node_last_seen_timestamp_seconds",
         help: "When the peer last sent metrics to this node; this node's start time if it has sent none.",
-        value: |peer, _| if peer.is_indirect { None } else { Some(unix_seconds(peer.last_seen_ms)) },
+        value: |peer, _| {
+            if peer.is_indirect {
+                None
+            } else {
+                Some(unix_seconds(peer.last_seen_ms))
+            }
+        },
     },
     LabeledGauge {
         name: "packetboat_node_backlog_metrics",
@@ -245,7 +251,11 @@ const PEER_GAUGES: [LabeledGauge<PeerView, Option<f64>>; 3] = [
         help: "Time since the oldest metric in the peer's backlog was accepted; 0 without a backlog.",
         value: |peer, snapshot| {
             let is_known = snapshot.peer_backlog(peer).is_some();
-            if is_known { Some(snapshot.age_seconds(peer.backlog_oldest_ms)) } else { None }
+            if is_known {
+                Some(snapshot.age_seconds(peer.backlog_oldest_ms))
+            } else {
+                None
+            }
         },
     },
 ];
@@ -296,24 +306,35 @@ impl ScrapeSnapshot<'_> {
         let help = "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.";
         let node_info =
             registry.register_gauge_vec("packetboat_node_info", help, &["mesh", "node", "kind"])?;
-        node_info.with_label_values(&[self.mesh_name, self.node_name, &self.node_kind.to_string()]).set(1.0);
+        node_info
+            .with_label_values(&[self.mesh_name, self.node_name, &self.node_kind.to_string()])
+            .set(1.0);
 
         registry.export_labeled_gauge(
             "packetboat_topology_info",
             "Always 1. The label is the fingerprint of the topology that this node runs.",
             "topology",
-            self.topology_fingerprint.iter().map(|fingerprint| (fingerprint.as_str(), 1.0)),
+            self.topology_fingerprint
+                .iter()
+                .map(|fingerprint| (fingerprint.as_str(), 1.0)),
         )
     }
 
     fn register_link_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         for LabeledGauge { name, help, value } in BACKLOG_GAUGES {
-            let series = self.spool.links.iter().map(|link| (link.name.as_str(), value(link, self)));
+            let series = self
+                .spool
+                .links
+                .iter()
+                .map(|link| (link.name.as_str(), value(link, self)));
             registry.export_labeled_gauge(name, help, "to", series)?;
         }
 
         for LabeledGauge { name, help, value } in LINK_GAUGES {
-            let series = self.links.iter().map(|(link_name, status)| (*link_name, value(status, self)));
+            let series = self
+                .links
+                .iter()
+                .map(|(link_name, status)| (*link_name, value(status, self)));
             registry.export_labeled_gauge(name, help, "to", series)?;
         }
 
@@ -328,7 +349,10 @@ impl ScrapeSnapshot<'_> {
 
     fn register_peer_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         for LabeledGauge { name, help, value } in PEER_GAUGES {
-            let series = self.peers.iter().filter_map(|peer| Some((peer.name.as_str(), value(peer, self)?)));
+            let series = self
+                .peers
+                .iter()
+                .filter_map(|peer| Some((peer.name.as_str(), value(peer, self)?)));
             registry.export_labeled_gauge(name, help, "node", series)?;
         }
 
@@ -337,7 +361,10 @@ impl ScrapeSnapshot<'_> {
             "Batches missing from an origin's sequence numbers in its last two runs; only for origins that \
              send everything to this agent.",
             "origin",
-            self.spool.missing.iter().map(|(origin, &batches)| (origin.as_str(), batches as f64)),
+            self.spool
+                .missing
+                .iter()
+                .map(|(origin, &batches)| (origin.as_str(), batches as f64)),
         )?;
 
         registry.export_labeled_gauge(
@@ -345,7 +372,9 @@ impl ScrapeSnapshot<'_> {
             "Clock skew of the peer, positive if it is ahead of this node; a slow link makes it appear \
              behind.",
             "node",
-            self.clocks.iter().map(|clock| (clock.node.as_str(), clock.ahead_ms.0 as f64 / 1000.0)),
+            self.clocks
+                .iter()
+                .map(|clock| (clock.node.as_str(), clock.ahead_ms.0 as f64 / 1000.0)),
         )
     }
 
@@ -365,7 +394,9 @@ impl ScrapeSnapshot<'_> {
         let rule_metrics =
             registry.register_counter_vec("packetboat_rule_metrics_total", help, &["action", "rule"])?;
         for rule in &self.rules {
-            rule_metrics.with_label_values(&[&rule.action, &rule.rule]).inc_by(rule.metrics);
+            rule_metrics
+                .with_label_values(&[&rule.action, &rule.rule])
+                .inc_by(rule.metrics);
         }
         Ok(())
     }
@@ -375,7 +406,9 @@ impl ScrapeSnapshot<'_> {
         let resent_metrics =
             registry.register_counter_vec("packetboat_resent_metrics_total", help, &["to"])?;
         for link in &self.spool.links {
-            resent_metrics.with_label_values(&[&link.name]).inc_by(link.resent.lines.unsigned_abs());
+            resent_metrics
+                .with_label_values(&[&link.name])
+                .inc_by(link.resent.lines.unsigned_abs());
         }
 
         let help =
@@ -383,7 +416,9 @@ impl ScrapeSnapshot<'_> {
         let rejections =
             registry.register_gauge_vec("packetboat_acks_refused", help, &["broker", "direction"])?;
         for rejection in &self.acks.refusals {
-            rejections.with_label_values(&[&*rejection.broker, rejection.direction.into()]).set(1.0);
+            rejections
+                .with_label_values(&[&*rejection.broker, rejection.direction.into()])
+                .set(1.0);
         }
         Ok(())
     }
@@ -440,7 +475,9 @@ impl ScrapeSnapshot<'_> {
 
         for site in &self.watermarks {
             let values = [self.mesh_name, &site.origin, &site.database];
-            watermarks.with_label_values(&values).set(site.until_ms.map_or(0.0, unix_seconds));
+            watermarks
+                .with_label_values(&values)
+                .set(site.until_ms.map_or(0.0, unix_seconds));
 
             let needed_count = if site.covers_all_writers { 1 } else { site.writers };
             writers.with_label_values(&values).set(site.writers as f64);
@@ -475,13 +512,17 @@ impl ScrapeSnapshot<'_> {
         // Go from oldest to newest, so that each series ends up with its latest time.
         for gap in self.unverified.iter().rev() {
             let values = [self.mesh_name, &gap.node, gap.reason.into()];
-            detection_times.with_label_values(&values).set(unix_seconds(gap.detected_ms));
+            detection_times
+                .with_label_values(&values)
+                .set(unix_seconds(gap.detected_ms));
         }
         for restart in self.database_restarts.iter().rev() {
             if restart.state == RestartState::Unverified && restart.expects_replay {
                 let values = [self.mesh_name, self.node_name, "database_restart"];
                 let detected_at = restart.ended_ms.unwrap_or(restart.last_ms);
-                detection_times.with_label_values(&values).set(unix_seconds(detected_at));
+                detection_times
+                    .with_label_values(&values)
+                    .set(unix_seconds(detected_at));
             }
         }
 
@@ -496,8 +537,10 @@ impl ScrapeSnapshot<'_> {
 
     fn register_peer_health_metrics(&self, registry: &MetricRegistry) -> Result<(), MetricsError> {
         for LabeledGauge { name, help, value } in PEER_HEALTH_GAUGES {
-            let series =
-                self.peer_health.iter().filter_map(|report| Some((&*report.name, value(report, self)?)));
+            let series = self
+                .peer_health
+                .iter()
+                .filter_map(|report| Some((&*report.name, value(report, self)?)));
             registry.export_labeled_gauge(name, help, "node", series)?;
         }
 
@@ -513,12 +556,16 @@ impl ScrapeSnapshot<'_> {
 
         for report in &self.peer_health {
             let topology = report.topology.as_deref().unwrap_or_default();
-            versions.with_label_values(&[report.name.as_str(), &report.version, topology]).set(1.0);
+            versions
+                .with_label_values(&[report.name.as_str(), &report.version, topology])
+                .set(1.0);
 
             for ReportedProblem { problem, .. } in &report.problems {
                 let severity = problem.severity.to_string();
                 let subject = problem.subject.to_string();
-                problems.with_label_values(&[&report.name, &severity, &subject]).set(1.0);
+                problems
+                    .with_label_values(&[&report.name, &severity, &subject])
+                    .set(1.0);
             }
         }
         Ok(())
@@ -538,11 +585,15 @@ impl ScrapeSnapshot<'_> {
             registry.register_gauge_vec("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
 
         for CarbonCounters { address, drops, error, .. } in &self.carbon {
-            counters_missing.with_label_values(&[self.mesh_name, address]).set(error.is_some().into());
+            counters_missing
+                .with_label_values(&[self.mesh_name, address])
+                .set(error.is_some().into());
 
             for entry in drops {
                 let values = [self.mesh_name, address, &entry.counter, &entry.remedy];
-                dropped_since.with_label_values(&values).set(unix_seconds(entry.first_ms));
+                dropped_since
+                    .with_label_values(&values)
+                    .set(unix_seconds(entry.first_ms));
             }
         }
         Ok(())
@@ -568,7 +619,9 @@ impl ScrapeSnapshot<'_> {
             )?;
             for tally in tallies.iter().filter(|tally| !tally.is_expected) {
                 let prefix = tally.growing.as_deref().unwrap_or_default();
-                new_series.with_label_values(&[&tally.name, prefix]).set(tally.new_series.into());
+                new_series
+                    .with_label_values(&[&tally.name, prefix])
+                    .set(tally.new_series.into());
             }
         }
 
@@ -592,8 +645,10 @@ impl ScrapeSnapshot<'_> {
             self.inputs_with_expected_silence.iter().map(|&input| (input, 1.0)),
         )?;
 
-        let stopped_producers =
-            self.anomalous_producers.iter().filter(|producer| producer.ahead_seconds.is_none());
+        let stopped_producers = self
+            .anomalous_producers
+            .iter()
+            .filter(|producer| producer.ahead_seconds.is_none());
         registry.export_labeled_gauge(
             "packetboat_client_stopped_seconds",
             "Time since the last metric from a regular client that has stopped sending.",
@@ -611,7 +666,9 @@ impl ScrapeSnapshot<'_> {
     }
 
     fn age_seconds(&self, oldest: Option<WallTime>) -> f64 {
-        oldest.map_or(Duration::ZERO, |oldest| self.now.since(oldest)).as_secs_f64()
+        oldest
+            .map_or(Duration::ZERO, |oldest| self.now.since(oldest))
+            .as_secs_f64()
     }
 
     /// The backlog that a peer last reported, unless the peer has since gone silent.

@@ -68,7 +68,9 @@ impl ReportedProblem {
         let mut next_hop_names = Vec::new();
         if let ProblemSubject::Link(name) = &problem.subject
             && problem.phase == ImpactPhase::Present
-            && let Some(link) = links.iter().find(|link| link.name == *name && link.state.is_failing())
+            && let Some(link) = links
+                .iter()
+                .find(|link| link.name == *name && link.state.is_failing())
         {
             for next_hop in &link.next_hops {
                 // A failover list has one name per node.
@@ -97,8 +99,11 @@ impl HealthReport {
             .filter(|problem| belongs_in_health_report(problem))
             .map(|problem| ReportedProblem::new(problem, &status.links))
             .collect();
-        let certificate_expiry_seconds =
-            status.certificates.iter().filter_map(|certificate| certificate.expiry_seconds).min();
+        let certificate_expiry_seconds = status
+            .certificates
+            .iter()
+            .filter_map(|certificate| certificate.expiry_seconds)
+            .min();
         let topology = status.topology.as_ref();
 
         let health = Self {
@@ -127,7 +132,9 @@ impl HealthReport {
         health.name = sender;
 
         // The report has arrived, so the link to the receiver is no longer failing.
-        health.problems.retain(|entry| !entry.next_hop_names.iter().any(|next_hop| next_hop == receiver));
+        health
+            .problems
+            .retain(|entry| !entry.next_hop_names.iter().any(|next_hop| next_hop == receiver));
         Some(health.into_sanitized())
     }
 
@@ -143,7 +150,9 @@ impl HealthReport {
     /// Limits the number of problems and the length of each text.
     fn into_truncated(mut self) -> Self {
         self.version = truncate_text(&self.version, MAX_NAME_CHARS);
-        self.topology = self.topology.map(|fingerprint| truncate_text(&fingerprint, MAX_NAME_CHARS));
+        self.topology = self
+            .topology
+            .map(|fingerprint| truncate_text(&fingerprint, MAX_NAME_CHARS));
 
         self.problems.truncate(MAX_REPORTED_PROBLEMS);
         for entry in &mut self.problems {
@@ -175,7 +184,9 @@ impl HealthReporter {
             .collect();
 
         let has_changed = problems != self.reported_problems;
-        let is_due = self.last_sent_at.is_none_or(|sent_at| now.since(sent_at) >= REPORT_INTERVAL);
+        let is_due = self
+            .last_sent_at
+            .is_none_or(|sent_at| now.since(sent_at) >= REPORT_INTERVAL);
         if !has_changed && !is_due {
             return None;
         }
@@ -199,7 +210,9 @@ pub(super) fn longest_drain_seconds(
 
     let mut max_seconds = 0;
     for link in &spool.links {
-        let is_old = link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_THRESHOLD);
+        let is_old = link
+            .oldest_ms
+            .is_some_and(|oldest| now.since(oldest) >= LATE_THRESHOLD);
         if is_old {
             let seconds = *forecast.drain_seconds.get(&link.name)?;
             max_seconds = max_seconds.max(seconds);
@@ -222,13 +235,23 @@ mod tests {
         };
         let next_hops = vec![NextHop { name: "eu1,eu2".to_owned(), ..NextHop::default() }];
         let links = vec![LinkView { name: "eu".to_owned(), next_hops, ..LinkView::default() }];
-        NodeStatus { problems: subjects.iter().map(problem).collect(), links, ..NodeStatus::default() }
+        NodeStatus {
+            problems: subjects.iter().map(problem).collect(),
+            links,
+            ..NodeStatus::default()
+        }
     }
 
     fn subjects_seen_by(node: &str, status: &NodeStatus) -> Vec<String> {
-        let json = HealthReporter::default().report_if_due(status, SteadyTime(0)).unwrap();
+        let json = HealthReporter::default()
+            .report_if_due(status, SteadyTime(0))
+            .unwrap();
         let health = HealthReport::parse("dmz".to_owned(), &json, node).unwrap();
-        health.problems.iter().map(|entry| entry.problem.subject.to_string()).collect()
+        health
+            .problems
+            .iter()
+            .map(|entry| entry.problem.subject.to_string())
+            .collect()
     }
 
     #[test]

@@ -56,7 +56,11 @@ impl GraphHistory {
         }
         self.links = links;
 
-        while self.points.back().is_some_and(|last| last.sampled_at.minute() >= now.minute()) {
+        while self
+            .points
+            .back()
+            .is_some_and(|last| last.sampled_at.minute() >= now.minute())
+        {
             self.points.pop_back();
         }
         if self.points.len() == MAX_HISTORY_POINTS {
@@ -100,7 +104,9 @@ mod tests {
 
     fn assert_history_json(history: &GraphHistory, expected: &str) {
         assert_eq!(
-            history.to_json(ClockReading { wall: WallTime::MAX, wall_offset: ClockOffset(0) }).to_string(),
+            history
+                .to_json(ClockReading { wall: WallTime::MAX, wall_offset: ClockOffset(0) })
+                .to_string(),
             expected
         );
     }

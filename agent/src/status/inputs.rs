@@ -62,7 +62,9 @@ impl InputActivityTracker {
     pub(crate) fn views(&self, now: ClockReading) -> Vec<InputView> {
         let mut views = Vec::new();
         for (input, activity) in InputKind::ALL.iter().zip(&self.0) {
-            let Some(last_received_at) = activity.last_received_at else { continue };
+            let Some(last_received_at) = activity.last_received_at else {
+                continue;
+            };
 
             let silence = now.steady().since(last_received_at);
             let was_busy = activity.active_minutes.count_ones() >= MIN_BUSY_MINUTES;
@@ -105,8 +107,10 @@ mod tests {
             inputs.record_counters(counters, SteadyTime(minute * MINUTE_MS));
         }
 
-        let views = inputs
-            .views(ClockReading { wall: WallTime(now_minute * MINUTE_MS), wall_offset: ClockOffset(0) });
+        let views = inputs.views(ClockReading {
+            wall: WallTime(now_minute * MINUTE_MS),
+            wall_offset: ClockOffset(0),
+        });
         assert_eq!((views.len(), &*views[0].name), (1, "graphite"));
         views[0].is_quiet
     }

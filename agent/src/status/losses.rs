@@ -55,7 +55,8 @@ impl LossWarningLimiter {
                 }
             }
 
-            self.0.insert(key, LastLossWarning { logged_at: now, lines: loss.lines });
+            self.0
+                .insert(key, LastLossWarning { logged_at: now, lines: loss.lines });
             due_losses.push(loss);
         }
         due_losses
@@ -77,7 +78,11 @@ pub(crate) fn log_loss(loss: &LossEntry, spool_dir: &Path) {
 
 /// The number of lost metrics, with thousands separators.
 pub(crate) fn format_lost_count(loss: &LossEntry) -> String {
-    if loss.lines == 0 { UNKNOWN.to_owned() } else { format_thousands(loss.lines.unsigned_abs()) }
+    if loss.lines == 0 {
+        UNKNOWN.to_owned()
+    } else {
+        format_thousands(loss.lines.unsigned_abs())
+    }
 }
 
 /// When the lost metrics were accepted, in UTC, without the date if that is `today`.
@@ -90,7 +95,11 @@ pub(crate) fn format_accepted_range(loss: &LossEntry, today: &str) -> String {
 
 /// When the first of the lost metrics were dropped, in UTC.
 pub(crate) fn format_loss_start(loss: &LossEntry) -> String {
-    if loss.began_ms == WallTime::EPOCH { UNKNOWN.to_owned() } else { format_date_time(loss.began_ms) }
+    if loss.began_ms == WallTime::EPOCH {
+        UNKNOWN.to_owned()
+    } else {
+        format_date_time(loss.began_ms)
+    }
 }
 
 /// Formats a time range in UTC, omitting the date if it is `today`.
@@ -100,12 +109,20 @@ pub(crate) fn format_time_range(first: WallTime, last: WallTime, today: &str) ->
     let (first_date, first_time) = first.split_at(DATE_BYTES);
     let (last_date, last_time) = last.split_at(DATE_BYTES);
 
-    let start = if first_date == today { first_time.trim_start() } else { &first };
+    let start = if first_date == today {
+        first_time.trim_start()
+    } else {
+        &first
+    };
     if first == last {
         return start.to_owned();
     }
 
-    let end = if last_date == first_date { last_time.trim_start() } else { &last };
+    let end = if last_date == first_date {
+        last_time.trim_start()
+    } else {
+        &last
+    };
     format!("{start} to {end}")
 }
 
@@ -237,15 +254,35 @@ mod tests {
     fn the_last_check_reports_every_loss() {
         let mut warnings = LossWarningLimiter::default();
         assert_eq!(warnings.take_due_losses(&[loss("eu", 1)], SteadyTime(0), false).len(), 1);
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), false).len(), 0);
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true).len(), 1);
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true).len(), 0);
+        assert_eq!(
+            warnings
+                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), false)
+                .len(),
+            0
+        );
+        assert_eq!(
+            warnings
+                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
+                .len(),
+            1
+        );
+        assert_eq!(
+            warnings
+                .take_due_losses(&[loss("eu", 2)], SteadyTime(SECOND_MS), true)
+                .len(),
+            0
+        );
     }
 
     #[test]
     fn a_clock_set_back_silences_no_warning() {
         let mut warnings = LossWarningLimiter::default();
-        assert_eq!(warnings.take_due_losses(&[loss("eu", 1)], SteadyTime(3_600_000), false).len(), 1);
+        assert_eq!(
+            warnings
+                .take_due_losses(&[loss("eu", 1)], SteadyTime(3_600_000), false)
+                .len(),
+            1
+        );
         assert_eq!(warnings.take_due_losses(&[loss("eu", 2)], SteadyTime(0), false).len(), 1);
     }
 

@@ -219,14 +219,20 @@ impl NodeMonitor {
         let mut state = self.lock_state();
 
         // Reloading an unchanged topology does not start a rollout.
-        let has_changed = state.topology.as_ref().is_none_or(|topology| topology.fingerprint != fingerprint);
+        let has_changed = state
+            .topology
+            .as_ref()
+            .is_none_or(|topology| topology.fingerprint != fingerprint);
         if has_changed {
             state.topology = Some(TopologyFileTracker::new(file, fingerprint, self.0.clock.steady()));
         }
     }
 
     pub(crate) fn topology_file(&self) -> Option<PathBuf> {
-        self.lock_state().topology.as_ref().map(|topology| topology.file.clone())
+        self.lock_state()
+            .topology
+            .as_ref()
+            .map(|topology| topology.file.clone())
     }
 
     /// Records the current `fingerprint` of the topology file on disk.
@@ -235,7 +241,10 @@ impl NodeMonitor {
         let Some(topology) = &mut state.topology else { return };
 
         let is_reverted = topology.record_disk_fingerprint(fingerprint, self.0.clock.steady());
-        let was_rejected = state.stale_topology.as_ref().is_some_and(|(reload, _)| reload.error.is_some());
+        let was_rejected = state
+            .stale_topology
+            .as_ref()
+            .is_some_and(|(reload, _)| reload.error.is_some());
         if is_reverted && was_rejected {
             state.stale_topology = None;
         }
@@ -269,19 +278,29 @@ impl NodeMonitor {
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
         // Read errors are not logged here, because the HTTP endpoints return them.
-        let (mut report, losses, dir) =
-            match self.0.spool.read_with_consistency(ReadConsistency::Recent, read).await {
-                Ok(state) => state,
-                Err(SpoolReadError::Failed(_)) => return Ok(()),
-                Err(SpoolReadError::Closed(closed)) => return Err(closed),
-            };
+        let (mut report, losses, dir) = match self
+            .0
+            .spool
+            .read_with_consistency(ReadConsistency::Recent, read)
+            .await
+        {
+            Ok(state) => state,
+            Err(SpoolReadError::Failed(_)) => return Ok(()),
+            Err(SpoolReadError::Closed(closed)) => return Err(closed),
+        };
 
         let now = self.adjust_for_clock_steps(&mut report);
-        self.0.peers.publish_backlog(report.sender_backlog(now.wall), now.wall);
+        self.0
+            .peers
+            .publish_backlog(report.sender_backlog(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.record_sample(&report, now);
 
-        for loss in self.lock_state().loss_warnings.take_due_losses(&losses, now.steady(), is_last) {
+        for loss in self
+            .lock_state()
+            .loss_warnings
+            .take_due_losses(&losses, now.steady(), is_last)
+        {
             losses::log_loss(loss, &dir);
         }
 
@@ -297,8 +316,9 @@ impl NodeMonitor {
         for MonitoredLink { watch, .. } in &self.components().links {
             let mut late_lines = 0;
             if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {
-                let is_late =
-                    link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
+                let is_late = link
+                    .oldest_ms
+                    .is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
                 // A link that waits for the consumers is not stalled at its next hop.
                 if is_late && !paced_links.contains(&link.name) {
                     late_lines = link.backlog.lines.unsigned_abs();
@@ -425,8 +445,9 @@ impl NodeMonitor {
     /// Updates the forecasts and the history, and records which inputs received metrics.
     fn record_sample(&self, report: &SpoolReport, now: ClockReading) {
         let MonitoredComponents { node, links, .. } = &*self.components();
-        let confirmed_by_link =
-            links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
+        let confirmed_by_link = links
+            .iter()
+            .map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
         let mut accepted_by_input = self.0.intake.metrics().accepted_by_input();
         let mut sent_lines = report.links.iter().map(|link| link.delivered.lines).sum();
 
@@ -440,7 +461,9 @@ impl NodeMonitor {
         let mut state = self.lock_state();
         state.inputs.record_counters(accepted_by_input, now.steady());
         state.forecast.update(report, confirmed_by_link, now);
-        state.history.record_sample(report, report.accepted.lines, sent_lines, now.steady());
+        state
+            .history
+            .record_sample(report, report.accepted.lines, sent_lines, now.steady());
     }
 
     /// All metrics in the Prometheus text format.
@@ -454,12 +477,18 @@ impl NodeMonitor {
         peers.retain(|peer| !self.has_paused_link_to(&peer.name));
 
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
-        let is_reload_overdue = topology.as_ref().is_some_and(|topology| topology.changed_ms.is_some());
+        let is_reload_overdue = topology
+            .as_ref()
+            .is_some_and(|topology| topology.changed_ms.is_some());
         let is_topology_stale = self.lock_state().stale_topology.is_some() || is_reload_overdue;
 
         let mut databases = Vec::new();
         for link in links {
-            if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_deref()) {
+            if let Some(database) = link
+                .next_hops
+                .iter()
+                .find_map(|next_hop| next_hop.database.as_deref())
+            {
                 databases.push((link.watch.name(), database));
             }
         }
@@ -471,7 +500,10 @@ impl NodeMonitor {
             node_kind: node.kind,
             spool: &report,
             forecast: &forecast,
-            links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
+            links: links
+                .iter()
+                .map(|link| (link.watch.name(), link.watch.status()))
+                .collect(),
             next_hop_certificates: NextHopCertificate::for_endpoints(
                 self.components().tls_endpoints(),
                 now.wall,
@@ -519,7 +551,10 @@ impl NodeMonitor {
         if self.is_draining() && spool.unacknowledged_lines() == 0 {
             // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
             let unverified_ranges = self.0.spool.read(|spool| spool.unverified_metrics()).await?;
-            self.0.delivery.watermarks.set_evicted_metrics(unverified_ranges, Vec::new());
+            self.0
+                .delivery
+                .watermarks
+                .set_evicted_metrics(unverified_ranges, Vec::new());
         }
 
         let now = self.adjust_for_clock_steps(&mut spool);
@@ -535,8 +570,9 @@ impl NodeMonitor {
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
 
         let clients = self.0.intake.client_errors().current_errors();
-        let (otlp_collisions, troubled_clients) =
-            clients.into_iter().partition(|client| client.kind == ClientErrorKind::Collisions);
+        let (otlp_collisions, troubled_clients) = clients
+            .into_iter()
+            .partition(|client| client.kind == ClientErrorKind::Collisions);
         let replay_state = self.0.delivery.replays.state();
 
         let mut status = NodeStatus {

@@ -93,7 +93,12 @@ impl NextHop {
 
         let database = RosterDatabase::from_link(link, host).map(|database| database.name);
         let is_plain = database.is_none() && link.encoding == LinkEncoding::Plain;
-        Self { max_rate: link.pacing.max_rate, database, is_uncompressed: is_plain, ..next_hop }
+        Self {
+            max_rate: link.pacing.max_rate,
+            database,
+            is_uncompressed: is_plain,
+            ..next_hop
+        }
     }
 
     /// The node that an agent collects from.
@@ -112,7 +117,11 @@ impl NextHop {
     fn from_stomp_upstream(name: &str, upstream: &StompUpstream) -> Self {
         let identity = upstream.tls.as_ref().and_then(|tls| tls.identity.as_ref());
         Self {
-            kind: if upstream.is_agent { NextHopKind::Agent } else { NextHopKind::Broker },
+            kind: if upstream.is_agent {
+                NextHopKind::Agent
+            } else {
+                NextHopKind::Broker
+            },
             name: name.to_owned(),
             addresses: upstream.endpoints.iter().map(ToString::to_string).collect(),
             passcode_file: upstream.passcode_file.clone(),

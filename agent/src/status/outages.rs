@@ -98,7 +98,10 @@ impl OutageTracker {
         if !self.open.iter().any(|entry| entry.needs_persisting(now)) {
             return Vec::new();
         }
-        self.open.iter().map(|entry| entry.outage.map_times(|time| now.to_wall(time))).collect()
+        self.open
+            .iter()
+            .map(|entry| entry.outage.map_times(|time| now.to_wall(time)))
+            .collect()
     }
 
     /// Marks the outages returned by the last [`Self::tick`] as persisted.
@@ -119,7 +122,11 @@ impl OutageTracker {
 
         let failure_key = OutageKey::for_failure(&link.name);
         let lag_key = OutageKey::for_lag(&link.name);
-        let mut outage = Outage { link: link.name.clone(), waited_lines: backlog_lines, ..Outage::default() };
+        let mut outage = Outage {
+            link: link.name.clone(),
+            waited_lines: backlog_lines,
+            ..Outage::default()
+        };
 
         if link.state != LinkState::Up {
             self.end_outages(&lag_key, backlog_lines, None, now);
@@ -152,8 +159,11 @@ impl OutageTracker {
         }
 
         let state = if is_draining { "draining" } else { "full" };
-        let outage =
-            Outage { link: PRODUCER_LINK_NAME.to_owned(), state: state.to_owned(), ..Outage::default() };
+        let outage = Outage {
+            link: PRODUCER_LINK_NAME.to_owned(),
+            state: state.to_owned(),
+            ..Outage::default()
+        };
         self.open_or_extend_outage(outage, None, now);
     }
 
@@ -228,7 +238,9 @@ pub(super) fn is_lag<Time>(outage: &Outage<Time>) -> bool {
 impl OpenOutage {
     /// Whether a failure at `now` is still part of this outage.
     fn can_be_extended(&self, now: SteadyTime) -> bool {
-        self.outage.ended_ms.is_none_or(|ended_at| now.since(ended_at) < OUTAGE_MERGE_WINDOW)
+        self.outage
+            .ended_ms
+            .is_none_or(|ended_at| now.since(ended_at) < OUTAGE_MERGE_WINDOW)
     }
 
     /// Adopts the state of `update`, but keeps the start time and the peak backlog.
@@ -247,7 +259,9 @@ impl OpenOutage {
     }
 
     fn needs_persisting(&self, now: ClockReading) -> bool {
-        let Some(persisted_at) = self.persisted_at else { return true };
+        let Some(persisted_at) = self.persisted_at else {
+            return true;
+        };
 
         // Outages are stored with wall-clock timestamps, so they are rewritten after a clock step.
         if persisted_at.wall_offset != now.wall_offset {
@@ -318,7 +332,10 @@ mod tests {
     const SECOND_MS: i64 = 1000;
 
     fn clock_at_second(second: i64) -> ClockReading {
-        ClockReading { wall: WallTime(second * SECOND_MS), wall_offset: ClockOffset(0) }
+        ClockReading {
+            wall: WallTime(second * SECOND_MS),
+            wall_offset: ClockOffset(0),
+        }
     }
 
     /// A link, and the outage list in the spool.
@@ -331,7 +348,11 @@ mod tests {
 
     impl OutageFixture {
         fn new() -> Self {
-            let link = LinkView { name: "eu".to_owned(), state: LinkState::Unknown, ..LinkView::default() };
+            let link = LinkView {
+                name: "eu".to_owned(),
+                state: LinkState::Unknown,
+                ..LinkView::default()
+            };
             Self {
                 log: OutageTracker::new(&[], clock_at_second(0)),
                 stored_outages: Vec::new(),
@@ -356,7 +377,12 @@ mod tests {
 
             let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
             let oldest_ms = oldest.map(|second| clock_at_second(second).wall);
-            let report = LinkReport { name: "eu".to_owned(), backlog, oldest_ms, ..LinkReport::default() };
+            let report = LinkReport {
+                name: "eu".to_owned(),
+                backlog,
+                oldest_ms,
+                ..LinkReport::default()
+            };
             let spool = SpoolReport { links: vec![report], ..SpoolReport::default() };
 
             for second in seconds {
@@ -366,7 +392,8 @@ mod tests {
                     self.writes += 1;
                 }
                 for outage in due_outages {
-                    self.stored_outages.retain(|stored_outage| stored_outage.began_ms != outage.began_ms);
+                    self.stored_outages
+                        .retain(|stored_outage| stored_outage.began_ms != outage.began_ms);
                     self.stored_outages.insert(0, outage);
                 }
                 self.log.mark_persisted(now);
@@ -427,7 +454,11 @@ mod tests {
         fixture.run_in_state(400..401, "up", 0, None);
 
         assert_eq!(fixture.outages(), [(200, Some(300), Some(400), 9), (60, Some(200), Some(200), 9)]);
-        let states: Vec<_> = fixture.stored_outages.iter().map(|outage| outage.state.as_str()).collect();
+        let states: Vec<_> = fixture
+            .stored_outages
+            .iter()
+            .map(|outage| outage.state.as_str())
+            .collect();
         assert_eq!(states, ["down", "lagging"]);
     }
 
@@ -476,9 +507,14 @@ mod tests {
         let mut fixture = OutageFixture::new();
         fixture.run_in_state(9000..9020, "down", 7, Some(9000));
 
-        let now = ClockReading { wall_offset: ClockOffset(-8000 * SECOND_MS), ..clock_at_second(1020) };
+        let now = ClockReading {
+            wall_offset: ClockOffset(-8000 * SECOND_MS),
+            ..clock_at_second(1020)
+        };
         let due_outages =
-            fixture.log.tick(std::slice::from_ref(&fixture.link), &SpoolReport::default(), false, now);
+            fixture
+                .log
+                .tick(std::slice::from_ref(&fixture.link), &SpoolReport::default(), false, now);
         assert_eq!(due_outages[0].began_ms, clock_at_second(1000).wall);
     }
 
@@ -487,7 +523,9 @@ mod tests {
         let mut fixture = OutageFixture::new();
         fixture.run_in_state(100..200, "down", 7, Some(100));
 
-        let outages = fixture.log.tick(&[], &SpoolReport::default(), false, clock_at_second(300));
+        let outages = fixture
+            .log
+            .tick(&[], &SpoolReport::default(), false, clock_at_second(300));
         assert_eq!(outages[0].ended_ms, Some(WallTime(300_000)));
         assert_eq!(outages[0].drained_ms, Some(WallTime(300_000)));
     }

@@ -74,7 +74,8 @@ mod tests {
         let mut log = ProblemLog::default();
         let mut is_due = |severity, text: &str, minute: i64| {
             let problem = Problem::new(severity, "link eu".into(), text.to_owned(), String::new());
-            !log.take_due_problems(&[problem], SteadyTime(minute * 60_000)).is_empty()
+            !log.take_due_problems(&[problem], SteadyTime(minute * 60_000))
+                .is_empty()
         };
 
         assert!(is_due(Severity::Warning, "down for 10s", 0));

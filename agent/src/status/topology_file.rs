@@ -55,8 +55,9 @@ impl TopologyFileTracker {
     }
 
     pub(super) fn view(&self, now: ClockReading) -> TopologyView {
-        let overdue_change =
-            self.changed_at.filter(|&since| now.steady().since(since) >= RELOAD_GRACE_PERIOD);
+        let overdue_change = self
+            .changed_at
+            .filter(|&since| now.steady().since(since) >= RELOAD_GRACE_PERIOD);
         TopologyView {
             file: self.file.clone(),
             fingerprint: self.fingerprint.clone(),

@@ -399,7 +399,11 @@ fn check_command_prefix(prefix: &[u8]) -> Result<(), FramingError> {
 
 /// Returns the version whose escaping rules apply to the headers. CONNECT is not escaped (STOMP 1.2, "Value Encoding").
 fn escaping_version(command: ClientCommand, version: StompVersion) -> StompVersion {
-    if command.is_connect() { StompVersion::V1_0 } else { version }
+    if command.is_connect() {
+        StompVersion::V1_0
+    } else {
+        version
+    }
 }
 
 /// Returns the length of the leading EOLs in `input`, which are frame trailers or heartbeats. A CR is counted only once

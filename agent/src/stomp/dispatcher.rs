@@ -84,9 +84,17 @@ impl SubscriptionDispatcher {
         node: Option<&[u8]>,
         queues: &[QueueSubscribers],
     ) {
-        let ClientSubscription { number, queue, prefetch, lane, uses_wire_format: takes_frames, .. } =
-            *subscription;
-        let Some(subscribers) = queues.get(queue).cloned() else { return };
+        let ClientSubscription {
+            number,
+            queue,
+            prefetch,
+            lane,
+            uses_wire_format: takes_frames,
+            ..
+        } = *subscription;
+        let Some(subscribers) = queues.get(queue).cloned() else {
+            return;
+        };
 
         let feeds = self.feeds.get_or_insert_with(|| {
             let (feeds, task) = SubscriptionFeeds::new(queues.len());
@@ -135,7 +143,9 @@ impl SubscriptionFeeds {
     fn new(queue_count: usize) -> (Self, DispatcherTask) {
         let (feed_sender, feed_receiver) = mpsc::channel(MAX_QUEUED_FEEDS);
         let (item_sender, item_receiver) = mpsc::channel(queue_count + EXTRA_DISPATCH_SLOTS);
-        let queue_locks = std::iter::repeat_with(|| Semaphore::new(1)).take(queue_count).collect();
+        let queue_locks = std::iter::repeat_with(|| Semaphore::new(1))
+            .take(queue_count)
+            .collect();
 
         let feeds = Self {
             feed_sender,
@@ -157,7 +167,8 @@ impl SubscriptionFeeds {
         prefetch: PrefetchLimit,
     ) {
         let close_token = CancellationToken::new();
-        self.close_guards.insert(subscription, close_token.clone().drop_guard());
+        self.close_guards
+            .insert(subscription, close_token.clone().drop_guard());
 
         let item_sender = self.item_sender.clone();
         let queue_locks = Arc::clone(&self.queue_locks);
@@ -188,14 +199,20 @@ impl SubscriptionFeeds {
 
     /// Dispatches `watermarks` to a subscription until it is closed.
     async fn add_watermark_feed(&self, subscription: u32, mut watermarks: WatermarkFeed) {
-        let Some(close_guard) = self.close_guards.get(&subscription) else { return };
+        let Some(close_guard) = self.close_guards.get(&subscription) else {
+            return;
+        };
         let close_token = close_guard.token().clone();
 
         let item_sender = self.item_sender.clone();
         let dispatch_watermarks = async move {
             loop {
                 let content = DispatchedContent::Watermarks(watermarks.next().await);
-                if item_sender.send(DispatchedItem { subscription, content }).await.is_err() {
+                if item_sender
+                    .send(DispatchedItem { subscription, content })
+                    .await
+                    .is_err()
+                {
                     break;
                 }
             }
@@ -248,7 +265,9 @@ mod tests {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
-            config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
+            config
+                .links
+                .push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
 
             let metrics = Arc::new(NodeMetrics::new().unwrap());
@@ -272,7 +291,11 @@ mod tests {
         /// Commits `count` batches to the second backlog. They are too large to be merged.
         async fn commit_batches(&self, count: usize) {
             for _ in 0..count {
-                let lines = RawBatch { raw: b"a 1 1\n".repeat(7000), lines: 7000, ..RawBatch::default() };
+                let lines = RawBatch {
+                    raw: b"a 1 1\n".repeat(7000),
+                    lines: 7000,
+                    ..RawBatch::default()
+                };
                 self.spool.write(lines.seal(1)).await.unwrap();
             }
         }
@@ -288,7 +311,9 @@ mod tests {
 
         let receive_first = async {
             for subscription in 0..40 {
-                feeds.add_batch_feed(subscription, 0, quiet.clone(), PrefetchLimit::Count(1)).await;
+                feeds
+                    .add_batch_feed(subscription, 0, quiet.clone(), PrefetchLimit::Count(1))
+                    .await;
             }
             feeds.add_batch_feed(40, 1, busy, PrefetchLimit::Count(1)).await;
             rig.commit_batches(1).await;
@@ -316,9 +341,13 @@ mod tests {
 
         let test = async {
             for subscription in 0..64 {
-                silent.add_batch_feed(subscription, 0, busy.clone(), PrefetchLimit::Count(16)).await;
+                silent
+                    .add_batch_feed(subscription, 0, busy.clone(), PrefetchLimit::Count(16))
+                    .await;
             }
-            reader.add_batch_feed(0, 0, busy.clone(), PrefetchLimit::Count(BATCHES)).await;
+            reader
+                .add_batch_feed(0, 0, busy.clone(), PrefetchLimit::Count(BATCHES))
+                .await;
             let mut items = Vec::new();
             while items.len() < BATCHES - 1 - EXTRA_DISPATCH_SLOTS {
                 items.push(reader.item_receiver.recv().await.unwrap());
@@ -332,6 +361,8 @@ mod tests {
             }
         };
 
-        timeout(TEST_TIMEOUT, test_with_tasks).await.expect("the silent client holds too many batches");
+        timeout(TEST_TIMEOUT, test_with_tasks)
+            .await
+            .expect("the silent client holds too many batches");
     }
 }

@@ -74,7 +74,9 @@ impl<'a> ClientFrame<'a> {
 
     /// Returns all headers in order, including duplicates.
     pub(crate) fn all_headers(&self) -> impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)> {
-        self.headers.iter().map(|header| (self.unescape(&header.name), self.unescape(&header.value)))
+        self.headers
+            .iter()
+            .map(|header| (self.unescape(&header.name), self.unescape(&header.value)))
     }
 
     /// Returns the header name or value in `range`, with its escape sequences decoded.

@@ -29,7 +29,11 @@ pub(super) fn encode_batch(
         return wire::encode_for_series_codec(&batch, &settings.mesh, &settings.node);
     }
 
-    let encoding = if capabilities.remote_write { LinkEncoding::RemoteWrite } else { LinkEncoding::Zstd };
+    let encoding = if capabilities.remote_write {
+        LinkEncoding::RemoteWrite
+    } else {
+        LinkEncoding::Zstd
+    };
     wire::encode(&batch, &settings.mesh, &settings.node, encoding)
 }
 

@@ -20,8 +20,10 @@ pub(super) fn decode_batch(
         return Ok(None);
     }
 
-    let headers: Vec<(String, String)> =
-        frame.all_headers().map(|(name, value)| (to_lossy_string(&name), to_lossy_string(&value))).collect();
+    let headers: Vec<(String, String)> = frame
+        .all_headers()
+        .map(|(name, value)| (to_lossy_string(&name), to_lossy_string(&value)))
+        .collect();
     let find_header = |name: &'static str| {
         let (_, value) = headers.iter().find(|(header_name, _)| header_name == name)?;
         Some(value.as_str())

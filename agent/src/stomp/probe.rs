@@ -48,7 +48,11 @@ impl SessionProbe {
     /// sent after the commit.
     pub fn process_frames(&mut self, bytes: &[u8]) -> (u32, usize) {
         let full_queues = vec![false; self.session.buffered_lines.lines_by_queue.len()];
-        let context = FrameContext { now: self.opened_at, now_seconds: 0, full_queues: &full_queues };
+        let context = FrameContext {
+            now: self.opened_at,
+            now_seconds: 0,
+            full_queues: &full_queues,
+        };
 
         let mut rest = bytes;
         while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) =

@@ -26,7 +26,12 @@ pub(super) struct ReadBuffer {
 impl ReadBuffer {
     /// Creates a buffer for frames of up to `max_frame_bytes`. Large frames are charged to `memory_share`.
     pub(super) fn new(max_frame_bytes: usize, memory_share: BudgetShare) -> Self {
-        Self { bytes: Vec::new(), read_size: MIN_READ_SIZE, max_frame_bytes, memory_share }
+        Self {
+            bytes: Vec::new(),
+            read_size: MIN_READ_SIZE,
+            max_frame_bytes,
+            memory_share,
+        }
     }
 
     /// Returns the buffer to read into, which contains the unparsed bytes followed by spare capacity.
@@ -49,7 +54,11 @@ impl ReadBuffer {
         let doubled_size = (2 * self.bytes.len()).min(self.max_frame_bytes);
         let mut capacity = needed_capacity.max(doubled_size);
 
-        let is_granted = if capacity > MAX_READ_SIZE { self.memory_share.try_resize(capacity) } else { true };
+        let is_granted = if capacity > MAX_READ_SIZE {
+            self.memory_share.try_resize(capacity)
+        } else {
+            true
+        };
         if !is_granted {
             if self.bytes.len() >= MAX_READ_SIZE {
                 // The session is about to close. Free its memory now, because another session may need it.

@@ -135,7 +135,11 @@ mod tests {
         for _ in 0..1000 {
             timeouts.record_wait(SECOND, true);
             timeouts.on_read(500);
-            assert!(timeouts.next_timeout(true).is_some_and(|(time_left, _)| !time_left.is_zero()));
+            assert!(
+                timeouts
+                    .next_timeout(true)
+                    .is_some_and(|(time_left, _)| !time_left.is_zero())
+            );
         }
     }
 }

@@ -79,7 +79,10 @@ pub(crate) async fn serve(
     };
 
     while let Some((stream, peer, kind)) = server.sessions.accept(&stop).await {
-        server.sessions.evict_silent_if_full(&server.context.clients, InputKind::Stomp).await;
+        server
+            .sessions
+            .evict_silent_if_full(&server.context.clients, InputKind::Stomp)
+            .await;
         server.on_connection(stream, peer, kind);
     }
 
@@ -118,7 +121,10 @@ impl StompServer {
         }
 
         // Boxed, because the session future stores several copies of its arguments.
-        let mut permit = match self.sessions.admit_connection(&self.context.clients, peer, InputKind::Stomp) {
+        let mut permit = match self
+            .sessions
+            .admit_connection(&self.context.clients, peer, InputKind::Stomp)
+        {
             Ok(permit) => Box::new(permit),
             Err(ConnectionLimitError::Total(limit)) => {
                 return self.reject_connection(stream, peer, kind, StompServerError::ConnectionLimit(limit));
@@ -174,9 +180,9 @@ impl StompServer {
 
         match kind {
             ListenerKind::Plain => self.rejection_tasks.spawn(close_with_error(stream, error)),
-            ListenerKind::Tls(acceptor) => {
-                self.rejection_tasks.spawn(close_tls_with_error(acceptor, stream, error))
-            }
+            ListenerKind::Tls(acceptor) => self
+                .rejection_tasks
+                .spawn(close_tls_with_error(acceptor, stream, error)),
         };
     }
 }
@@ -229,7 +235,9 @@ fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
 /// Resets a connection, so that the kernel keeps no state for it.
 fn reset_connection(stream: TcpStream) {
     // The connection is closed even if this fails.
-    SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap_or_default();
+    SockRef::from(&stream)
+        .set_linger(Some(Duration::ZERO))
+        .unwrap_or_default();
 }
 
 /// Runs one connection with TLS: first the handshake, then the session.

@@ -154,7 +154,9 @@ pub(super) enum DeliveryAction {
 
 impl BufferedLines {
     fn new(queue_count: usize) -> Self {
-        let lines_by_queue = std::iter::repeat_with(ValidatedLines::default).take(queue_count).collect();
+        let lines_by_queue = std::iter::repeat_with(ValidatedLines::default)
+            .take(queue_count)
+            .collect();
         Self { lines_by_queue, ..Self::default() }
     }
 
@@ -243,7 +245,11 @@ impl ServerSession {
         }
 
         let queue = self.destination_index(frame).ok()?;
-        if is_draining || full_queues[queue] { Some(queue) } else { None }
+        if is_draining || full_queues[queue] {
+            Some(queue)
+        } else {
+            None
+        }
     }
 
     /// Returns the session's next deadline, and the error to send if it passes.
@@ -272,9 +278,10 @@ impl ServerSession {
             ClientCommand::Begin => self.on_begin(frame, context),
             ClientCommand::Commit => self.on_commit(frame, context),
             ClientCommand::Abort => self.on_abort(frame),
-            ClientCommand::Disconnect => {
-                Ok(SessionAction::Close { final_frames: self.build_receipt(frame, 0).frames, error: None })
-            }
+            ClientCommand::Disconnect => Ok(SessionAction::Close {
+                final_frames: self.build_receipt(frame, 0).frames,
+                error: None,
+            }),
             ClientCommand::Subscribe => self.on_subscribe(frame),
             ClientCommand::Unsubscribe => self.on_unsubscribe(frame),
             ClientCommand::Ack | ClientCommand::Nack => self.on_ack_or_nack(frame),
@@ -350,7 +357,9 @@ impl ServerSession {
 
     /// Opens the session for a client that was admitted with `permissions`.
     pub(super) fn on_authenticated(&mut self, permissions: Permissions) -> SessionAction {
-        let Some((version, heartbeats)) = self.negotiated.take() else { return SessionAction::Continue };
+        let Some((version, heartbeats)) = self.negotiated.take() else {
+            return SessionAction::Continue;
+        };
         self.version = version;
         self.is_connected = true;
 
@@ -369,7 +378,11 @@ impl ServerSession {
     /// Returns the value of the `packetboat-encodings` header for this client.
     fn offered_encodings(&self) -> String {
         // Only nodes with a link may send compressed frames. Other clients send plain lines.
-        let body_encodings = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
+        let body_encodings = if self.peer.is_some() {
+            "plain,zstd,remote-write"
+        } else {
+            "plain"
+        };
 
         let mut encodings = vec![body_encodings];
         if self.capabilities.series {
@@ -413,7 +426,11 @@ impl ServerSession {
         self.next_hop = if self.peer.is_some() {
             None
         } else {
-            self.settings.next_hops.iter().find(|hop| node == Some(hop.as_bytes())).cloned()
+            self.settings
+                .next_hops
+                .iter()
+                .find(|hop| node == Some(hop.as_bytes()))
+                .cloned()
         };
 
         // In addition to its user's permissions, a node may always send its self-metrics.
@@ -470,14 +487,18 @@ impl ServerSession {
 
     /// Whether a batch has already passed through this node. Agents with different topologies can form a routing loop.
     fn is_routing_loop(&self, frame: &ClientFrame<'_>) -> bool {
-        let is_same_mesh =
-            frame.header("packetboat-mesh").is_some_and(|mesh| *mesh == *self.settings.mesh.as_bytes());
+        let is_same_mesh = frame
+            .header("packetboat-mesh")
+            .is_some_and(|mesh| *mesh == *self.settings.mesh.as_bytes());
         if !is_same_mesh {
             return false;
         }
 
-        let Some(hops) = frame.header("packetboat-hops") else { return false };
-        hops.split(|&byte| byte == b',').any(|hop| hop == self.settings.node.as_bytes())
+        let Some(hops) = frame.header("packetboat-hops") else {
+            return false;
+        };
+        hops.split(|&byte| byte == b',')
+            .any(|hop| hop == self.settings.node.as_bytes())
     }
 
     fn on_send(
@@ -556,14 +577,20 @@ impl ServerSession {
         let buffer = &mut self.buffered_lines.lines_by_queue[queue];
         let rejected_lines = validate_lines(lines, validator, context, &self.permissions, buffer);
 
-        self.buffered_lines.receipts.add_if_requested(self.version, frame, rejected_lines);
+        self.buffered_lines
+            .receipts
+            .add_if_requested(self.version, frame, rejected_lines);
         SessionAction::Continue
     }
 
     /// Selects the line validator. Any node gets the lenient one, even without a declared link, because it has already
     /// issued receipts for its lines.
     fn line_validator(&self) -> LineValidatorFn {
-        if self.claimed_node.is_some() { line::validate_accepted_lines } else { line::validate_lines }
+        if self.claimed_node.is_some() {
+            line::validate_accepted_lines
+        } else {
+            line::validate_lines
+        }
     }
 
     fn buffer_in_transaction(
@@ -593,7 +620,8 @@ impl ServerSession {
         if self.claimed_node.is_none() && self.peer.is_none() {
             return Ok(None);
         }
-        self.capabilities.infer_from_headers(|name| frame.header(name).is_some());
+        self.capabilities
+            .infer_from_headers(|name| frame.header(name).is_some());
 
         let Some(peer) = self.peer.clone() else {
             // A node without a declared link sends plain lines. It deletes them even if the RECEIPT reports that all
@@ -604,7 +632,9 @@ impl ServerSession {
             return Ok(None);
         };
 
-        let Some(decoded) = node_batch::decode_batch(frame, &self.settings)? else { return Ok(None) };
+        let Some(decoded) = node_batch::decode_batch(frame, &self.settings)? else {
+            return Ok(None);
+        };
         self.check_batch_permissions(&decoded.content)?;
         if decoded.other_mesh.is_some() {
             // Node names may repeat across meshes, so the batch is accepted like a producer's lines.
@@ -695,7 +725,11 @@ impl ServerSession {
             }
         }
 
-        let rejected_lines = transaction.lines_by_queue.iter().map(ValidatedLines::rejected_count).sum();
+        let rejected_lines = transaction
+            .lines_by_queue
+            .iter()
+            .map(ValidatedLines::rejected_count)
+            .sum();
         let receipts = self.build_receipt(frame, rejected_lines);
 
         let mut acked_deliveries = Vec::new();

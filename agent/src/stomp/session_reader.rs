@@ -138,7 +138,10 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         Self {
             reader,
-            sender: SenderIdentity { input: InputKind::Stomp, peer: client.address.to_string().into() },
+            sender: SenderIdentity {
+                input: InputKind::Stomp,
+                peer: client.address.to_string().into(),
+            },
             session: ServerSession::new(
                 Arc::clone(&backend.settings),
                 number,
@@ -181,7 +184,8 @@ impl<R: ConnectionReader> SessionReader<R> {
                 }
                 Err(SessionReadError::Ended(end)) => Err(end),
                 Err(SessionReadError::Rejected(error)) => {
-                    self.execute_action(self.session.close_with_error(error, None), &commands).await
+                    self.execute_action(self.session.close_with_error(error, None), &commands)
+                        .await
                 }
             };
 
@@ -195,7 +199,10 @@ impl<R: ConnectionReader> SessionReader<R> {
     async fn on_reload(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderStopReason> {
         match self.replace_backend().await {
             Ok(()) => self.process_frames(commands).await,
-            Err(error) => self.execute_action(self.session.close_with_error(error, None), commands).await,
+            Err(error) => {
+                self.execute_action(self.session.close_with_error(error, None), commands)
+                    .await
+            }
         }
     }
 
@@ -214,15 +221,19 @@ impl<R: ConnectionReader> SessionReader<R> {
         self.backend = new_backend;
 
         if let Some(old_admission) = &self.admission {
-            let admission =
-                self.backend.users.reauthenticate(old_admission, &self.client.certificate_names).await?;
+            let admission = self
+                .backend
+                .users
+                .reauthenticate(old_admission, &self.client.certificate_names)
+                .await?;
             self.admission = Some(admission);
         }
 
         // The queue of a waiting frame may have a different index now.
         self.blocking_queue = None;
         let permissions = self.admission.as_ref().map(|admission| admission.permissions.clone());
-        self.session.on_reload(Arc::clone(&self.backend.settings), permissions)
+        self.session
+            .on_reload(Arc::clone(&self.backend.settings), permissions)
     }
 
     /// Drops everything but the reader and the permit that counts the connection.
@@ -239,8 +250,11 @@ impl<R: ConnectionReader> SessionReader<R> {
             // Read the clock again, because the previous frame may have been throttled.
             let now = Instant::now();
             // Check this for every frame, because its lines do not wait for free space at any later stage.
-            let full_queues =
-                self.backend.intake.full_queues().full_flags_for(&self.backend.settings.destinations);
+            let full_queues = self
+                .backend
+                .intake
+                .full_queues()
+                .full_flags_for(&self.backend.settings.destinations);
             let context = FrameContext { now, now_seconds, full_queues: &full_queues };
 
             let input = &self.buffer.unparsed_bytes()[consumed_bytes..];
@@ -326,7 +340,8 @@ impl<R: ConnectionReader> SessionReader<R> {
                 self.commit_transaction(transaction, memory_share, commands).await
             }
             SessionAction::StorePeerBatch { queue, peer, decoded, receipts } => {
-                self.store_peer_batch(queue, &peer, &decoded, receipts, commands).await
+                self.store_peer_batch(queue, &peer, &decoded, receipts, commands)
+                    .await
             }
             SessionAction::ApplyWatermark(peer, watermark) => {
                 let watermark_tracker = &self.backend.settings.delivery.watermarks;
@@ -387,7 +402,10 @@ impl<R: ConnectionReader> SessionReader<R> {
         // The transaction must not overtake earlier SENDs.
         self.flush(commands).await?;
 
-        let acks = acked_deliveries.into_iter().map(SubscriberDelivery::release_prefetch_permit).collect();
+        let acks = acked_deliveries
+            .into_iter()
+            .map(SubscriberDelivery::release_prefetch_permit)
+            .collect();
         let line_count = lines.lines_by_queue.iter().map(ValidatedLines::line_count).sum();
         let StompBackend { settings, intake, .. } = &*self.backend;
         let commit = intake
@@ -415,7 +433,9 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         let StompBackend { settings, intake, .. } = &*self.backend;
         let now = self.context.clock.read();
-        settings.peer_tracker.on_direct_batch(peer.name(), decoded.sender_status.clone(), now);
+        settings
+            .peer_tracker
+            .on_direct_batch(peer.name(), decoded.sender_status.clone(), now);
         if let Some(origin) = &decoded.batch.origin {
             settings.delivery.watermarks.on_batch_received(origin, now.wall);
         }
@@ -450,9 +470,15 @@ impl<R: ConnectionReader> SessionReader<R> {
         heartbeats: NegotiatedHeartbeats,
         commands: &WriteCommandSender,
     ) -> Result<(), ReaderStopReason> {
-        let codec =
-            if self.session.has_dictionary_encoding() { Some(SharedFrameCodec::default()) } else { None };
-        self.backend.intake.client_errors().on_session_started(self.client.address);
+        let codec = if self.session.has_dictionary_encoding() {
+            Some(SharedFrameCodec::default())
+        } else {
+            None
+        };
+        self.backend
+            .intake
+            .client_errors()
+            .on_session_started(self.client.address);
         self.decoder.on_session_open(codec.clone());
         if let Some(interval) = heartbeats.client_interval {
             self.timeouts.expect_heartbeats(interval);
@@ -484,7 +510,8 @@ impl<R: ConnectionReader> SessionReader<R> {
 
         self.flush(commands).await?;
         let bytes = final_frames.len();
-        self.enqueue_command(WriteCommand::Close(final_frames), bytes, commands).await?;
+        self.enqueue_command(WriteCommand::Close(final_frames), bytes, commands)
+            .await?;
 
         match error {
             Some(error) => Err(ReaderStopReason::Rejected(error)),
@@ -536,7 +563,9 @@ impl<R: ConnectionReader> SessionReader<R> {
         receipts: ReceiptFrames,
         commands: &WriteCommandSender,
     ) -> Result<(), ReaderStopReason> {
-        let deliveries = deliveries.into_iter().map(SubscriberDelivery::release_prefetch_permit);
+        let deliveries = deliveries
+            .into_iter()
+            .map(SubscriberDelivery::release_prefetch_permit);
         if receipts.frames.is_empty() {
             for delivery in deliveries {
                 delivery.confirm().map_err(|_| ReaderStopReason::WriterStopped)?;
@@ -553,10 +582,14 @@ impl<R: ConnectionReader> SessionReader<R> {
         let replies = std::mem::take(&mut self.session.replies);
         if !replies.is_empty() {
             let bytes = replies.len();
-            self.enqueue_command(WriteCommand::Immediate(replies), bytes, commands).await?;
+            self.enqueue_command(WriteCommand::Immediate(replies), bytes, commands)
+                .await?;
         }
         if let Some(mesh) = self.session.other_mesh.take() {
-            self.backend.settings.other_meshes.on_batch_received(&mesh, &self.sender.peer);
+            self.backend
+                .settings
+                .other_meshes
+                .on_batch_received(&mesh, &self.sender.peer);
         }
 
         let BufferedLines { lines_by_queue, receipts } = &mut self.session.buffered_lines;
@@ -572,7 +605,10 @@ impl<R: ConnectionReader> SessionReader<R> {
                 continue;
             }
             commit.merge(
-                self.backend.intake.accept_without_backpressure(&self.sender, destination, lines).await,
+                self.backend
+                    .intake
+                    .accept_without_backpressure(&self.sender, destination, lines)
+                    .await,
             );
             lines.shrink_to(MAX_LINE_BUFFER_CAPACITY);
         }
@@ -592,11 +628,18 @@ impl<R: ConnectionReader> SessionReader<R> {
         let Some(permit) = &mut self.client.permit else { return };
 
         let started_at = Instant::now();
-        let Some(resume_at) = permit.charge_rate_limit(line_count, started_at) else { return };
+        let Some(resume_at) = permit.charge_rate_limit(line_count, started_at) else {
+            return;
+        };
 
         // A drain or a shutdown ends the pause early.
         let drain_start = wait_for_drain(self.backend_updates.clone());
-        Box::pin(self.context.stop.run_until_cancelled(timeout_at(resume_at, drain_start))).await;
+        Box::pin(
+            self.context
+                .stop
+                .run_until_cancelled(timeout_at(resume_at, drain_start)),
+        )
+        .await;
         self.session.on_throttled(started_at.elapsed());
     }
 
@@ -609,7 +652,8 @@ impl<R: ConnectionReader> SessionReader<R> {
     ) -> Result<(), ReaderStopReason> {
         receipts.add_rejected_lines(self.session.version(), commit.over_series_limit);
         let bytes = receipts.frames.len();
-        self.enqueue_command(WriteCommand::AfterCommit(commit, receipts), bytes, commands).await
+        self.enqueue_command(WriteCommand::AfterCommit(commit, receipts), bytes, commands)
+            .await
     }
 
     /// Passes a command to the writing side. Waits while too many bytes are outstanding.
@@ -648,8 +692,10 @@ impl<R: ConnectionReader> SessionReader<R> {
         let send_command = async {
             if queued_command.permit.is_none() {
                 // The semaphore is never closed.
-                queued_command.permit =
-                    Arc::clone(&self.outstanding_bytes).acquire_many_owned(permits).await.ok();
+                queued_command.permit = Arc::clone(&self.outstanding_bytes)
+                    .acquire_many_owned(permits)
+                    .await
+                    .ok();
             }
             commands.send(queued_command).await
         };
@@ -671,7 +717,11 @@ impl<R: ConnectionReader> SessionReader<R> {
 
 /// Waits until the agent is being drained.
 async fn wait_for_drain(mut backend_updates: watch::Receiver<Arc<StompBackend>>) {
-    if backend_updates.wait_for(|backend| backend.settings.is_draining).await.is_err() {
+    if backend_updates
+        .wait_for(|backend| backend.settings.is_draining)
+        .await
+        .is_err()
+    {
         pending().await
     }
 }

@@ -212,7 +212,9 @@ impl<W: ConnectionWriter> SessionWriter<W> {
                 last.receipts.append(receipts);
                 merge_permits(&mut last.permit, permit);
             }
-            _ => self.awaiting_commit.push_back(FramesAwaitingCommit { commit, receipts, permit }),
+            _ => self
+                .awaiting_commit
+                .push_back(FramesAwaitingCommit { commit, receipts, permit }),
         }
 
         if has_receipts {

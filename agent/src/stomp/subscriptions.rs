@@ -75,7 +75,12 @@ struct UnackedDelivery<D> {
 
 impl<D> SessionSubscriptions<D> {
     pub(super) fn new() -> Self {
-        Self { open: Vec::new(), unacked: BTreeMap::new(), next_subscription: 0, next_message: 0 }
+        Self {
+            open: Vec::new(),
+            unacked: BTreeMap::new(),
+            next_subscription: 0,
+            next_message: 0,
+        }
     }
 
     pub(super) fn is_any_open(&self) -> bool {
@@ -168,7 +173,8 @@ impl<D> SessionSubscriptions<D> {
     /// Assigns a number to the next message of a subscription, and keeps `delivery` until it is acknowledged.
     pub(super) fn track_delivery(&mut self, subscription: u32, delivery: D) -> u64 {
         let number = self.allocate_message_number();
-        self.unacked.insert(number, UnackedDelivery { subscription, delivery });
+        self.unacked
+            .insert(number, UnackedDelivery { subscription, delivery });
         number
     }
 
@@ -191,7 +197,11 @@ impl<D> SessionSubscriptions<D> {
             return Err(StompServerError::UnsupportedNack);
         }
 
-        let id_header = if version == StompVersion::V1_2 { "id" } else { "message-id" };
+        let id_header = if version == StompVersion::V1_2 {
+            "id"
+        } else {
+            "message-id"
+        };
         let id = required_header(frame, id_header)?;
         let unknown_message = || StompServerError::UnknownMessage { command, id: redacted_excerpt(&id) };
         let (subscription, message) = parse_message_id(&id).ok_or_else(unknown_message)?;
@@ -202,7 +212,10 @@ impl<D> SessionSubscriptions<D> {
         // STOMP 1.1, "ACK": the `subscription` header must match. In 1.0 some clients send `undefined`.
         if version == StompVersion::V1_1 {
             let subscription_id = required_header(frame, "subscription")?;
-            if self.get(subscription).is_some_and(|open| open.id.as_deref() != Some(&*subscription_id)) {
+            if self
+                .get(subscription)
+                .is_some_and(|open| open.id.as_deref() != Some(&*subscription_id))
+            {
                 return Err(unknown_message());
             }
         }
@@ -275,7 +288,9 @@ fn parse_prefetch_count(frame: &ClientFrame<'_>) -> Result<usize, StompServerErr
     for name in ["prefetch-count", "activemq.prefetchSize"] {
         let Some(value) = frame.header(name) else { continue };
 
-        let count = std::str::from_utf8(&value).ok().and_then(|text| text.trim().parse::<i64>().ok());
+        let count = std::str::from_utf8(&value)
+            .ok()
+            .and_then(|text| text.trim().parse::<i64>().ok());
         return match count {
             Some(..=0) => Ok(MAX_PREFETCH_COUNT),
             Some(count) => Ok(usize::try_from(count).unwrap_or(usize::MAX).min(MAX_PREFETCH_COUNT)),
@@ -287,9 +302,13 @@ fn parse_prefetch_count(frame: &ClientFrame<'_>) -> Result<usize, StompServerErr
 
 /// Parses the prefetch size that a node requests with [`wire::PREFETCH_BYTES_HEADER`].
 fn parse_prefetch_bytes(value: &[u8]) -> Result<usize, StompServerError> {
-    let bytes = std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
+    let bytes = std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse::<u64>().ok());
     let bytes = bytes.ok_or_else(|| StompServerError::InvalidPrefetchBytes(redacted_excerpt(value)))?;
-    Ok(usize::try_from(bytes).unwrap_or(usize::MAX).clamp(1, MAX_PREFETCH_BYTES))
+    Ok(usize::try_from(bytes)
+        .unwrap_or(usize::MAX)
+        .clamp(1, MAX_PREFETCH_BYTES))
 }
 
 #[cfg(test)]

@@ -92,7 +92,9 @@ impl SessionTransactions {
             return Err(StompServerError::TooManyTransactions(self.max_count));
         }
 
-        let lines_by_queue = std::iter::repeat_with(ValidatedLines::default).take(self.queue_count).collect();
+        let lines_by_queue = std::iter::repeat_with(ValidatedLines::default)
+            .take(self.queue_count)
+            .collect();
         self.open.push(OpenTransaction {
             name: name.to_vec(),
             started_at: now,
@@ -172,7 +174,11 @@ impl SessionTransactions {
     pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, StompServerError> {
         let index = self.find_index(name)?;
         let OpenTransaction { bytes, lines_by_queue, acks, .. } = self.open.swap_remove(index);
-        Ok(TransactionContent { lines_by_queue, acks, memory_share: self.memory_share.split_off(bytes) })
+        Ok(TransactionContent {
+            lines_by_queue,
+            acks,
+            memory_share: self.memory_share.split_off(bytes),
+        })
     }
 
     fn find_index(&self, name: &[u8]) -> Result<usize, StompServerError> {

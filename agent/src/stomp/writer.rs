@@ -40,8 +40,9 @@ pub(super) async fn write_all_with_timeout(
         // Check only the second half of the timeout, because the first bytes are sent even if the client is not
         // reading.
         let progress_window = write_timeout / 2;
-        let is_making_progress =
-            writer.socket().is_some_and(|socket| has_sent_within(socket, progress_window));
+        let is_making_progress = writer
+            .socket()
+            .is_some_and(|socket| has_sent_within(socket, progress_window));
         if !is_making_progress {
             return None;
         }

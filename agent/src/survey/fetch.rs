@@ -88,7 +88,11 @@ impl EndpointFetcher {
 
     /// Reads at most `max_concurrent` large responses concurrently, each of at most `max_bytes`.
     pub(crate) fn with_large_response_limits(self, max_concurrent: usize, max_bytes: usize) -> Self {
-        Self { max_response_bytes: max_bytes, large_response_permits: Semaphore::new(max_concurrent), ..self }
+        Self {
+            max_response_bytes: max_bytes,
+            large_response_permits: Semaphore::new(max_concurrent),
+            ..self
+        }
     }
 
     pub(super) fn timeouts(&self) -> QueryTimeouts {
@@ -130,8 +134,14 @@ impl EndpointFetcher {
             () = self.wait_for_liveness_timeout(health_url, is_connected) => return Err(HttpGetError::Timeout(RoundedDuration(liveness_timeout))),
         };
 
-        let is_small = response.remaining_bytes().is_some_and(|bytes| bytes <= MAX_SMALL_RESPONSE_BYTES);
-        let _permit = if is_small { None } else { self.large_response_permits.acquire().await.ok() };
+        let is_small = response
+            .remaining_bytes()
+            .is_some_and(|bytes| bytes <= MAX_SMALL_RESPONSE_BYTES);
+        let _permit = if is_small {
+            None
+        } else {
+            self.large_response_permits.acquire().await.ok()
+        };
         response.read_to_string(self.max_response_bytes, TIME_PER_BYTE).await
     }
 
@@ -145,8 +155,9 @@ impl EndpointFetcher {
             sleep(probe_delay).await;
 
             // The kernel still accepts connections for a hung process.
-            let is_accepted =
-                Box::pin(connect_tcp(&http::endpoint_from_url(health_url), liveness_timeout)).await.is_ok();
+            let is_accepted = Box::pin(connect_tcp(&http::endpoint_from_url(health_url), liveness_timeout))
+                .await
+                .is_ok();
             is_connected.store(is_accepted, Ordering::Relaxed);
 
             if self.send_request(health_url, liveness_timeout).await.is_err() {
@@ -185,9 +196,10 @@ pub(crate) fn endpoint_url(node: &str, name: &str) -> Result<Uri, NodeQueryError
 
 fn is_timeout(error: &HttpGetError) -> bool {
     match error {
-        HttpGetError::Http(HttpError::Unreachable(unreachable)) => {
-            unreachable.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::TimedOut)
-        }
+        HttpGetError::Http(HttpError::Unreachable(unreachable)) => unreachable
+            .attempts
+            .iter()
+            .any(|(_, error)| error.kind() == ErrorKind::TimedOut),
         HttpGetError::Timeout(_) => true,
         _ => false,
     }
@@ -197,8 +209,10 @@ fn classify_error(error: &HttpGetError, is_connected: bool) -> QueryErrorKind {
     match error {
         HttpGetError::Http(HttpError::Unreachable(unreachable)) => {
             // A name may also have an address that this host has no route to, as with IPv6.
-            let is_refused =
-                unreachable.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::ConnectionRefused);
+            let is_refused = unreachable
+                .attempts
+                .iter()
+                .any(|(_, error)| error.kind() == ErrorKind::ConnectionRefused);
             if is_refused && !is_timeout(error) {
                 QueryErrorKind::ConnectionRefused
             } else {
@@ -242,8 +256,10 @@ mod tests {
         }
     }
 
-    const TIMEOUTS: QueryTimeouts =
-        QueryTimeouts { liveness: Duration::from_secs(600), response: Duration::from_secs(6000) };
+    const TIMEOUTS: QueryTimeouts = QueryTimeouts {
+        liveness: Duration::from_secs(600),
+        response: Duration::from_secs(6000),
+    };
 
     /// Queries a mock node implemented by `serve`. The clock only advances while the mock is waiting too.
     async fn query_mock_node(serve: impl AsyncFnOnce(&TcpListener)) -> Result<String, String> {
@@ -291,7 +307,11 @@ mod tests {
             query_mock_node(async move |listener| {
                 let mut client = accept_request(listener, "/numbers.json").await;
                 drop(listener.accept().await.unwrap());
-                accept_request(listener, "/healthz").await.write_all(RESPONSE_HEAD).await.unwrap();
+                accept_request(listener, "/healthz")
+                    .await
+                    .write_all(RESPONSE_HEAD)
+                    .await
+                    .unwrap();
                 sleep(delay).await;
                 client.write_all(&[RESPONSE_HEAD, b"abc"].concat()).await.unwrap();
             })

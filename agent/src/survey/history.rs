@@ -84,7 +84,9 @@ impl SurveyHistory {
                 }
             };
 
-            node.lost_since = history.lost_since.filter(|&since| now.since(since) < MAX_LOST_DURATION);
+            node.lost_since = history
+                .lost_since
+                .filter(|&since| now.since(since) < MAX_LOST_DURATION);
             node.failed_at = match (node.lost_since, history.responded_at) {
                 (Some(lost_at), Some(responded_at))
                     if lost_at.since(responded_at) <= MAX_FAILURE_TIME_UNCERTAINTY =>

@@ -60,14 +60,20 @@ struct ResponderIdentity {
 impl MeshClient {
     /// Queries one node at a time unless [`Self::with_fd_budget`] raises the concurrency.
     pub(crate) fn new(mesh: &str, place: VantagePoint, fetcher: EndpointFetcher) -> Self {
-        Self { mesh: mesh.to_owned(), vantage_point: place, fetcher, max_concurrency: 1 }
+        Self {
+            mesh: mesh.to_owned(),
+            vantage_point: place,
+            fetcher,
+            max_concurrency: 1,
+        }
     }
 
     /// Sets the concurrency so that querying `members` uses at most `max_files` file descriptors.
     pub(crate) fn with_fd_budget(self, max_files: usize, members: &[RosterMember]) -> Self {
-        let has_tls = members
-            .iter()
-            .any(|member| self.node_address(member).is_ok_and(|address| address.url.starts_with("https")));
+        let has_tls = members.iter().any(|member| {
+            self.node_address(member)
+                .is_ok_and(|address| address.url.starts_with("https"))
+        });
         let files_per_node = if has_tls { FDS_PER_NODE_WITH_TLS } else { FDS_PER_NODE };
         Self { max_concurrency: (max_files / files_per_node).max(1), ..self }
     }
@@ -117,8 +123,11 @@ impl MeshClient {
     ) -> Result<T, NodeQueryError> {
         let name = &member.name;
         let url = self.node_address(member)?.url;
-        let body =
-            self.fetcher.fetch(&url, endpoint).await.map_err(|error| self.reclassify_error(member, error))?;
+        let body = self
+            .fetcher
+            .fetch(&url, endpoint)
+            .await
+            .map_err(|error| self.reclassify_error(member, error))?;
 
         let parse_error = |error| {
             NodeQueryError::new(
@@ -143,7 +152,9 @@ impl MeshClient {
 
     /// Reclassifies a failure according to the command's options.
     fn reclassify_error(&self, member: &RosterMember, mut error: NodeQueryError) -> NodeQueryError {
-        let VantagePoint::Command { urls, .. } = &self.vantage_point else { return error };
+        let VantagePoint::Command { urls, .. } = &self.vantage_point else {
+            return error;
+        };
 
         // A tunnel endpoint accepts or refuses connections regardless of the node's state.
         if urls.contains_key(&member.name)
@@ -168,7 +179,10 @@ impl MeshClient {
         match name.parse::<IpAddr>() {
             // Only a local address can be bound.
             Ok(ip) => UdpSocket::bind((ip, 0)).is_ok(),
-            Err(_) => rustix::system::uname().nodename().to_string_lossy().eq_ignore_ascii_case(name),
+            Err(_) => rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .eq_ignore_ascii_case(name),
         }
     }
 
@@ -258,7 +272,10 @@ mod tests {
     }
 
     fn assert_url(client: &MeshClient, settings: &str, expected: Option<&str>) {
-        let url = client.node_address(&parse_members(settings)[0]).ok().map(|address| address.url);
+        let url = client
+            .node_address(&parse_members(settings)[0])
+            .ok()
+            .map(|address| address.url);
         assert_eq!(url.as_deref(), expected, "{settings}");
     }
 

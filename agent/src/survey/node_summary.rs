@@ -121,7 +121,10 @@ impl NodeStats {
             oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,
-            links: links.into_iter().map(|link| LinkSummary::from_status(link, status)).collect(),
+            links: links
+                .into_iter()
+                .map(|link| LinkSummary::from_status(link, status))
+                .collect(),
         }
     }
 }
@@ -129,7 +132,11 @@ impl NodeStats {
 fn worst_problems(status: &NodeStatus) -> Vec<Problem> {
     // The first release reports neither its problems nor its spool directory.
     let is_first_release = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
-    let mut problems = if is_first_release { diagnose_legacy_node(status) } else { status.problems.clone() };
+    let mut problems = if is_first_release {
+        diagnose_legacy_node(status)
+    } else {
+        status.problems.clone()
+    };
 
     // The survey rates each site by the watermarks of all its writers.
     problems.retain(|problem| !matches!(problem.subject, ProblemSubject::Site(_)));
@@ -166,8 +173,10 @@ fn top_producers(status: &NodeStatus) -> Vec<ProducerSummary> {
 fn diagnose_legacy_node(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = problems::diagnose_node(status);
     for problem in &mut problems {
-        let link =
-            status.links.iter().find(|link| problem.subject == ProblemSubject::Link(link.name.clone()));
+        let link = status
+            .links
+            .iter()
+            .find(|link| problem.subject == ProblemSubject::Link(link.name.clone()));
         let error_prefix = match link.and_then(|link| link.last_error.as_ref()) {
             Some(error) => problems::replace_backticks(error) + ". ",
             None => String::new(),
@@ -189,7 +198,9 @@ impl LinkSummary {
             name: truncate_text(&link.name, MAX_NAME_CHARS),
             state: link.state,
             state_seconds: status.now_ms.since(link.since_ms).as_secs(),
-            node: node.map(|node| truncate_text(&node.name, MAX_NAME_CHARS)).unwrap_or_default(),
+            node: node
+                .map(|node| truncate_text(&node.name, MAX_NAME_CHARS))
+                .unwrap_or_default(),
             database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {
                 NextHopKind::Graphite => Some("Graphite"),
                 NextHopKind::Prometheus => Some("Prometheus"),
@@ -221,7 +232,11 @@ fn unreachable_databases(status: &NodeStatus) -> Vec<String> {
         }
     }
 
-    with_failed_link.difference(&with_working_link).take(MAX_LINKS).cloned().collect()
+    with_failed_link
+        .difference(&with_working_link)
+        .take(MAX_LINKS)
+        .cloned()
+        .collect()
 }
 
 fn database_name(link: &LinkView) -> Option<String> {
@@ -230,6 +245,9 @@ fn database_name(link: &LinkView) -> Option<String> {
         .iter()
         .find(|next_hop| matches!(next_hop.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
 
-    let name = next_hop.database.clone().unwrap_or_else(|| next_hop.addresses.join(", "));
+    let name = next_hop
+        .database
+        .clone()
+        .unwrap_or_else(|| next_hop.addresses.join(", "));
     Some(truncate_text(&name, MAX_TEXT_CHARS))
 }

@@ -184,12 +184,17 @@ fn sort_worst_first(nodes: &mut [NodeView], problems: &[MeshProblem]) {
     let mut first_mentions = HashMap::new();
     for (problem_index, problem) in problems.iter().enumerate() {
         for (node_index, name) in problem.nodes.iter().enumerate() {
-            first_mentions.entry(name.as_str()).or_insert((problem_index, node_index));
+            first_mentions
+                .entry(name.as_str())
+                .or_insert((problem_index, node_index));
         }
     }
 
     nodes.sort_by_cached_key(|node| {
-        let first_mention = first_mentions.get(node.name.as_str()).copied().unwrap_or(NOT_MENTIONED);
+        let first_mention = first_mentions
+            .get(node.name.as_str())
+            .copied()
+            .unwrap_or(NOT_MENTIONED);
         // A healthy node with a remark, such as a pause, comes before the other healthy ones.
         let has_remark = node.has_responded && !node.description.is_empty();
         (node.level, first_mention, !has_remark)
@@ -202,7 +207,9 @@ fn top_producers(results: SurveyResults<'_>) -> Vec<ProducerSummary> {
     let mut producers: Vec<_> = summaries.flat_map(|summary| summary.producers).collect();
 
     producers.sort_by(|a, b| {
-        b.metrics_per_second.total_cmp(&a.metrics_per_second).then_with(|| a.node.cmp(&b.node))
+        b.metrics_per_second
+            .total_cmp(&a.metrics_per_second)
+            .then_with(|| a.node.cmp(&b.node))
     });
     producers.truncate(MAX_PRODUCERS);
     producers
@@ -321,7 +328,10 @@ fn merge_duplicate_problems(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
 
 /// Reports the nodes that the survey ran out of time for, because they cannot be assumed healthy.
 fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
-    let count = results.failures().filter(|(_, error)| error.kind == QueryErrorKind::Skipped).count();
+    let count = results
+        .failures()
+        .filter(|(_, error)| error.kind == QueryErrorKind::Skipped)
+        .count();
     if count == 0 {
         return None;
     }
@@ -342,14 +352,21 @@ fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
 
 /// `a`, `a and b`, or `a, b, c and 2 more`.
 pub(crate) fn format_name_list(names: &[impl AsRef<str>]) -> String {
-    let mut items: Vec<_> =
-        names.iter().take(MAX_LISTED_NAMES).map(|name| name.as_ref().to_owned()).collect();
+    let mut items: Vec<_> = names
+        .iter()
+        .take(MAX_LISTED_NAMES)
+        .map(|name| name.as_ref().to_owned())
+        .collect();
     if names.len() > MAX_LISTED_NAMES {
         items.push(format!("{} more", names.len() - MAX_LISTED_NAMES));
     }
 
     let last = items.pop().unwrap_or_default();
-    if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
+    if items.is_empty() {
+        last
+    } else {
+        format!("{} and {last}", items.join(", "))
+    }
 }
 
 fn rounded_duration(seconds: u64) -> RoundedDuration {

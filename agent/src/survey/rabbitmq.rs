@@ -131,8 +131,9 @@ impl ManagementApiClient<'_> {
     ) -> Result<RabbitMqClusterState, NodeQueryError> {
         let login_remedy = "Write the user's passcode to `passcode_file`, and tag the user: \
                             `rabbitmqctl set_user_tags LOGIN monitoring`";
-        let hosts: Option<Vec<ClusterNodeEntry>> =
-            self.get_json("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy).await?;
+        let hosts: Option<Vec<ClusterNodeEntry>> = self
+            .get_json("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy)
+            .await?;
         let hosts = hosts.ok_or_else(|| {
             self.unexpected_response_error("has no /api/nodes; check `urls` under `management`")
         })?;
@@ -159,7 +160,9 @@ impl ManagementApiClient<'_> {
         let mut queues = Vec::new();
         for destination in broker.queues.iter().take(MAX_QUEUES) {
             // RabbitMQ names the queues behind exchanges and topics itself.
-            let Some(name) = destination.strip_prefix("/queue/").or(destination.strip_prefix("/amq/queue/"))
+            let Some(name) = destination
+                .strip_prefix("/queue/")
+                .or(destination.strip_prefix("/amq/queue/"))
             else {
                 continue;
             };
@@ -249,7 +252,9 @@ mod tests {
 brokers: {{ mq: {{ urls: [stomp://mq], management: {{ urls: 'http://{address}', login: l, passcode_file: /p }} }} }}
 agents: {{ us: {{ forward: {{ to: mq }} }} }}"
         );
-        let roster = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).roster();
+        let roster = Topology::parse(&text)
+            .unwrap_or_else(|errors| panic!("{errors}"))
+            .roster();
         let broker = &roster.brokers[0];
         let url = &broker.management.as_ref().unwrap().urls[0];
         let api = ManagementApiClient {
@@ -266,7 +271,11 @@ agents: {{ us: {{ forward: {{ to: mq }} }} }}"
 
         let name = "/queue/graphite".to_owned();
         assert_eq!(state.queues, [BrokerQueueStats { name, messages: Some(7), consumers: Some(1) }]);
-        let alarms: Vec<_> = state.alarms.iter().map(|alarm| (&*alarm.node, &*alarm.resource)).collect();
+        let alarms: Vec<_> = state
+            .alarms
+            .iter()
+            .map(|alarm| (&*alarm.node, &*alarm.resource))
+            .collect();
         assert_eq!(alarms, [("a", "disk")]);
     }
 

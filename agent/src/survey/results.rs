@@ -90,7 +90,11 @@ impl PeerContactReport {
             (health, None) | (None, health) => health,
         };
 
-        let latest_report = if self.staleness() <= other.staleness() { self } else { other };
+        let latest_report = if self.staleness() <= other.staleness() {
+            self
+        } else {
+            other
+        };
         Self { health, ..latest_report }
     }
 
@@ -105,8 +109,11 @@ impl PeerContactReport {
 impl<'r> SurveyResults<'r> {
     /// Creates a survey in which no node has been queried yet.
     pub(crate) fn new(roster: &'r MeshRoster) -> Self {
-        let nodes =
-            roster.members.iter().map(|member| (member.name.as_str(), SurveyedNode::new(member))).collect();
+        let nodes = roster
+            .members
+            .iter()
+            .map(|member| (member.name.as_str(), SurveyedNode::new(member)))
+            .collect();
         Self { roster, nodes, brokers: HashMap::new() }
     }
 
@@ -162,8 +169,10 @@ impl<'r> SurveyResults<'r> {
     /// Discounts loopback failures for nodes that run on another machine.
     pub(super) fn discount_remote_loopback_failures(&mut self, client: &MeshClient) {
         let members = &self.roster.members;
-        let loopback_members: Vec<_> =
-            members.iter().filter(|member| client.is_queried_on_loopback(member)).collect();
+        let loopback_members: Vec<_> = members
+            .iter()
+            .filter(|member| client.is_queried_on_loopback(member))
+            .collect();
 
         // A machine is this one if one of its nodes responded on loopback, or if its name says so.
         let mut local_machines: HashSet<_> = loopback_members
@@ -192,7 +201,9 @@ impl<'r> SurveyResults<'r> {
 
     /// The nodes that returned no status, with their errors.
     pub(crate) fn failures(&self) -> impl Iterator<Item = (&str, &NodeQueryError)> {
-        self.nodes.iter().filter_map(|(name, node)| Some((*name, node.response.as_ref().err()?)))
+        self.nodes
+            .iter()
+            .filter_map(|(name, node)| Some((*name, node.response.as_ref().err()?)))
     }
 }
 
@@ -221,16 +232,29 @@ fn record_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name: &str,
         if !nodes.contains_key(watermark.origin.as_str()) {
             continue;
         }
-        let blocked_at = watermark.blocked_at.clone().filter(|node| nodes.contains_key(node.as_str()));
+        let blocked_at = watermark
+            .blocked_at
+            .clone()
+            .filter(|node| nodes.contains_key(node.as_str()));
 
-        let Some(writer) = nodes.get_mut(writer_name) else { continue };
-        let is_known_database = writer.watermarks.keys().any(|(_, database)| *database == watermark.database);
+        let Some(writer) = nodes.get_mut(writer_name) else {
+            continue;
+        };
+        let is_known_database = writer
+            .watermarks
+            .keys()
+            .any(|(_, database)| *database == watermark.database);
         if !is_known_database {
             continue;
         }
 
-        let waits_for = watermark.waits_for.as_ref().map(|reason| truncate_text(reason, MAX_REASON_CHARS));
-        let until_ms = watermark.until_ms.filter(|until| (WallTime::EPOCH..=status.now_ms).contains(until));
+        let waits_for = watermark
+            .waits_for
+            .as_ref()
+            .map(|reason| truncate_text(reason, MAX_REASON_CHARS));
+        let until_ms = watermark
+            .until_ms
+            .filter(|until| (WallTime::EPOCH..=status.now_ms).contains(until));
         let state = match watermark.state {
             SiteState::Unknown => site_state_from_age(until_ms, status.now_ms),
             state => state,
@@ -245,18 +269,27 @@ fn record_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name: &str,
 
 /// Records what the `status` of `reporter` says about each of its peers.
 fn record_peer_reports(nodes: &mut HashMap<&str, SurveyedNode>, reporter: &str, status: &NodeStatus) {
-    let health_by_name: HashMap<_, _> =
-        status.peer_health.iter().map(|health| (&health.name, health)).collect();
+    let health_by_name: HashMap<_, _> = status
+        .peer_health
+        .iter()
+        .map(|health| (&health.name, health))
+        .collect();
 
     for peer in &status.peers {
-        let Some(node) = nodes.get_mut(&*peer.name) else { continue };
+        let Some(node) = nodes.get_mut(&*peer.name) else {
+            continue;
+        };
         let report = PeerContactReport {
             reporter: reporter.to_owned(),
             age_seconds: status.now_ms.since(peer.last_seen_ms).as_secs(),
             is_silent: peer.silent_since_ms.is_some(),
             backlog_metrics: peer.backlog_metrics,
-            oldest_seconds: peer.backlog_oldest_ms.map(|oldest| status.now_ms.since(oldest).as_secs()),
-            health: health_by_name.get(&peer.name).map(|&health| health.clone().into_sanitized()),
+            oldest_seconds: peer
+                .backlog_oldest_ms
+                .map(|oldest| status.now_ms.since(oldest).as_secs()),
+            health: health_by_name
+                .get(&peer.name)
+                .map(|&health| health.clone().into_sanitized()),
         };
 
         node.peer_report = match node.peer_report.take() {

@@ -41,7 +41,12 @@ async fn request_overview(surveyor: &MeshSurveyor, surveys: &AtomicUsize) -> Val
 }
 
 fn count_nodes_in_state(mesh: &Value, state: &str) -> usize {
-    mesh["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == state).count()
+    mesh["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|node| node["state"] == state)
+        .count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,7 +83,11 @@ async fn a_survey_of_nodes_that_hang_ends_and_the_nodes_take_turns() {
     let _never_accepts = socket.listen(4096).unwrap();
     let mut surveyor = create_surveyor("", "");
     let own = surveyor.roster.members[0].clone();
-    let member = |number| RosterMember { name: format!("n{number}"), http: Some(address), ..own.clone() };
+    let member = |number| RosterMember {
+        name: format!("n{number}"),
+        http: Some(address),
+        ..own.clone()
+    };
     surveyor.roster.members.extend((0..NODES).map(member));
 
     let surveys = AtomicUsize::new(0);
@@ -88,7 +97,10 @@ async fn a_survey_of_nodes_that_hang_ends_and_the_nodes_take_turns() {
         let mesh = request_overview(&surveyor, &surveys).await;
         assert!(started_at.elapsed() <= SURVEY_TIMEOUT);
 
-        let skipped_count = mesh["nodes"].to_string().matches("timed out before querying it").count();
+        let skipped_count = mesh["nodes"]
+            .to_string()
+            .matches("timed out before querying it")
+            .count();
         assert!(
             skipped_counts.last().is_none_or(|previous| skipped_count < *previous),
             "{skipped_counts:?}, then {skipped_count}"

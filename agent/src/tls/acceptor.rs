@@ -75,7 +75,10 @@ impl TlsSessionAcceptor {
 
         // Only peek, so that the handshake or the caller can still read the byte.
         let mut first_byte = [0];
-        match timeout_at(deadline, stream.peek(&mut first_byte)).await.map_err(timeout_error)? {
+        match timeout_at(deadline, stream.peek(&mut first_byte))
+            .await
+            .map_err(timeout_error)?
+        {
             Ok(1) if first_byte[0] == HANDSHAKE_RECORD_TYPE => {}
             Ok(1) => return Err(TlsAcceptError::NotTls(stream)),
             Ok(_) | Err(_) => return Err(TlsAcceptError::Disconnected),
@@ -85,7 +88,9 @@ impl TlsSessionAcceptor {
             .accept_with(SharedTcpStream::new(stream), |session| {
                 session.set_buffer_limit(Some(SEND_BUFFER_BYTES))
             });
-        let result = timeout_at(deadline, handshake.into_fallible()).await.map_err(timeout_error)?;
+        let result = timeout_at(deadline, handshake.into_fallible())
+            .await
+            .map_err(timeout_error)?;
         let (error, mut stream) = match result {
             Ok(stream) => return Ok(Box::new(stream)),
             Err(failure) => failure,

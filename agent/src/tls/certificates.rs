@@ -77,8 +77,14 @@ impl ListenerCertificates {
 
     /// Reads the files, and rejects a certificate that has expired or is not valid yet.
     async fn read_valid_set(&self) -> Result<CertificateSet, String> {
-        let set = CertificateSet::read(&self.files, &self.clock).await.map_err(|error| error.to_string())?;
-        match set.identity.certificate().validity_period_error(self.clock.now_seconds()) {
+        let set = CertificateSet::read(&self.files, &self.clock)
+            .await
+            .map_err(|error| error.to_string())?;
+        match set
+            .identity
+            .certificate()
+            .validity_period_error(self.clock.now_seconds())
+        {
             None => Ok(set),
             Some(validity_error) => {
                 Err(format!("the certificate {} {validity_error}", self.files.identity.cert.display()))

@@ -39,7 +39,11 @@ impl TcpListeners {
         plain: impl IntoIterator<Item = TcpListener>,
         tls: impl IntoIterator<Item = TcpListener>,
     ) -> Self {
-        Self { plain: plain.into_iter().collect(), tls: tls.into_iter().collect(), ..Self::default() }
+        Self {
+            plain: plain.into_iter().collect(),
+            tls: tls.into_iter().collect(),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn with_http2(self) -> Self {
@@ -72,7 +76,10 @@ impl ConnectionAcceptor for TcpListeners {
 
         let accept_tls = async {
             let (stream, peer) = accept_any(&self.tls).await?;
-            let Some(mut acceptor) = self.acceptor_provider.as_ref().and_then(|get_acceptor| get_acceptor())
+            let Some(mut acceptor) = self
+                .acceptor_provider
+                .as_ref()
+                .and_then(|get_acceptor| get_acceptor())
             else {
                 return Err(io::Error::other("the node has no certificate"));
             };

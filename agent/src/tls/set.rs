@@ -51,7 +51,11 @@ impl CertificateSet {
             build_server_config(&identity, client_cas.as_ref(), ClientCertPolicy::Required, clock)?;
         let optional =
             build_server_config(&identity, client_cas.as_ref(), ClientCertPolicy::Optional, clock)?;
-        Ok(Self { identity, client_cert_required: required, client_cert_optional: optional })
+        Ok(Self {
+            identity,
+            client_cert_required: required,
+            client_cert_optional: optional,
+        })
     }
 
     /// The rustls configuration for a listener.

@@ -76,7 +76,10 @@ impl TlsFixture {
     /// A client that trusts this CA.
     pub(crate) fn client_settings(&self, identity: Option<&IssuedTestCertificate>) -> TlsClientSettings {
         let identity = identity.map(|issued| issued.write_files(self.dir.path(), "client"));
-        TlsClientSettings { ca: Some(self.ca.write_file(self.dir.path(), "ca")), identity }
+        TlsClientSettings {
+            ca: Some(self.ca.write_file(self.dir.path(), "ca")),
+            identity,
+        }
     }
 
     /// Connects to the listener at `address` as a client that trusts this CA.
@@ -85,10 +88,13 @@ impl TlsFixture {
         address: std::net::SocketAddr,
         identity: Option<&IssuedTestCertificate>,
     ) -> Result<ClientStream, String> {
-        let files = TlsClientCredentials::load(&self.client_settings(identity)).await.unwrap();
+        let files = TlsClientCredentials::load(&self.client_settings(identity))
+            .await
+            .unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
-        let handshake =
-            timeout(TEST_TIMEOUT, files.connect(stream, "localhost")).await.expect("the handshake ends");
+        let handshake = timeout(TEST_TIMEOUT, files.connect(stream, "localhost"))
+            .await
+            .expect("the handshake ends");
         handshake.map_err(|error| error.to_string())
     }
 
@@ -101,7 +107,10 @@ impl TlsFixture {
         let prefix = format!("{name}{{file=\"{}\"}} ", self.file("server.pem").display());
         let text = String::from_utf8(self.metrics.encode_text().unwrap()).unwrap();
         let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
-        value.unwrap_or_else(|| panic!("no {prefix} in {text}")).parse().unwrap()
+        value
+            .unwrap_or_else(|| panic!("no {prefix} in {text}"))
+            .parse()
+            .unwrap()
     }
 }
 
@@ -126,7 +135,10 @@ async fn run_handshake(
     let client = async {
         let mut stream = fixture.connect(address, identity).await?;
         let mut greeting = String::new();
-        stream.read_to_string(&mut greeting).await.map_err(|error| error.to_string())?;
+        stream
+            .read_to_string(&mut greeting)
+            .await
+            .map_err(|error| error.to_string())?;
         Ok(greeting)
     };
 
@@ -156,7 +168,11 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
         assert_eq!(server_result.unwrap(), ["web-1.test", "web-1"]);
 
         let (client_result, server_result) = run_handshake(&fixture, acceptor, Some(&untrusted_cert)).await;
-        assert!(client_result.unwrap_err().contains("it may have rejected our client certificate"));
+        assert!(
+            client_result
+                .unwrap_err()
+                .contains("it may have rejected our client certificate")
+        );
         let ca = fixture.file("ca.pem");
         let expected = format!("the client certificate is not signed by a CA in {}", ca.display());
         assert_eq!(server_result, Err(expected));
@@ -172,7 +188,9 @@ async fn mutual_tls_admits_only_certificates_of_the_ca() {
     assert!(error.contains("a client certificate is required"), "{error}");
     assert!(error.contains("set tls.cert and tls.key"), "{error}");
     assert!(
-        server_result.unwrap_err().starts_with("the client sent no certificate, but this port requires one")
+        server_result
+            .unwrap_err()
+            .starts_with("the client sent no certificate, but this port requires one")
     );
 
     let (client_result, server_result) = run_handshake(&fixture, &optional, None).await;
@@ -196,14 +214,20 @@ async fn without_a_client_ca_no_certificate_is_requested() {
 async fn handshake_error_for(first_bytes: &[u8]) -> String {
     let fixture = TlsFixture::new();
     let certificates = fixture.load_certificates(&fixture.server_settings()).await;
-    let acceptor = certificates.acceptor(ClientCertPolicy::Required).with_timeout(Duration::from_millis(100));
+    let acceptor = certificates
+        .acceptor(ClientCertPolicy::Required)
+        .with_timeout(Duration::from_millis(100));
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(first_bytes).await.unwrap();
 
     let (stream, _) = listener.accept().await.unwrap();
-    timeout(TEST_TIMEOUT, acceptor.accept(stream)).await.unwrap().unwrap_err().to_string()
+    timeout(TEST_TIMEOUT, acceptor.accept(stream))
+        .await
+        .unwrap()
+        .unwrap_err()
+        .to_string()
 }
 
 #[tokio::test]
@@ -215,7 +239,9 @@ async fn clients_without_tls_and_slow_clients_get_different_errors() {
     assert_eq!(handshake_error_for(b"").await, "no TLS handshake within 100ms");
     assert_eq!(handshake_error_for(b"\x16\x03\x01\x02").await, "no TLS handshake within 100ms");
     assert!(
-        handshake_error_for(b"\x16GET / HTTP/1.1\r\n\r\n").await.starts_with("the TLS handshake failed: ")
+        handshake_error_for(b"\x16GET / HTTP/1.1\r\n\r\n")
+            .await
+            .starts_with("the TLS handshake failed: ")
     );
 }
 
@@ -243,7 +269,11 @@ async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
     let address = listener.local_addr().unwrap();
     let accept = async || {
         let (stream, _) = listener.accept().await.unwrap();
-        certificates.acceptor(ClientCertPolicy::Required).accept(stream).await.unwrap()
+        certificates
+            .acceptor(ClientCertPolicy::Required)
+            .accept(stream)
+            .await
+            .unwrap()
     };
     let server_name = |stream: &ServerTlsStream| stream.get_ref().1.server_name().map(str::to_owned);
 
@@ -326,8 +356,10 @@ async fn only_valid_certificate_files_are_loaded() {
         .await
     );
 
-    let expired =
-        CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) };
+    let expired = CertificateSpec {
+        validity_years: (2020, 2021),
+        ..CertificateSpec::for_hosts(&["localhost"])
+    };
     assert!(
         !replace_and_reload(&fixture, &fixture.server_settings(), |fixture| renew(fixture, expired)).await
     );
@@ -362,7 +394,10 @@ async fn a_certificate_that_is_not_valid_yet_is_loaded_once_it_is() {
 
     fixture
         .ca
-        .issue(CertificateSpec { validity_years: (2110, 2120), ..CertificateSpec::for_hosts(&["localhost"]) })
+        .issue(CertificateSpec {
+            validity_years: (2110, 2120),
+            ..CertificateSpec::for_hosts(&["localhost"])
+        })
         .write_files(fixture.dir.path(), "server");
     certificates.reload_if_changed(&fixture.metrics).await;
     assert_eq!(fixture.gauge_value("packetboat_certificate_stale"), 1);
@@ -380,7 +415,9 @@ async fn the_time_until_expiry_is_shown_and_is_negative_afterwards() {
     let certificates = fixture.load_certificates(&fixture.server_settings()).await;
 
     for seconds_to_expiry in [1000, 0, -5] {
-        fixture.now_ms.store((expires_at - seconds_to_expiry) * 1000, Ordering::Relaxed);
+        fixture
+            .now_ms
+            .store((expires_at - seconds_to_expiry) * 1000, Ordering::Relaxed);
         certificates.reload_if_changed(&fixture.metrics).await;
         assert_eq!(fixture.gauge_value("packetboat_certificate_expiry_seconds"), seconds_to_expiry);
     }
@@ -392,7 +429,10 @@ async fn an_expired_certificate_does_not_keep_an_agent_from_starting() {
     let fixture = TlsFixture::new();
     fixture
         .ca
-        .issue(CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) })
+        .issue(CertificateSpec {
+            validity_years: (2020, 2021),
+            ..CertificateSpec::for_hosts(&["localhost"])
+        })
         .write_files(fixture.dir.path(), "server");
 
     fixture.load_certificates(&fixture.server_settings()).await;

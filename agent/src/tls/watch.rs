@@ -58,7 +58,12 @@ pub(super) struct LinkCertificateMonitor {
 
 impl LinkCertificateMonitor {
     pub(super) fn new(files: TlsIdentity) -> Self {
-        Self { files, file_fingerprints: None, not_after_seconds: None, is_stale: false }
+        Self {
+            files,
+            file_fingerprints: None,
+            not_after_seconds: None,
+            is_stale: false,
+        }
     }
 
     /// Reads the files if they have changed, and sets the gauges in `metrics`.
@@ -78,8 +83,9 @@ impl LinkCertificateMonitor {
             }
         }
 
-        let seconds_to_expiry =
-            self.not_after_seconds.map(|expires_at| expires_at.saturating_sub(clock.now_seconds()));
+        let seconds_to_expiry = self
+            .not_after_seconds
+            .map(|expires_at| expires_at.saturating_sub(clock.now_seconds()));
         metrics.set_certificate_status(&self.files.cert, seconds_to_expiry, self.is_stale);
     }
 }

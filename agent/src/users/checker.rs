@@ -85,7 +85,10 @@ impl PasscodeChecker {
         passcode: &[u8],
     ) -> Result<bool, AuthenticationError> {
         loop {
-            match self.pending_checks.join_or_register(tag, network, has_recent_failures)? {
+            match self
+                .pending_checks
+                .join_or_register(tag, network, has_recent_failures)?
+            {
                 SingleFlightRole::Leader(guard) => {
                     return self.run_check(guard, Arc::clone(hash), passcode).await;
                 }
@@ -140,8 +143,11 @@ impl PendingPasscodeChecks {
             return Err(AuthenticationError::Busy);
         }
 
-        let network_limit =
-            if has_recent_failures { MAX_CHECKS_PER_FAILING_NETWORK } else { MAX_CHECKS_PER_NETWORK };
+        let network_limit = if has_recent_failures {
+            MAX_CHECKS_PER_FAILING_NETWORK
+        } else {
+            MAX_CHECKS_PER_NETWORK
+        };
         let network_checks = checks.values().filter(|check| check.network == network).count();
         if network_checks >= network_limit {
             return Err(AuthenticationError::Busy);
@@ -254,7 +260,9 @@ pub(super) mod tests {
             let tag = self.key.compute_tag(&[passcode.as_bytes()]);
             let address = IpAddr::V4(network.into());
             let has_recent_failures = network == FAILING_NETWORK;
-            self.checker.check(tag, address, has_recent_failures, &self.hash, passcode.as_bytes()).await
+            self.checker
+                .check(tag, address, has_recent_failures, &self.hash, passcode.as_bytes())
+                .await
         }
 
         fn is_idle(&self) -> bool {
@@ -268,7 +276,10 @@ pub(super) mod tests {
         let fixture = CheckerFixture::new();
         let guesses: Vec<String> = (0..50).map(|number| format!("guess {number}")).collect();
 
-        let checks = guesses.iter().zip(0..).map(|(guess, network)| fixture.check(network, guess));
+        let checks = guesses
+            .iter()
+            .zip(0..)
+            .map(|(guess, network)| fixture.check(network, guess));
         assert!(join_all(checks).await.iter().all(|outcome| *outcome == Ok(false)));
         assert_eq!((fixture.counter.max_concurrent(), fixture.counter.total()), (2, 50));
         assert!(fixture.is_idle());
@@ -293,10 +304,14 @@ pub(super) mod tests {
         let guess = |number: u32| format!("guess {number}");
         let guesses: Vec<String> = (0..600).map(guess).collect();
         let count_busy = async |count: usize, network: fn(u32) -> u32| {
-            let attempts =
-                (0..).zip(&guesses[..count]).map(|(number, guess)| fixture.check(network(number), guess));
+            let attempts = (0..)
+                .zip(&guesses[..count])
+                .map(|(number, guess)| fixture.check(network(number), guess));
             let outcomes = run_simultaneously(&fixture.checker, attempts).await;
-            outcomes.iter().filter(|outcome| **outcome == Err(AuthenticationError::Busy)).count()
+            outcomes
+                .iter()
+                .filter(|outcome| **outcome == Err(AuthenticationError::Busy))
+                .count()
         };
 
         assert_eq!(count_busy(40, |_| FAILING_NETWORK).await, 40 - MAX_CHECKS_PER_FAILING_NETWORK);

@@ -108,7 +108,11 @@ impl PasscodeHashFile {
     /// Returns the user if the file was unusable when last read.
     pub(super) fn locked_out_user(&self) -> Option<LockedOutUser> {
         let error = self.last_read.lock().error.clone()?;
-        Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault: error })
+        Some(LockedOutUser {
+            login: self.login.clone(),
+            file: self.path.display().to_string(),
+            fault: error,
+        })
     }
 
     /// Returns the hash, reading the file only if it has changed.
@@ -130,8 +134,11 @@ impl PasscodeHashFile {
 
         let changed_at_ms = fingerprint.ctime_seconds() * 1000;
         let is_cacheable = changed_at_ms + MIN_CACHEABLE_AGE_MS < self.clock.now_ms();
-        self.last_read.lock().cached_hash =
-            if is_cacheable { Some((fingerprint, Arc::clone(&hash))) } else { None };
+        self.last_read.lock().cached_hash = if is_cacheable {
+            Some((fingerprint, Arc::clone(&hash)))
+        } else {
+            None
+        };
         Ok(hash)
     }
 
@@ -182,7 +189,10 @@ mod tests {
         for passcode in ["first", "other", "third"] {
             std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick_hash(passcode))).unwrap();
             assert!(
-                file.load_or_log_error().await.unwrap().verify_passcode(passcode.as_bytes()),
+                file.load_or_log_error()
+                    .await
+                    .unwrap()
+                    .verify_passcode(passcode.as_bytes()),
                 "{passcode}"
             );
         }

@@ -65,7 +65,11 @@ impl LoginSource {
     }
 
     fn backoff_delay(&self, failures: u32) -> Duration {
-        let max_delay = if self.login.is_some() { MAX_LOGIN_DELAY } else { MAX_NETWORK_DELAY };
+        let max_delay = if self.login.is_some() {
+            MAX_LOGIN_DELAY
+        } else {
+            MAX_NETWORK_DELAY
+        };
         let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
         (MIN_LOGIN_DELAY * (1 << doublings)).min(max_delay)
     }
@@ -94,7 +98,10 @@ impl LoginBackoff {
     /// Whether `source` has recent failed logins.
     pub(super) fn has_recent_failures(&self, source: &LoginSource) -> bool {
         let now = Instant::now();
-        self.0.lock().get(source).is_some_and(|penalty| !penalty.is_expired(now))
+        self.0
+            .lock()
+            .get(source)
+            .is_some_and(|penalty| !penalty.is_expired(now))
     }
 
     /// Records a failed attempt for `sources`.
@@ -107,14 +114,16 @@ impl LoginBackoff {
                 evict_penalties(&mut penalties, now);
             }
 
-            let penalty =
-                penalties.entry(source).or_insert(LoginPenalty { failures: 0, next_attempt_at: now });
+            let penalty = penalties
+                .entry(source)
+                .or_insert(LoginPenalty { failures: 0, next_attempt_at: now });
             if penalty.is_expired(now) {
                 penalty.failures = 0;
             }
             penalty.failures = penalty.failures.saturating_add(1);
-            penalty.next_attempt_at =
-                penalty.next_attempt_at.max(now + source.backoff_delay(penalty.failures));
+            penalty.next_attempt_at = penalty
+                .next_attempt_at
+                .max(now + source.backoff_delay(penalty.failures));
         }
     }
 
@@ -270,7 +279,9 @@ mod tests {
         let expected = (1..=6).map(|number| Ok(Duration::from_millis(800 * number)));
         assert_eq!(waits[..6], expected.collect::<Vec<_>>());
         assert!(
-            waits[6..].iter().all(|wait| *wait == Err(AuthenticationError::TooManyFailures { seconds: 6 })),
+            waits[6..]
+                .iter()
+                .all(|wait| *wait == Err(AuthenticationError::TooManyFailures { seconds: 6 })),
             "{:?}",
             waits[6]
         );

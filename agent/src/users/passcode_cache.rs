@@ -71,7 +71,10 @@ pub(super) struct WrongPasscodeCache(Mutex<VecDeque<HmacTag>>);
 impl WrongPasscodeCache {
     /// Whether `tag` is cached as incorrect.
     pub(super) fn contains(&self, tag: &HmacTag) -> bool {
-        self.0.lock().iter().any(|cached_tag| cached_tag.constant_time_eq(tag))
+        self.0
+            .lock()
+            .iter()
+            .any(|cached_tag| cached_tag.constant_time_eq(tag))
     }
 
     /// Caches `tag` as incorrect.
@@ -91,7 +94,8 @@ impl WrongPasscodeCache {
 
 impl PasscodeCacheState {
     fn is_correct(&self, tag: &HmacTag) -> bool {
-        self.correct_tag.is_some_and(|correct_tag| correct_tag.constant_time_eq(tag))
+        self.correct_tag
+            .is_some_and(|correct_tag| correct_tag.constant_time_eq(tag))
     }
 }
 
@@ -120,7 +124,11 @@ mod tests {
         let correct_tag = HmacKey::generate().unwrap().compute_tag(&[b"right"]);
         let cache = PasscodeCache::default();
         cache.insert(correct_tag);
-        let count_hits = || (0..10_000).filter(|_| cache.look_up_rate_limited(&correct_tag)).count();
+        let count_hits = || {
+            (0..10_000)
+                .filter(|_| cache.look_up_rate_limited(&correct_tag))
+                .count()
+        };
         assert_eq!(count_hits(), 100);
 
         tokio::time::advance(Duration::from_millis(100)).await;

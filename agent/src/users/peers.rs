@@ -56,7 +56,9 @@ impl DeclaredPeers {
         let Some(login) = permissions.login() else {
             return Ok(claimed_node.and_then(|name| self.find(name, permissions)));
         };
-        let Some(node) = permissions.node() else { return Ok(None) };
+        let Some(node) = permissions.node() else {
+            return Ok(None);
+        };
 
         if let Some(claimed_node) = claimed_node
             && claimed_node != node.as_bytes()
@@ -107,7 +109,10 @@ impl DeclaredPeer {
 impl TrustedPeer {
     /// Returns a peer that this node connects to and collects from.
     pub fn for_collection(peer: &InboundPeer) -> Self {
-        Self { peer: DeclaredPeer::new(peer), permissions: Permissions::unrestricted() }
+        Self {
+            peer: DeclaredPeer::new(peer),
+            permissions: Permissions::unrestricted(),
+        }
     }
 
     /// The node's name in the topology.
@@ -154,7 +159,9 @@ mod tests {
     }
 
     fn assert_trusted_peer(permissions: &Permissions, claimed_node: Option<&str>, expected: Option<&str>) {
-        let peer = peers().identify_peer(permissions, claimed_node.map(str::as_bytes)).unwrap();
+        let peer = peers()
+            .identify_peer(permissions, claimed_node.map(str::as_bytes))
+            .unwrap();
         assert_eq!(peer.as_ref().map(|peer| &**peer.name()), expected, "{claimed_node:?}");
     }
 
@@ -182,7 +189,9 @@ mod tests {
     #[test]
     fn a_user_that_is_one_node_cannot_claim_to_be_another() {
         for claimed_node in [&b"us-east"[..], b"", b"eu-edge\n", &[b'x'; 5000]] {
-            let error = peers().identify_peer(&node_permissions("eu-edge"), Some(claimed_node)).unwrap_err();
+            let error = peers()
+                .identify_peer(&node_permissions("eu-edge"), Some(claimed_node))
+                .unwrap_err();
             let text = error.to_string();
             assert!(text.starts_with("the login \"link\" belongs to node \"eu-edge\""), "{text}");
             assert!(text.len() < 300 && !text.contains('\n'), "{text}");
@@ -212,8 +221,12 @@ mod tests {
         let allows = |prefixes: &[&str], node: &str| {
             let prefixes = prefixes.iter().map(|&prefix| prefix.into()).collect();
             let user = User { node: Some("eu-edge".into()), prefixes, ..user("link") };
-            let peer = peers().identify_peer(&Permissions::from_user(&user), None).unwrap().unwrap();
-            peer.permissions().allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
+            let peer = peers()
+                .identify_peer(&Permissions::from_user(&user), None)
+                .unwrap()
+                .unwrap();
+            peer.permissions()
+                .allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
         };
 
         assert!(allows(&["dmz."], "eu-edge") && allows(&["dmz."], "dmz-web"));
@@ -223,7 +236,10 @@ mod tests {
 
     #[test]
     fn a_node_may_bring_batches_of_the_origins_behind_its_link() {
-        let peer = peers().identify_peer(&node_permissions("eu-edge"), None).unwrap().unwrap();
+        let peer = peers()
+            .identify_peer(&node_permissions("eu-edge"), None)
+            .unwrap()
+            .unwrap();
         assert!(peer.may_relay_origin("eu-edge") && peer.may_relay_origin("dmz-web"));
         for origin in ["us-east", "", "dmz-web2", "dmz"] {
             assert!(!peer.may_relay_origin(origin));

@@ -61,24 +61,34 @@ impl Permissions {
     /// Whether SUBSCRIBE to `queue` is allowed.
     pub fn may_subscribe(&self, queue: &str) -> bool {
         let Some(grants) = &self.0 else { return true };
-        grants.user.subscribe.iter().any(|allowed_queue| allowed_queue == queue)
+        grants
+            .user
+            .subscribe
+            .iter()
+            .any(|allowed_queue| allowed_queue == queue)
     }
 
     /// Whether a metric may have this name. A prefix is compared byte by byte as it is written, so
     /// `dmz.web` also allows `dmz.website`, and `dmz.web.` does not.
     pub fn allows_name(&self, name: &[u8]) -> bool {
-        let Some(prefixes) = self.allowed_prefixes() else { return true };
+        let Some(prefixes) = self.allowed_prefixes() else {
+            return true;
+        };
         has_prefix(name, prefixes) || self.is_self_metric(name)
     }
 
     fn is_self_metric(&self, name: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|grants| has_prefix(name, &grants.self_metric_prefixes))
+        self.0
+            .as_ref()
+            .is_some_and(|grants| has_prefix(name, &grants.self_metric_prefixes))
     }
 
     /// Whether the user's prefixes allow none of these LF-terminated lines. The node's self-metrics are ignored,
     /// because they are always allowed.
     pub fn forbids_all_lines(&self, lines: &[u8]) -> bool {
-        let Some(prefixes) = self.allowed_prefixes() else { return false };
+        let Some(prefixes) = self.allowed_prefixes() else {
+            return false;
+        };
 
         let mut has_forbidden_name = false;
         for name in lines.split(|&byte| byte == b'\n').filter_map(metric_name) {
@@ -126,7 +136,8 @@ fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
 
 /// Returns the metric name, which is the first whitespace-separated field. Returns `None` for a blank line.
 fn metric_name(line: &[u8]) -> Option<&[u8]> {
-    line.split(|&byte| matches!(byte, b' ' | b'\t')).find(|field| !field.is_empty())
+    line.split(|&byte| matches!(byte, b' ' | b'\t'))
+        .find(|field| !field.is_empty())
 }
 
 #[cfg(test)]

@@ -120,7 +120,9 @@ fn hash_with_cost(passcode: &[u8], cost: HashCost) -> Result<String, HashPasscod
     let params = Params::new(cost.memory_kib, cost.passes, cost.lanes, None)
         .map_err(|error| HashPasscodeError::Hash(error.into()))?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    let hash = argon2.hash_password_with_salt(passcode, &salt).map_err(HashPasscodeError::Hash)?;
+    let hash = argon2
+        .hash_password_with_salt(passcode, &salt)
+        .map_err(HashPasscodeError::Hash)?;
     Ok(hash.to_string())
 }
 

@@ -24,7 +24,10 @@ pub(in crate::users) fn user(login: &str) -> User {
 }
 
 fn user_with_passcode(login: &str, passcode: &str) -> User {
-    User { passcode: Some(PasscodeHash::Text(quick_hash(passcode))), ..user(login) }
+    User {
+        passcode: Some(PasscodeHash::Text(quick_hash(passcode))),
+        ..user(login)
+    }
 }
 
 fn user_with_certificate(login: &str, name: &str) -> User {
@@ -53,7 +56,12 @@ fn login_attempt<'a>(login: &'a str, passcode: &'a str) -> LoginAttempt<'a> {
 
 /// Returns the login of the user who is admitted.
 async fn log_in(users: &Users, claim: LoginAttempt<'_>) -> Result<Option<String>, AuthenticationError> {
-    Ok(users.authenticate(claim).await?.permissions.login().map(str::to_owned))
+    Ok(users
+        .authenticate(claim)
+        .await?
+        .permissions
+        .login()
+        .map(str::to_owned))
 }
 
 fn logged_in_as(login: &str) -> Result<Option<String>, AuthenticationError> {
@@ -101,8 +109,10 @@ async fn login_and_passcode_must_belong_to_the_same_user() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_certificate_is_as_good_as_a_passcode() {
-    let both =
-        User { certificate: Some("both.example.net".into()), ..user_with_passcode("both", "sesame of both") };
+    let both = User {
+        certificate: Some("both.example.net".into()),
+        ..user_with_passcode("both", "sesame of both")
+    };
     let users = load_users(&[
         user_with_certificate("web", "web.dmz.example.net"),
         both,
@@ -203,7 +213,10 @@ async fn a_changed_hash_file_takes_effect_and_the_old_passcode_is_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("web.hash");
     std::fs::write(&path, quick_hash("old passcode")).unwrap();
-    let web = User { passcode: Some(PasscodeHash::File(path.clone())), ..user("web") };
+    let web = User {
+        passcode: Some(PasscodeHash::File(path.clone())),
+        ..user("web")
+    };
     let (users, checks) = users_with_check_counter(&[web, user_with_passcode("mail", "sesame of mail")]);
     assert_eq!(log_in(&users, login_attempt("web", "old passcode")).await, logged_in_as("web"));
 
@@ -256,12 +269,18 @@ async fn any_number_of_logins_causes_two_checks_at_a_time() {
     let logins: Vec<String> = (0..50).map(|number| format!("user {number}")).collect();
     let all: Vec<User> = logins.iter().map(|login| user_with_passcode(login, login)).collect();
     let (all, checks) = users_with_check_counter(&all);
-    let claim_from =
-        |number: u8, login| LoginAttempt { peer: [192, 0, 2, number].into(), ..login_attempt(login, login) };
+    let claim_from = |number: u8, login| LoginAttempt {
+        peer: [192, 0, 2, number].into(),
+        ..login_attempt(login, login)
+    };
 
-    let outcomes =
-        join_all(logins.iter().zip(0..).map(|(login, number)| all.authenticate(claim_from(number, login))))
-            .await;
+    let outcomes = join_all(
+        logins
+            .iter()
+            .zip(0..)
+            .map(|(login, number)| all.authenticate(claim_from(number, login))),
+    )
+    .await;
     assert!(outcomes.iter().all(Result::is_ok));
     assert_eq!((checks.max_concurrent(), checks.total()), (2, 50));
 
@@ -289,7 +308,12 @@ async fn failed_logins_wait_longer_each_time_and_others_do_not_wait() {
         user_with_passcode("web", "sesame of web"),
         user_with_passcode("mail", "sesame of mail"),
     ]);
-    assert!(users.authenticate(login_attempt("mail", "sesame of mail")).await.is_ok());
+    assert!(
+        users
+            .authenticate(login_attempt("mail", "sesame of mail"))
+            .await
+            .is_ok()
+    );
     let timed_login = async |claim| {
         let start = Instant::now();
         let outcome = log_in(&users, claim).await;
@@ -310,8 +334,10 @@ async fn failed_logins_wait_longer_each_time_and_others_do_not_wait() {
         "a remembered passcode does not wait"
     );
 
-    let other_address_claim =
-        LoginAttempt { peer: [192, 0, 2, 2].into(), ..login_attempt("web", "sesame of web") };
+    let other_address_claim = LoginAttempt {
+        peer: [192, 0, 2, 2].into(),
+        ..login_attempt("web", "sesame of web")
+    };
     assert_eq!(timed_login(other_address_claim).await, (logged_in_as("web"), 0));
     assert_eq!(
         timed_login(login_attempt("web", "sesame of web")).await,
@@ -329,7 +355,12 @@ async fn failed_logins_wait_longer_each_time_and_others_do_not_wait() {
 #[tokio::test(start_paused = true)]
 async fn failed_logins_do_not_lock_out_producers_at_the_same_address() {
     let (users, _) = users_with_check_counter(&[user_with_passcode("web", "sesame of web")]);
-    assert!(users.authenticate(login_attempt("web", "sesame of web")).await.is_ok());
+    assert!(
+        users
+            .authenticate(login_attempt("web", "sesame of web"))
+            .await
+            .is_ok()
+    );
 
     let keep_guessing = async |number: usize| {
         let guess = format!("guess {number}");
@@ -361,7 +392,9 @@ async fn a_host_that_tries_many_logins_is_delayed_too() {
     let start = Instant::now();
     for number in 0..20 {
         assert_eq!(
-            users.authenticate(login_attempt(&format!("user {number}"), "wrong")).await,
+            users
+                .authenticate(login_attempt(&format!("user {number}"), "wrong"))
+                .await,
             Err(AuthenticationError::InvalidCredentials)
         );
     }
@@ -376,15 +409,26 @@ async fn guesses_at_the_same_time_are_rejected_unchecked() {
     let guess = |number: usize| format!("guess {number}");
     let guesses: Vec<String> = (0..1000).map(guess).collect();
 
-    let attempts = guesses.iter().map(|guess| users.authenticate(login_attempt("web", guess)));
+    let attempts = guesses
+        .iter()
+        .map(|guess| users.authenticate(login_attempt("web", guess)));
     let outcomes = run_simultaneously(&users.0.as_ref().unwrap().checker, attempts).await;
-    let wrong =
-        outcomes.iter().filter(|outcome| **outcome == Err(AuthenticationError::InvalidCredentials)).count();
-    let busy = outcomes.iter().filter(|outcome| **outcome == Err(AuthenticationError::Busy)).count();
+    let wrong = outcomes
+        .iter()
+        .filter(|outcome| **outcome == Err(AuthenticationError::InvalidCredentials))
+        .count();
+    let busy = outcomes
+        .iter()
+        .filter(|outcome| **outcome == Err(AuthenticationError::Busy))
+        .count();
     assert_eq!((wrong, busy), (128, 872), "the network had no penalty at first");
 
-    let outcomes =
-        join_all(guesses.iter().map(|guess| users.authenticate(login_attempt("web", guess)))).await;
+    let outcomes = join_all(
+        guesses
+            .iter()
+            .map(|guess| users.authenticate(login_attempt("web", guess))),
+    )
+    .await;
     let throttled_count = outcomes
         .iter()
         .filter(|outcome| matches!(outcome, Err(AuthenticationError::TooManyFailures { .. })))
@@ -400,7 +444,10 @@ async fn no_secret_is_shown() {
     let web_hash = quick_hash("sesame of web");
     let mail_hash = quick_hash("sesame of mail");
     std::fs::write(&path, &mail_hash).unwrap();
-    let web = User { passcode: Some(PasscodeHash::Text(web_hash.clone())), ..user("web") };
+    let web = User {
+        passcode: Some(PasscodeHash::Text(web_hash.clone())),
+        ..user("web")
+    };
     let mail = User { passcode: Some(PasscodeHash::File(path)), ..user("mail") };
     let users = load_users(&[web, mail]);
 
@@ -418,7 +465,10 @@ async fn no_secret_is_shown() {
 
     let digest = |hash: &str| hash.rsplit('$').next().unwrap().to_owned();
     let malformed_hash = format!("{}!", web_hash);
-    let invalid_user = User { passcode: Some(PasscodeHash::Text(malformed_hash)), ..user("web") };
+    let invalid_user = User {
+        passcode: Some(PasscodeHash::Text(malformed_hash)),
+        ..user("web")
+    };
     let error = Users::new(&[invalid_user], Clock::system()).unwrap_err();
     output += &format!("{error:?} {error}");
 
@@ -447,8 +497,9 @@ async fn a_reload_forgets_neither_correct_passcodes_nor_failed_logins() {
     );
     assert_eq!(checks.total(), 2);
 
-    let changed_users =
-        reloaded_users.reload(&[user_with_passcode("web", "another")], &Clock::system()).unwrap();
+    let changed_users = reloaded_users
+        .reload(&[user_with_passcode("web", "another")], &Clock::system())
+        .unwrap();
     assert_eq!(
         log_in(&changed_users, login_attempt("web", "sesame")).await,
         Err(AuthenticationError::InvalidCredentials)

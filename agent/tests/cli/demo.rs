@@ -5,7 +5,9 @@ use std::process::{Command, Stdio};
 #[test]
 fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_outcome() {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_packetboat"));
-    let demo = demo.args(["demo", "--seconds", "3", "--rate", "2000"]).env_remove("PACKETBOAT_LOG");
+    let demo = demo
+        .args(["demo", "--seconds", "3", "--rate", "2000"])
+        .env_remove("PACKETBOAT_LOG");
 
     let output = demo.stdin(Stdio::null()).output().unwrap();
 
@@ -16,8 +18,14 @@ fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_outcome() {
 
     let outcome = stdout.lines().last().unwrap_or_default();
     let number_before = |word: &str| -> u64 {
-        let fields: Vec<&str> = outcome.split([' ', ',', ':']).filter(|field| !field.is_empty()).collect();
-        let index = fields.windows(2).position(|pair| pair[1].starts_with(word)).expect(word);
+        let fields: Vec<&str> = outcome
+            .split([' ', ',', ':'])
+            .filter(|field| !field.is_empty())
+            .collect();
+        let index = fields
+            .windows(2)
+            .position(|pair| pair[1].starts_with(word))
+            .expect(word);
         fields[index].parse().expect(word)
     };
     assert!(outcome.starts_with("nothing lost: "), "{stdout}");

@@ -8,8 +8,11 @@ use std::process::{Command, Stdio};
 fn run_topology_check(stdout: Stdio) -> io::Result<(Option<i32>, String)> {
     let topology = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/examples/world.yaml");
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
-    let child =
-        command.args(["topology", "check", topology]).stdout(stdout).stderr(Stdio::piped()).spawn()?;
+    let child = command
+        .args(["topology", "check", topology])
+        .stdout(stdout)
+        .stderr(Stdio::piped())
+        .spawn()?;
 
     let output = child.wait_with_output()?;
     Ok((output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned()))

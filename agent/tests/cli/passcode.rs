@@ -7,7 +7,11 @@ use argon2::{Argon2, PasswordVerifier};
 
 fn run_passcode_command(input: &[u8]) -> io::Result<Output> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
-    command.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .arg("passcode")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
 
     let mut child = command.spawn()?;
     if let Some(mut stdin) = child.stdin.take() {

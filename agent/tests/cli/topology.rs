@@ -10,7 +10,10 @@ const EXAMPLES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/exa
 fn run_topology_command(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
     command.arg("topology").args(arguments).current_dir(EXAMPLES_DIR);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
 
     let mut child = command.spawn().unwrap();
     // A command with invalid arguments exits before it reads its input.

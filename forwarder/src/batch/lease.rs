@@ -46,7 +46,13 @@ pub struct Lease {
 impl Lease {
     /// Leases `batch`. `owner` is notified if the lease is dropped.
     pub fn new(key: LeaseKey, batch: Batch, owner: Arc<dyn LeaseOwner>) -> Self {
-        Self { key, batch, omitted: OmittedDataCounts::default(), is_retry: false, owner: Some(owner) }
+        Self {
+            key,
+            batch,
+            omitted: OmittedDataCounts::default(),
+            is_retry: false,
+            owner: Some(owner),
+        }
     }
 
     /// The leased batch.
@@ -72,7 +78,9 @@ impl Lease {
         }
 
         let mut lines = Vec::new();
-        let Ok(omissions) = self.batch.append_lines(&mut lines) else { return };
+        let Ok(omissions) = self.batch.append_lines(&mut lines) else {
+            return;
+        };
 
         let metric_count = self.batch.parts[0].lines;
         self.batch.replace_content(lines, false);
@@ -103,7 +111,10 @@ impl Drop for Lease {
 
 impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lease").field("key", &self.key).field("lines", &self.batch.lines()).finish()
+        f.debug_struct("Lease")
+            .field("key", &self.key)
+            .field("lines", &self.batch.lines())
+            .finish()
     }
 }
 

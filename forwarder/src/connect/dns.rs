@@ -77,10 +77,12 @@ pub(super) async fn resolve(endpoint: &Endpoint) -> io::Result<Vec<SocketAddr>> 
 /// The cache entry for `endpoint`, which is created on first use.
 fn cached_resolver(endpoint: &Endpoint) -> CachingHostResolver {
     let mut cache = DNS_CACHE.lock();
-    let resolver = cache.entry((endpoint.host.clone(), endpoint.port)).or_insert_with_key(|key| {
-        let host_and_port = key.clone();
-        CachingHostResolver::new(&endpoint.host, move || Ok(host_and_port.to_socket_addrs()?.collect()))
-    });
+    let resolver = cache
+        .entry((endpoint.host.clone(), endpoint.port))
+        .or_insert_with_key(|key| {
+            let host_and_port = key.clone();
+            CachingHostResolver::new(&endpoint.host, move || Ok(host_and_port.to_socket_addrs()?.collect()))
+        });
     resolver.clone()
 }
 
@@ -110,8 +112,10 @@ async fn find_stale_connections(connections: Vec<(Endpoint, SocketAddr)>) -> Vec
         let Ok(addresses) = lookup else { continue };
 
         // The kernel connects to loopback in place of 0.0.0.0.
-        let is_current =
-            addresses.iter().map(SocketAddr::ip).any(|ip| ip == address.ip() || ip.is_unspecified());
+        let is_current = addresses
+            .iter()
+            .map(SocketAddr::ip)
+            .any(|ip| ip == address.ip() || ip.is_unspecified());
         if !is_current {
             stale_connections.push((endpoint, address));
         }
@@ -121,7 +125,11 @@ async fn find_stale_connections(connections: Vec<(Endpoint, SocketAddr)>) -> Vec
 
 impl CachingHostResolver {
     fn new(host: &str, resolver: impl Fn() -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static) -> Self {
-        Self { host: host.into(), lookup_fn: Arc::new(resolver), state: watch::Sender::default() }
+        Self {
+            host: host.into(),
+            lookup_fn: Arc::new(resolver),
+            state: watch::Sender::default(),
+        }
     }
 
     async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
@@ -269,10 +277,12 @@ mod tests {
         dns.resolver.on_lookup_result(Ok(loopback_addresses(1)));
         dns.resolver.start_or_join_lookup();
 
-        dns.complete_lookup(Err(io::Error::other("Temporary failure in name resolution"))).await;
+        dns.complete_lookup(Err(io::Error::other("Temporary failure in name resolution")))
+            .await;
         assert_eq!(dns.resolver.resolve().await.unwrap(), loopback_addresses(1));
 
-        dns.complete_lookup(Err(io::Error::other("Name or service not known"))).await;
+        dns.complete_lookup(Err(io::Error::other("Name or service not known")))
+            .await;
         assert_eq!(dns.resolver.resolve().await.unwrap_err().to_string(), "Name or service not known");
     }
 
@@ -283,7 +293,9 @@ mod tests {
                 vec![(Endpoint { host: host.to_owned(), port: 1 }, loopback_addresses(1)[0])]
             });
             assert_eq!(
-                tokio::time::timeout(10 * ADDRESS_CHECK_INTERVAL, change).await.is_ok(),
+                tokio::time::timeout(10 * ADDRESS_CHECK_INTERVAL, change)
+                    .await
+                    .is_ok(),
                 is_moved,
                 "{host}"
             );

@@ -87,8 +87,9 @@ pub enum PasscodeFileError {
 
 /// Reads the first line of `file`.
 pub(crate) async fn read_passcode_file(file: &Path) -> Result<Passcode, PasscodeFileError> {
-    let content =
-        read_bounded(file).await.map_err(|cause| PasscodeFileError::Read { file: file.to_owned(), cause })?;
+    let content = read_bounded(file)
+        .await
+        .map_err(|cause| PasscodeFileError::Read { file: file.to_owned(), cause })?;
     parse_passcode(&content)
         .map_err(|reason| PasscodeFileError::InvalidContent { file: file.to_owned(), reason })
 }
@@ -121,7 +122,11 @@ async fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
     let mut content = Vec::new();
     // The extra byte shows that the file is too large.
     let read_limit = MAX_PASSCODE_FILE_BYTES as u64 + 1;
-    File::open(file).await?.take(read_limit).read_to_end(&mut content).await?;
+    File::open(file)
+        .await?
+        .take(read_limit)
+        .read_to_end(&mut content)
+        .await?;
     Ok(content)
 }
 
@@ -167,8 +172,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_file_a_directory_and_an_endless_device_are_errors() {
-        let error = read_passcode_file(Path::new("/nonexistent/eu.passcode")).await.unwrap_err();
-        assert!(error.to_string().starts_with("cannot read the passcode file /nonexistent/eu.passcode: "));
+        let error = read_passcode_file(Path::new("/nonexistent/eu.passcode"))
+            .await
+            .unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .starts_with("cannot read the passcode file /nonexistent/eu.passcode: ")
+        );
         assert!(read_passcode_file(Path::new("/")).await.is_err());
         assert!(read_passcode_file(Path::new("/dev/zero")).await.is_err());
     }

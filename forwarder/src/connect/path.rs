@@ -110,7 +110,9 @@ impl TcpPathWatch {
         self.next_poll_at = now + POLL_INTERVAL;
 
         // Without TCP state from the kernel, timeouts are never suspended.
-        let Ok(state) = TcpState::from_socket(&self.socket) else { return PathActivity::Idle };
+        let Ok(state) = TcpState::from_socket(&self.socket) else {
+            return PathActivity::Idle;
+        };
         let previous = std::mem::replace(&mut self.state, state);
 
         if state.is_path_dead() {

@@ -113,12 +113,14 @@ pub(crate) async fn open_tunnel(
     target: &Endpoint,
     limit: Duration,
 ) -> Result<(TcpStream, TcpPathWatch), ProxyError> {
-    connect_and_handshake(proxy, target, limit).await.map_err(|error| match error {
-        TunnelLegError::ToProxy(reason) => ProxyError::ToProxy { proxy: proxy.to_string(), reason },
-        TunnelLegError::FromProxy(reason) => {
-            ProxyError::FromProxy { proxy: proxy.to_string(), target: target.clone(), reason }
-        }
-    })
+    connect_and_handshake(proxy, target, limit)
+        .await
+        .map_err(|error| match error {
+            TunnelLegError::ToProxy(reason) => ProxyError::ToProxy { proxy: proxy.to_string(), reason },
+            TunnelLegError::FromProxy(reason) => {
+                ProxyError::FromProxy { proxy: proxy.to_string(), target: target.clone(), reason }
+            }
+        })
 }
 
 async fn connect_and_handshake(

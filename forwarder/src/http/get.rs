@@ -45,7 +45,11 @@ pub enum HttpGetError {
 
 /// Formats the server's reason, if any, to follow an HTTP status.
 pub(crate) fn format_reason(reason: &str) -> String {
-    if reason.is_empty() { String::new() } else { format!(": {}", Untrusted(reason)) }
+    if reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", Untrusted(reason))
+    }
 }
 
 /// Returns the response body of `GET url` if the status is 2xx.
@@ -133,7 +137,9 @@ impl StreamingResponse {
         let outcome = timeout_at(deadline, self.connection.drive_until(read_frame)).await;
         self.remaining_time = deadline - Instant::now();
 
-        let Ok(result) = outcome else { return Err(HttpGetError::Timeout(RoundedDuration(self.timeout))) };
+        let Ok(result) = outcome else {
+            return Err(HttpGetError::Timeout(RoundedDuration(self.timeout)));
+        };
         let Some(frame) = result? else { return Ok(None) };
 
         let chunk = frame.into_data().unwrap_or_default();
@@ -178,7 +184,11 @@ async fn send_get_request(
         && let Some(location) = response.headers().get(header::LOCATION)
     {
         // The query string of a login page may contain a token.
-        let location = location.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
+        let location = location
+            .as_bytes()
+            .split(|byte| *byte == b'?')
+            .next()
+            .unwrap_or_default();
         return Err(HttpGetError::Redirected(EscapedBytes(location).to_string()));
     }
     if !is_acceptable(response.status()) {
@@ -207,7 +217,11 @@ async fn read_error_reason(connection: &mut HttpConnection, mut response: Respon
         Ok(None) | Err(_) => Bytes::new(),
     };
 
-    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
+    let line = text
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii();
     EscapedBytes(&line[..line.len().min(MAX_REASON_BYTES)]).to_string()
 }
 
@@ -221,7 +235,9 @@ mod tests {
     #[tokio::test]
     async fn the_error_names_the_new_address_after_a_redirect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/metrics", listener.local_addr().unwrap()).parse().unwrap();
+        let url = format!("http://{}/metrics", listener.local_addr().unwrap())
+            .parse()
+            .unwrap();
         let server = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.read_buf(&mut Vec::new()).await.unwrap();
@@ -247,7 +263,10 @@ mod tests {
         let server = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.read_buf(&mut Vec::new()).await.unwrap();
-            client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
+            client
+                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n")
+                .await
+                .unwrap();
             client
         };
 

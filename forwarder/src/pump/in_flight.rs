@@ -108,7 +108,13 @@ impl InFlightTracker {
 
     /// The length of recent pauses from which the next hop recovered.
     pub(crate) fn usual_pause(&self) -> Duration {
-        self.state.lock().sinks.iter().map(|sink| sink.usual_pause).max().unwrap_or_default()
+        self.state
+            .lock()
+            .sinks
+            .iter()
+            .map(|sink| sink.usual_pause)
+            .max()
+            .unwrap_or_default()
     }
 
     /// How long the oldest batch has been in flight.

@@ -157,7 +157,10 @@ impl Source for MockSource {
     fn back_off(&mut self, lease: Lease) {
         let mut batches = self.batches();
         let key = lease.end();
-        let batch = batches.leased.remove(&key).expect("a batch entering backoff was leased");
+        let batch = batches
+            .leased
+            .remove(&key)
+            .expect("a batch entering backoff was leased");
 
         if let Err(batch) = batches.in_backoff.back_off(key, batch, Instant::now()) {
             batches.queued.insert(key, batch);
@@ -231,7 +234,11 @@ pub(crate) struct MockUpstream {
 
 impl MockUpstream {
     pub(crate) fn new(model: &MockSource, window: usize, behavior: impl UpstreamBehavior + 'static) -> Self {
-        Self { model: model.clone(), window, behavior: Arc::new(Mutex::new(behavior)) }
+        Self {
+            model: model.clone(),
+            window,
+            behavior: Arc::new(Mutex::new(behavior)),
+        }
     }
 
     pub(crate) fn open_session(&self) -> MockUpstreamSession {

@@ -82,12 +82,18 @@ impl LinkPacer {
             backlog_busy_until: now,
             backlog_polled_at: None,
         };
-        Self { rate_limit: Arc::new(Mutex::new(rate)), scheduler: Arc::default() }
+        Self {
+            rate_limit: Arc::new(Mutex::new(rate)),
+            scheduler: Arc::default(),
+        }
     }
 
     /// Creates a limiter for another queue of the same link. Both share the rate limit.
     pub fn for_another_queue(&self) -> Self {
-        Self { rate_limit: Arc::clone(&self.rate_limit), scheduler: Arc::default() }
+        Self {
+            rate_limit: Arc::clone(&self.rate_limit),
+            scheduler: Arc::default(),
+        }
     }
 
     /// Limits the next `lines` of this queue's backlog to `lines_per_second`.
@@ -119,8 +125,10 @@ impl LinkPacer {
 
         let scheduler = self.lock_scheduler();
         let next_poll_at = now + POLL_INTERVAL;
-        let is_throttled =
-            scheduler.throttle.as_ref().is_some_and(|throttle| throttle.next_send_at > next_poll_at);
+        let is_throttled = scheduler
+            .throttle
+            .as_ref()
+            .is_some_and(|throttle| throttle.next_send_at > next_poll_at);
 
         if is_rate_limited || is_throttled || scheduler.must_backlog_yield(now) {
             return Some(next_poll_at);
@@ -157,8 +165,9 @@ impl LinkRateLimit {
             }
             Lane::Fresh => {
                 // Fresh lines cost more while there is a backlog, which reserves its share of the rate.
-                let is_backlog_active =
-                    self.backlog_polled_at.is_some_and(|polled_at| now < polled_at + BACKLOG_IDLE_TIMEOUT);
+                let is_backlog_active = self
+                    .backlog_polled_at
+                    .is_some_and(|polled_at| now < polled_at + BACKLOG_IDLE_TIMEOUT);
                 let fresh_cost = if is_backlog_active {
                     cost * BACKLOG_SHARE_DIVISOR / (BACKLOG_SHARE_DIVISOR - 1)
                 } else {
@@ -201,7 +210,9 @@ impl LaneScheduler {
 
     /// Records that the next hop confirmed a fresh batch, which is usually the oldest.
     fn on_fresh_confirmed(&mut self, now: Instant) {
-        let Some(waiting_since) = self.fresh_waiting_since else { return };
+        let Some(waiting_since) = self.fresh_waiting_since else {
+            return;
+        };
         let latency = now - waiting_since;
 
         // The baseline falls immediately, but rises slowly.

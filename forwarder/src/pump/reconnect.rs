@@ -174,7 +174,10 @@ pub async fn consume_with_reconnect<O, C, S, F>(
     };
     let mut sources = Reconnector::new(subscribe, subscribe_retry);
 
-    while let Some(mut sink) = stop.run_until_cancelled(sinks.reconnector.connect_with_backoff(watch)).await {
+    while let Some(mut sink) = stop
+        .run_until_cancelled(sinks.reconnector.connect_with_backoff(watch))
+        .await
+    {
         let subscribe_result = tokio::select! {
             biased;
             subscription = sources.connect_with_backoff(watch) => Ok(subscription),
@@ -252,7 +255,9 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
 
         loop {
             // After a handover, the subscription has no session and only probes the sink.
-            let has_session = self.handed_over_at.is_none_or(|handover_at| handover_at < subscribed_at);
+            let has_session = self
+                .handed_over_at
+                .is_none_or(|handover_at| handover_at < subscribed_at);
             if has_session {
                 self.watch.on_connected(poison_detector.is_every_batch_rejected());
             }
@@ -276,7 +281,10 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
 
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
             let source_to_hand_over = if has_session { Some(&mut source) } else { None };
-            match stop.run_until_cancelled(self.reopen_sink(source_to_hand_over, stuck_since)).await {
+            match stop
+                .run_until_cancelled(self.reopen_sink(source_to_hand_over, stuck_since))
+                .await
+            {
                 Some(next_sink) => sink = next_sink,
                 None => return PumpExit::Stopped,
             }

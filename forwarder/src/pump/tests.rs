@@ -274,7 +274,11 @@ struct RejectsKeysBelow(u64);
 impl UpstreamBehavior for RejectsKeysBelow {
     fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let is_rejected = *in_flight.first()? < LeaseKey(self.0);
-        Some(if is_rejected { UpstreamAction::Reject(0) } else { UpstreamAction::Confirm(0) })
+        Some(if is_rejected {
+            UpstreamAction::Reject(0)
+        } else {
+            UpstreamAction::Confirm(0)
+        })
     }
 }
 
@@ -385,7 +389,11 @@ impl UpstreamBehavior for ConfirmsAfterDelay {
         }
 
         self.is_pausing = !self.is_pausing;
-        Some(if self.is_pausing { UpstreamAction::Pause(self.delay) } else { UpstreamAction::Confirm(0) })
+        Some(if self.is_pausing {
+            UpstreamAction::Pause(self.delay)
+        } else {
+            UpstreamAction::Confirm(0)
+        })
     }
 }
 
@@ -546,7 +554,11 @@ struct LosesEachBatchOnce(BTreeSet<LeaseKey>);
 impl UpstreamBehavior for LosesEachBatchOnce {
     fn next_action(&mut self, in_flight: &[LeaseKey]) -> Option<UpstreamAction> {
         let is_new = self.0.insert(*in_flight.first()?);
-        Some(if is_new { UpstreamAction::Lose(0) } else { UpstreamAction::Confirm(0) })
+        Some(if is_new {
+            UpstreamAction::Lose(0)
+        } else {
+            UpstreamAction::Confirm(0)
+        })
     }
 }
 

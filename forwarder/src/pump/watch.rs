@@ -201,8 +201,12 @@ impl LinkWatch {
     /// Clears the error state of a stopped link, but keeps its counters.
     fn reset_state(&self, state: LinkState, since: SteadyTime) {
         let mut data = self.lock_data();
-        let status =
-            LinkStatus { state, last_error: None, fault: LinkErrorCause::default(), ..data.status.clone() };
+        let status = LinkStatus {
+            state,
+            last_error: None,
+            fault: LinkErrorCause::default(),
+            ..data.status.clone()
+        };
         *data = LinkWatchData { status, since, ..LinkWatchData::default() };
         self.inner.in_flight.reset_silence();
     }
@@ -255,9 +259,12 @@ impl LinkWatch {
 
         let has_backpressure = !is_idle && self.inner.in_flight.is_any_sink_full();
         let confirmed_lines = data.status.confirmed_lines;
-        data.throughput.record_sample(has_backpressure, confirmed_lines, Instant::now());
+        data.throughput
+            .record_sample(has_backpressure, confirmed_lines, Instant::now());
 
-        let has_recovered = data.stall_detector.tick(late_lines, has_session && is_idle, Instant::now());
+        let has_recovered = data
+            .stall_detector
+            .tick(late_lines, has_session && is_idle, Instant::now());
         if has_recovered {
             if let Some(stall) = data.stall_log.record_recovery(Instant::now()) {
                 tracing::info!(link = self.name(), lasted = %RoundedDuration(stall.duration), "the next hop is responding again");
@@ -367,7 +374,11 @@ impl LinkWatch {
 
     /// Records a failure of the backlog connection, which does not take the link down.
     fn on_backlog_failure(&self, data: &mut LinkWatchData, message: String, rejects_all: bool) {
-        if data.backlog_outage_log.record_failure(Instant::now(), &message).is_some() {
+        if data
+            .backlog_outage_log
+            .record_failure(Instant::now(), &message)
+            .is_some()
+        {
             tracing::warn!(link = self.name(), error = message, "the backlog connection failed");
         }
         data.status.last_error = Some(message);
@@ -454,7 +465,9 @@ impl LinkWatch {
             }
         }
 
-        let stalled_since = data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence);
+        let stalled_since = data
+            .confirmed_at
+            .unwrap_or_else(|| self.inner.clock.steady() - silence);
         data.stall_detector.on_unresponsive(stalled_since);
         self.set_up_or_stalled(data);
     }
@@ -517,7 +530,10 @@ pub(crate) struct SentBatch {
 
 impl SentBatch {
     pub(crate) fn from_batch(batch: &Batch) -> Self {
-        Self { lines: batch.lines(), accepted_at: batch.accepted_period().first }
+        Self {
+            lines: batch.lines(),
+            accepted_at: batch.accepted_period().first,
+        }
     }
 }
 

@@ -24,7 +24,12 @@ pub struct RemoteWriteChunk {
 
 impl RemoteWriteChunk {
     fn new(content: Vec<u8>) -> Self {
-        Self { content, samples: 0, time_range_ms: None, max_bytes_as_lines: 0 }
+        Self {
+            content,
+            samples: 0,
+            time_range_ms: None,
+            max_bytes_as_lines: 0,
+        }
     }
 
     /// Reads the sample count and time range of the chunk in `content`.
@@ -47,7 +52,8 @@ impl RemoteWriteChunk {
 
     /// The earliest and latest sample timestamps, in seconds since the Unix epoch.
     pub fn time_range_seconds(&self) -> Option<(i64, i64)> {
-        self.time_range_ms.map(|(first, last)| (first.div_euclid(1000), last.div_euclid(1000)))
+        self.time_range_ms
+            .map(|(first, last)| (first.div_euclid(1000), last.div_euclid(1000)))
     }
 
     fn record_sample(&mut self, time_ms: i64) {

@@ -81,7 +81,9 @@ impl RemoteWriteEncoder {
 
     /// Adds an entry without its exemplars and metadata.
     pub(crate) fn add_sample_only(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
-        let RemoteWriteItem::Series(series) = RemoteWriteItem::from_entry(entry)? else { return Ok(()) };
+        let RemoteWriteItem::Series(series) = RemoteWriteItem::from_entry(entry)? else {
+            return Ok(());
+        };
         let series = RemoteWriteSeries { metadata: None, ..series };
 
         let mut bare_entry = Vec::new();
@@ -162,7 +164,10 @@ impl RemoteWriteEncoder {
 
 pub(crate) fn snappy_compress(message: &[u8]) -> Bytes {
     // Only a message of more than 4 GiB fails.
-    snap::raw::Encoder::new().compress_vec(message).unwrap_or_default().into()
+    snap::raw::Encoder::new()
+        .compress_vec(message)
+        .unwrap_or_default()
+        .into()
 }
 
 /// The index of a symbol. A new symbol is appended to `symbol_fields`.

@@ -71,8 +71,11 @@ impl RemoteWriteHistogram {
     }
 
     fn has_valid_bounds(&self) -> bool {
-        let buckets: i64 =
-            self.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
+        let buckets: i64 = self
+            .positive_spans
+            .iter()
+            .map(|span| i64::from(span.offset) + i64::from(span.length))
+            .sum();
         // The last bucket has an implicit upper bound of infinity.
         let max_buckets = self.custom_bounds.len() + 1;
         let has_enough_bounds = usize::try_from(buckets).is_ok_and(|buckets| buckets <= max_buckets);
@@ -87,7 +90,11 @@ impl RemoteWriteHistogram {
     fn has_valid_float_counts(&self) -> bool {
         spans_cover_buckets(&self.negative_spans, self.negative_counts.len())
             && spans_cover_buckets(&self.positive_spans, self.positive_counts.len())
-            && !self.negative_counts.iter().chain(&self.positive_counts).any(|&count| count < 0.0)
+            && !self
+                .negative_counts
+                .iter()
+                .chain(&self.positive_counts)
+                .any(|&count| count < 0.0)
     }
 
     fn has_valid_integer_counts(&self) -> bool {
@@ -97,11 +104,19 @@ impl RemoteWriteHistogram {
             return false;
         }
 
-        let Some(subtotal) = add_bucket_counts(self.zero_count, &self.negative_deltas) else { return false };
-        let Some(total) = add_bucket_counts(subtotal, &self.positive_deltas) else { return false };
+        let Some(subtotal) = add_bucket_counts(self.zero_count, &self.negative_deltas) else {
+            return false;
+        };
+        let Some(total) = add_bucket_counts(subtotal, &self.positive_deltas) else {
+            return false;
+        };
 
         // An observation of NaN is counted, but is in no bucket.
-        if self.sum.is_nan() { total <= self.count } else { total == self.count }
+        if self.sum.is_nan() {
+            total <= self.count
+        } else {
+            total == self.count
+        }
     }
 }
 
@@ -139,8 +154,12 @@ mod tests {
         assert!(RemoteWriteHistogram { count: 6, sum: f64::NAN, ..base() }.is_valid());
         assert!(RemoteWriteHistogram { schema: -53, custom_bounds: vec![0.5], ..base() }.is_valid());
         assert!(
-            RemoteWriteHistogram { float_count: Some(9.0), positive_counts: vec![1.0, 2.0], ..base() }
-                .is_valid()
+            RemoteWriteHistogram {
+                float_count: Some(9.0),
+                positive_counts: vec![1.0, 2.0],
+                ..base()
+            }
+            .is_valid()
         );
 
         assert!(!RemoteWriteHistogram { count: 6, ..base() }.is_valid());

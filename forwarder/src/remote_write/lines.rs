@@ -34,8 +34,10 @@ pub(super) fn write_item_as_lines(
         return Ok(OmittedDataCounts { metadata: 1, ..OmittedDataCounts::default() });
     };
 
-    let mut omitted =
-        OmittedDataCounts { exemplars: series.exemplars.len() as u64, ..OmittedDataCounts::default() };
+    let mut omitted = OmittedDataCounts {
+        exemplars: series.exemplars.len() as u64,
+        ..OmittedDataCounts::default()
+    };
     if series.metadata.is_some() {
         omitted.metadata = 1;
     }
@@ -75,7 +77,9 @@ pub(crate) fn encode_lines_as_entries(
         let point = SamplePoint { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
 
         let labels = labels_from_series_name(name, templates);
-        RemoteWriteSeries::default().with_labels(&labels).encode_entry(Some(&point), &[], None, entries);
+        RemoteWriteSeries::default()
+            .with_labels(&labels)
+            .encode_entry(Some(&point), &[], None, entries);
     }
     Ok(())
 }
@@ -113,20 +117,34 @@ pub fn labels_from_series_name(name: &str, templates: &[LabelTemplate]) -> Vec<(
     let mut parts = name.split(';');
     let path = parts.next().unwrap_or_default();
     let is_verbatim = parts.clone().any(exporter_label::is_verbatim_tag);
-    let path = if is_verbatim { exporter_label::sample::decode_verbatim_path(path) } else { path.into() };
+    let path = if is_verbatim {
+        exporter_label::sample::decode_verbatim_path(path)
+    } else {
+        path.into()
+    };
 
-    let template_match =
-        if is_verbatim { None } else { templates.iter().find_map(|template| template.extract_series(&path)) };
+    let template_match = if is_verbatim {
+        None
+    } else {
+        templates.iter().find_map(|template| template.extract_series(&path))
+    };
     let series =
         template_match.unwrap_or_else(|| model::LabeledSeries { name: path.to_string(), labels: Vec::new() });
-    let path_labels = series.labels.iter().map(|&(label, value)| (label.to_owned(), value.to_owned()));
+    let path_labels = series
+        .labels
+        .iter()
+        .map(|&(label, value)| (label.to_owned(), value.to_owned()));
 
     // As in Graphite, the last of two tags with the same name wins.
     let tags: BTreeMap<_, _> = exporter_label::decode_labels(parts).collect();
     let tag_labels = tags.into_iter().map(|(tag, value)| {
         let label = label_name_for_tag(tag, is_verbatim);
         let collides = series.labels.iter().any(|(path_label, _)| *path_label == label);
-        let label = if collides { format!("exported_{label}") } else { label.into_owned() };
+        let label = if collides {
+            format!("exported_{label}")
+        } else {
+            label.into_owned()
+        };
         (label, value.into_owned())
     });
 
@@ -160,10 +178,13 @@ pub(crate) fn sanitize_labels(labels: &[LabelPair<'_>]) -> Option<Vec<(String, S
     let original_name = String::from_utf8_lossy(original_name);
     let metric_name = LabelTemplate::whole_name().extract_series(&original_name)?.name;
 
-    let other_labels = labels.iter().filter(|(label, _)| *label != NAME_LABEL).map(|&(label, value)| {
-        let label = sanitize_label_name(String::from_utf8_lossy(label));
-        (label.into_owned(), String::from_utf8_lossy(value).into_owned())
-    });
+    let other_labels = labels
+        .iter()
+        .filter(|(label, _)| *label != NAME_LABEL)
+        .map(|&(label, value)| {
+            let label = sanitize_label_name(String::from_utf8_lossy(label));
+            (label.into_owned(), String::from_utf8_lossy(value).into_owned())
+        });
     Some(build_sorted_labels(metric_name, other_labels))
 }
 
@@ -186,7 +207,11 @@ fn build_sorted_labels(
 /// Sanitizes a label name to letters, digits and `_`, with no leading digit. The result is never `__name__`.
 fn sanitize_label_name(name: Cow<'_, str>) -> Cow<'_, str> {
     let is_forbidden = |char: char| !char.is_ascii_alphanumeric() && char != '_';
-    let name = if name.contains(is_forbidden) { name.replace(is_forbidden, "_").into() } else { name };
+    let name = if name.contains(is_forbidden) {
+        name.replace(is_forbidden, "_").into()
+    } else {
+        name
+    };
 
     let is_usable = name.starts_with(|char: char| !char.is_ascii_digit()) && name != NAME_LABEL_STR;
     if is_usable { name } else { format!("_{name}").into() }
@@ -197,7 +222,10 @@ impl<'a> RemoteWriteSeries<'a> {
     #[must_use]
     pub fn with_labels(self, labels: &'a [(String, String)]) -> Self {
         Self {
-            labels: labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect(),
+            labels: labels
+                .iter()
+                .map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+                .collect(),
             ..self
         }
     }

@@ -91,7 +91,11 @@ impl<'a> RemoteWriteParser<'a> {
     }
 
     fn version(&self) -> RemoteWriteVersion {
-        if self.symbols.is_some() { RemoteWriteVersion::V2 } else { RemoteWriteVersion::V1 }
+        if self.symbols.is_some() {
+            RemoteWriteVersion::V2
+        } else {
+            RemoteWriteVersion::V1
+        }
     }
 
     /// The number of unread bytes.

@@ -73,7 +73,11 @@ impl<'a> ProtobufReader<'a> {
 impl<'a> ProtobufValue<'a> {
     /// The content of a string or nested message.
     pub fn bytes(self) -> Result<&'a [u8], MalformedProtobufError> {
-        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(MalformedProtobufError) }
+        if let Self::Bytes(bytes) = self {
+            Ok(bytes)
+        } else {
+            Err(MalformedProtobufError)
+        }
     }
 }
 

@@ -47,10 +47,21 @@ impl RemoteReadQuery {
             return Err(MalformedProtobufError);
         };
 
-        let sanitized_labels = if has_plain_names { sanitize_labels(&series.labels) } else { None };
+        let sanitized_labels = if has_plain_names {
+            sanitize_labels(&series.labels)
+        } else {
+            None
+        };
         let labels = match sanitized_labels {
-            Some(labels) => labels.into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
-            None => series.labels.iter().map(|&(name, value)| (name.into(), value.into())).collect(),
+            Some(labels) => labels
+                .into_iter()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            None => series
+                .labels
+                .iter()
+                .map(|&(name, value)| (name.into(), value.into()))
+                .collect(),
         };
         Ok(Self { labels, time_range_ms: times_ms })
     }
@@ -141,12 +152,17 @@ impl StoredSamples<'_> {
 
     /// Whether there is a sample with the timestamp and value of `entry`.
     pub(crate) fn contains_entry(&self, entry: &[u8]) -> bool {
-        let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(entry) else { return false };
+        let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(entry) else {
+            return false;
+        };
         series.points.iter().any(|point| self.contains_point(point))
     }
 
     fn contains_point(&self, point: &SamplePoint<'_>) -> bool {
-        match self.0.binary_search_by_key(&point.time_ms, |stored_point| stored_point.time_ms) {
+        match self
+            .0
+            .binary_search_by_key(&point.time_ms, |stored_point| stored_point.time_ms)
+        {
             Ok(index) => self.0[index].has_same_value(point),
             Err(_) => false,
         }

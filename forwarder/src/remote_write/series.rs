@@ -107,8 +107,12 @@ impl<'a> SamplePoint<'a> {
     /// Whether `other` has the same value. Prometheus may change the buckets of a histogram, so only its sum and count
     /// are compared.
     pub(super) fn has_same_value(&self, other: &SamplePoint<'_>) -> bool {
-        let Some([sum, count]) = self.sum_and_count() else { return false };
-        let Some([other_sum, other_count]) = other.sum_and_count() else { return false };
+        let Some([sum, count]) = self.sum_and_count() else {
+            return false;
+        };
+        let Some([other_sum, other_count]) = other.sum_and_count() else {
+            return false;
+        };
 
         if sum.is_nan() {
             return sum.to_bits() == other_sum.to_bits();
@@ -168,7 +172,9 @@ impl<'a> RemoteWriteSeries<'a> {
                     series.points.push(SamplePoint::parse_histogram(value.bytes()?)?);
                 }
                 _ if number == field_numbers.exemplars => {
-                    series.exemplars.push(SeriesExemplar::parse(value.bytes()?, symbols, budget)?);
+                    series
+                        .exemplars
+                        .push(SeriesExemplar::parse(value.bytes()?, symbols, budget)?);
                 }
                 (schema::SERIES_METADATA, ProtobufValue::Bytes(bytes)) => {
                     series.metadata = SeriesMetadata::parse(bytes, symbols)?;
@@ -232,21 +238,29 @@ impl<'a> RemoteWriteSeries<'a> {
     /// The approximate size of its entries in bytes.
     pub(super) fn estimate_expanded_bytes(&self) -> usize {
         // Every entry repeats the labels and the metadata.
-        let metadata_bytes = self.metadata.map_or(0, |metadata| metadata.help.len() + metadata.unit.len());
+        let metadata_bytes = self
+            .metadata
+            .map_or(0, |metadata| metadata.help.len() + metadata.unit.len());
         let bytes_per_entry = estimate_label_bytes(&self.labels) + metadata_bytes + ENTRY_OVERHEAD_BYTES;
         let entry_count = self.points.len().max(1) + self.exemplars.len() / MAX_EXEMPLARS_PER_ENTRY;
 
-        let exemplar_bytes: usize =
-            self.exemplars.iter().map(|exemplar| estimate_label_bytes(&exemplar.labels)).sum();
-        bytes_per_entry.saturating_mul(entry_count).saturating_add(exemplar_bytes)
+        let exemplar_bytes: usize = self
+            .exemplars
+            .iter()
+            .map(|exemplar| estimate_label_bytes(&exemplar.labels))
+            .sum();
+        bytes_per_entry
+            .saturating_mul(entry_count)
+            .saturating_add(exemplar_bytes)
     }
 
     /// The sample and the exemplars of each of its entries. Exemplars stay with the last sample as far as they fit.
     pub(super) fn split_into_entries(
         &self,
     ) -> impl Iterator<Item = (Option<&SamplePoint<'a>>, &[SeriesExemplar<'a>])> {
-        let (attached_exemplars, excess_exemplars) =
-            self.exemplars.split_at(self.exemplars.len().min(MAX_EXEMPLARS_PER_ENTRY));
+        let (attached_exemplars, excess_exemplars) = self
+            .exemplars
+            .split_at(self.exemplars.len().min(MAX_EXEMPLARS_PER_ENTRY));
         let earlier_points = &self.points[..self.points.len().saturating_sub(1)];
 
         let sample_entries = earlier_points.iter().map(|point| (Some(point), &[][..]));
@@ -254,8 +268,9 @@ impl<'a> RemoteWriteSeries<'a> {
             None if attached_exemplars.is_empty() => None,
             last_point => Some((last_point, attached_exemplars)),
         };
-        let exemplar_entries =
-            excess_exemplars.chunks(MAX_EXEMPLARS_PER_ENTRY).map(|exemplars| (None, exemplars));
+        let exemplar_entries = excess_exemplars
+            .chunks(MAX_EXEMPLARS_PER_ENTRY)
+            .map(|exemplars| (None, exemplars));
 
         sample_entries.chain(combined_entry).chain(exemplar_entries)
     }
@@ -450,7 +465,10 @@ fn non_empty_str(bytes: &[u8]) -> Option<&str> {
 }
 
 fn estimate_label_bytes(labels: &[LabelPair<'_>]) -> usize {
-    labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_OVERHEAD_BYTES).sum()
+    labels
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + LABEL_OVERHEAD_BYTES)
+        .sum()
 }
 
 pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {

@@ -126,7 +126,9 @@ fn both_versions_give_the_same_lines() {
         (v1, RemoteWriteVersion::V1, RemoteWriteVersion::V2, 1),
         (v2, RemoteWriteVersion::V2, RemoteWriteVersion::V1, 3),
     ] {
-        let [chunk] = &split_into_chunks(&bytes, version).unwrap()[..] else { panic!() };
+        let [chunk] = &split_into_chunks(&bytes, version).unwrap()[..] else {
+            panic!()
+        };
         let (lines, omitted) = chunk_to_lines(&chunk.content).unwrap();
 
         assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
@@ -226,7 +228,11 @@ fn a_series_that_no_prometheus_accepts_has_no_name() {
 }
 
 fn format_labels(labels: &[(String, String)]) -> String {
-    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+    labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]
@@ -339,7 +345,9 @@ fn a_copied_series_gives_the_same_chunk_as_a_parsed_series() {
 
         let mut cutter = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
         let copy = |verbatim: VerbatimSeries<'_>, unread_bytes| {
-            let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(&message) else { panic!() };
+            let Ok(RemoteWriteItem::Series(series)) = RemoteWriteItem::from_entry(&message) else {
+                panic!()
+            };
             let mut key = Vec::new();
             series.write_key(&mut key);
             assert_eq!(verbatim.key, key);
@@ -348,7 +356,11 @@ fn a_copied_series_gives_the_same_chunk_as_a_parsed_series() {
             verbatim.time_ms >= 0
         };
 
-        if RemoteWriteParser::new(&message, RemoteWriteVersion::V1).unwrap().copy_verbatim_while(copy) == 1 {
+        if RemoteWriteParser::new(&message, RemoteWriteVersion::V1)
+            .unwrap()
+            .copy_verbatim_while(copy)
+            == 1
+        {
             cutter.complete_chunk();
             assert_eq!(
                 cutter.take_completed_chunks(),

@@ -76,7 +76,9 @@ impl<'a> VerbatimSeries<'a> {
         }
 
         let input = fields.0;
-        let Ok(Some((_, value))) = fields.next() else { return None };
+        let Ok(Some((_, value))) = fields.next() else {
+            return None;
+        };
         let content = value.bytes().ok()?;
         let field = &input[..input.len() - fields.0.len()];
 
@@ -206,8 +208,12 @@ fn escaped_tag_length(label: &[u8], value: &[u8]) -> Option<usize> {
 
 /// Whether `rest` consists of metadata and an optional start timestamp, as [`super::Series`] writes them.
 fn is_metadata_and_start_timestamp(mut rest: &[u8]) -> bool {
-    let Some(mut metadata) = take_long_field(METADATA_KEY, &mut rest) else { return false };
-    let Some([METADATA_TYPE_KEY, 1..CONTINUATION_BIT]) = metadata.split_off(..2) else { return false };
+    let Some(mut metadata) = take_long_field(METADATA_KEY, &mut rest) else {
+        return false;
+    };
+    let Some([METADATA_TYPE_KEY, 1..CONTINUATION_BIT]) = metadata.split_off(..2) else {
+        return false;
+    };
 
     let help = take_long_field(METADATA_HELP_KEY, &mut metadata);
     let unit = take_short_field(METADATA_UNIT_KEY, &mut metadata);
@@ -236,7 +242,11 @@ fn take_long_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]
     let length = usize::from(low & !CONTINUATION_BIT) + (usize::from(high) << 7);
 
     let field = rest.split_off(..HEADER_BYTES + length)?;
-    if key == expected_key { field.get(HEADER_BYTES..) } else { None }
+    if key == expected_key {
+        field.get(HEADER_BYTES..)
+    } else {
+        None
+    }
 }
 
 /// The timestamp of a sample that contains only a float and a timestamp, in that order. A zero float may be omitted.
@@ -249,7 +259,11 @@ fn parse_sample_timestamp(sample: &[u8]) -> Option<i64> {
     };
 
     let time_ms = read_varint(&mut rest).ok()?;
-    if rest.is_empty() { Some(time_ms.cast_signed()) } else { None }
+    if rest.is_empty() {
+        Some(time_ms.cast_signed())
+    } else {
+        None
+    }
 }
 
 #[inline]
@@ -263,7 +277,9 @@ fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
 /// Consumes a field and returns its content, if it has `expected_key` and a one-byte length.
 #[inline]
 fn take_short_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let &[key, length @ ..CONTINUATION_BIT] = rest.split_off(..2)? else { return None };
+    let &[key, length @ ..CONTINUATION_BIT] = rest.split_off(..2)? else {
+        return None;
+    };
     let content = rest.split_off(..usize::from(length))?;
     if key == expected_key { Some(content) } else { None }
 }

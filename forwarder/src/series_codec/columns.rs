@@ -66,7 +66,9 @@ fn compress_column(column: &[u8]) -> Option<Vec<u8>> {
     }
 
     let mut frame = Vec::with_capacity(compress_bound(column.len()));
-    COMPRESSOR.with_borrow_mut(|zstd| zstd.compress(&mut frame, column, COMPRESSION_LEVEL)).ok()?;
+    COMPRESSOR
+        .with_borrow_mut(|zstd| zstd.compress(&mut frame, column, COMPRESSION_LEVEL))
+        .ok()?;
     Some(frame)
 }
 

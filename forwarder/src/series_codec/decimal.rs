@@ -131,7 +131,13 @@ impl ScaledDecimal {
         }
 
         let exponent = u32::from(scale.abs_diff(self.scale));
-        let Some(power) = 10i64.checked_pow(exponent) else { return 0 };
-        if scale > self.scale { self.digits.checked_mul(power).unwrap_or(0) } else { self.digits / power }
+        let Some(power) = 10i64.checked_pow(exponent) else {
+            return 0;
+        };
+        if scale > self.scale {
+            self.digits.checked_mul(power).unwrap_or(0)
+        } else {
+            self.digits / power
+        }
     }
 }

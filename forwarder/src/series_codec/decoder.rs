@@ -142,7 +142,10 @@ impl SeriesDecoder {
                 let name = decode_literal_name(&mut columns.names, &mut self.last_literal)?;
                 let head_bytes = name.head.len();
                 let is_entry = name.is_entry;
-                Some(self.add_last_literal(head_bytes, is_entry).ok_or(SeriesDecodeError::DictionaryFull)?)
+                Some(
+                    self.add_last_literal(head_bytes, is_entry)
+                        .ok_or(SeriesDecodeError::DictionaryFull)?,
+                )
             }
             op::UNCACHED_SERIES => {
                 self.uncached_metrics += 1;
@@ -199,7 +202,10 @@ fn decode_literal_name<'a>(
     let replaced_bytes = read_length(names)?;
     let replacement = read_length_prefixed(names)?;
 
-    let end = literal.len().checked_sub(suffix_bytes).ok_or(SeriesDecodeError::Corrupt)?;
+    let end = literal
+        .len()
+        .checked_sub(suffix_bytes)
+        .ok_or(SeriesDecodeError::Corrupt)?;
     let start = end.checked_sub(replaced_bytes).ok_or(SeriesDecodeError::Corrupt)?;
     if start + replacement.len() + suffix_bytes > MAX_RECORD_BYTES {
         return Err(SeriesDecodeError::Corrupt);
@@ -207,7 +213,10 @@ fn decode_literal_name<'a>(
     literal.splice(start..end, replacement.iter().copied());
 
     let (tail_bytes, is_entry) = split_length_and_flag(layout);
-    let head_bytes = literal.len().checked_sub(tail_bytes).ok_or(SeriesDecodeError::Corrupt)?;
+    let head_bytes = literal
+        .len()
+        .checked_sub(tail_bytes)
+        .ok_or(SeriesDecodeError::Corrupt)?;
     let (head, tail) = literal.split_at(head_bytes);
     Ok(RecordName { is_entry, head, tail })
 }

@@ -65,7 +65,9 @@ impl<K: Copy + Default> SeriesDictionary<K> {
     /// The key and name length of a series. `None` if the index is out of range.
     #[inline]
     pub(super) fn key(&self, series: u32) -> Option<(K, usize)> {
-        self.rows.get(series as usize).map(|row| (row.key, row.name_bytes.into()))
+        self.rows
+            .get(series as usize)
+            .map(|row| (row.key, row.name_bytes.into()))
     }
 
     /// The keys and name lengths of all series, in index order.
@@ -76,7 +78,9 @@ impl<K: Copy + Default> SeriesDictionary<K> {
     /// The series that followed the previous series last time. The index may be out of range.
     #[inline]
     pub(super) fn predicted_successor(&self) -> u32 {
-        self.rows.get(self.previous_series as usize).map_or(0, |row| row.successor)
+        self.rows
+            .get(self.previous_series as usize)
+            .map_or(0, |row| row.successor)
     }
 
     /// The index of the previous series plus one.
@@ -105,9 +109,15 @@ impl<K: Copy + Default> SeriesDictionary<K> {
     /// Predicts the next record of a series: its last value, and its last timestamp plus the previous record's step.
     #[inline]
     pub(super) fn predict_value_and_time(&self, series: Option<u32>) -> (ScaledDecimal, ScaledDecimal) {
-        let row = series.and_then(|series| self.rows.get(series as usize)).copied().unwrap_or_default();
+        let row = series
+            .and_then(|series| self.rows.get(series as usize))
+            .copied()
+            .unwrap_or_default();
         let value = ScaledDecimal { digits: row.digits, scale: row.scale };
-        let time = ScaledDecimal { digits: row.time.wrapping_add(self.time_step), ..self.previous_time };
+        let time = ScaledDecimal {
+            digits: row.time.wrapping_add(self.time_step),
+            ..self.previous_time
+        };
         (value, time)
     }
 
@@ -179,7 +189,9 @@ pub(super) fn reserve_without_doubling<T>(vector: &mut Vec<T>, additional: usize
     let growth = additional + vector.len() / 8;
     let is_large = vector.len() * size_of::<T>() >= LARGE_VECTOR_BYTES;
     if is_large {
-        let is_mapped = vector.try_reserve_exact(MMAP_THRESHOLD_BYTES / size_of::<T>()).is_ok();
+        let is_mapped = vector
+            .try_reserve_exact(MMAP_THRESHOLD_BYTES / size_of::<T>())
+            .is_ok();
         if is_mapped {
             vector.shrink_to(vector.len() + growth);
         }

@@ -94,7 +94,9 @@ impl SeriesEncoder {
     fn rebuild_index(&mut self) {
         self.index = HashTable::new();
         for series in 0.. {
-            let Some((hash, _)) = self.dictionary.key(series) else { break };
+            let Some((hash, _)) = self.dictionary.key(series) else {
+                break;
+            };
             self.add_to_index(hash, series);
         }
     }
@@ -197,7 +199,11 @@ impl SeriesEncoder {
 
         let is_rescaled =
             encode_number(value, last_value, &mut self.columns.scales, &mut self.columns.values);
-        let opcode = if is_rescaled { op::VALUE_RESCALED } else { op::VALUE_DELTA };
+        let opcode = if is_rescaled {
+            op::VALUE_RESCALED
+        } else {
+            op::VALUE_DELTA
+        };
         (opcode, value)
     }
 
@@ -240,7 +246,10 @@ fn common_suffix_len(first: &[u8], second: &[u8]) -> usize {
 }
 
 fn count_leading_equal<I: Iterator<Item: PartialEq>>(first: I, second: I) -> usize {
-    first.zip(second).take_while(|(first, second)| first == second).count()
+    first
+        .zip(second)
+        .take_while(|(first, second)| first == second)
+        .count()
 }
 
 /// Writes the delta from `base` to `number`. Returns whether it also wrote a scale.

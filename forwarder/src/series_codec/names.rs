@@ -162,7 +162,12 @@ mod tests {
     /// The accounted size of a series includes 16 bytes beyond its name and its row.
     #[test]
     fn names_that_share_nothing_take_no_more_than_they_count() {
-        let name = |index| (0..8).map(|word| format!(".{index:06}{word}")).collect::<String>().into_bytes();
+        let name = |index| {
+            (0..8)
+                .map(|word| format!(".{index:06}{word}"))
+                .collect::<String>()
+                .into_bytes()
+        };
         let names: Vec<_> = (0..60_000).map(name).collect();
 
         let ratio = memory_ratio(&names);

@@ -73,11 +73,19 @@ impl<'a> Iterator for RecordParser<'a> {
         let (&first_byte, mut rest) = input.split_first()?;
 
         let may_be_field = matches!(first_byte, CHUNK_MAGIC | ENTRY_OR_LABEL_KEY | METADATA_OR_EXEMPLAR_KEY);
-        let field_content = if may_be_field { read_length_prefixed(&mut rest) } else { None };
+        let field_content = if may_be_field {
+            read_length_prefixed(&mut rest)
+        } else {
+            None
+        };
         let (record, metric) = match field_content {
             Some(content) => {
                 let field = &input[..input.len() - rest.len()];
-                let metric = if first_byte == ENTRY_OR_LABEL_KEY { parse_entry(content) } else { None };
+                let metric = if first_byte == ENTRY_OR_LABEL_KEY {
+                    parse_entry(content)
+                } else {
+                    None
+                };
                 (field, metric)
             }
             None => {
@@ -113,7 +121,11 @@ impl<'a> RecordParser<'a> {
         let space = find_last_space(name_and_value)?;
         let (value, exponent) = parse_value(&name_and_value[space + 1..]);
 
-        let name = RecordName { is_entry: false, head: &name_and_value[..space], tail: exponent };
+        let name = RecordName {
+            is_entry: false,
+            head: &name_and_value[..space],
+            tail: exponent,
+        };
         Some(MetricRecord { name, value, time })
     }
 }

@@ -20,7 +20,10 @@ pub(crate) fn for_each_seed(check: impl Fn(&mut Rng)) {
 
 fn random_number(rng: &mut Rng) -> String {
     match rng.u8(..4) {
-        0 => rng.choice(EDGE_CASE_NUMBERS.split(' ').collect::<Vec<_>>()).unwrap().to_owned(),
+        0 => rng
+            .choice(EDGE_CASE_NUMBERS.split(' ').collect::<Vec<_>>())
+            .unwrap()
+            .to_owned(),
         1 => (rng.i64(..) >> rng.u32(..64)).to_string(),
         2 => format!("{:.*}", rng.usize(..20), (rng.f64() - 0.5) * 1e4),
         _ => rng.u8(..3).to_string(),
@@ -58,7 +61,9 @@ pub(crate) fn random_input(rng: &mut Rng) -> Vec<u8> {
                 let bits = if has_value { Some(value.to_bits()) } else { None };
 
                 let like_a_sample = b"\x12\x07\x10\x81\x81\x81\x81\x81\x01";
-                let tail = rng.choice([&b""[..], b"", b"\x30\x07", b"\x1a\x00", like_a_sample]).unwrap();
+                let tail = rng
+                    .choice([&b""[..], b"", b"\x30\x07", b"\x1a\x00", like_a_sample])
+                    .unwrap();
                 write_entry(&name, bits, rng.u64(..) >> rng.choice([0, 23, 62]).unwrap(), tail, &mut text);
             }
             _ => text.extend(format!("{name} {} {}\n", random_number(rng), random_number(rng)).bytes()),
@@ -88,7 +93,10 @@ struct SeriesCodecPair {
 
 impl SeriesCodecPair {
     fn new(table_bytes: usize) -> Self {
-        let mut pair = Self { encoder: SeriesEncoder::default(), decoder: SeriesDecoder::default() };
+        let mut pair = Self {
+            encoder: SeriesEncoder::default(),
+            decoder: SeriesDecoder::default(),
+        };
         pair.encoder.grant_memory(table_bytes);
         pair.decoder.grant_memory(table_bytes);
         pair
@@ -104,7 +112,8 @@ impl SeriesCodecPair {
     fn decode(&mut self, mut chunks: &[u8], max_bytes: usize) -> Result<Vec<u8>, SeriesDecodeError> {
         let mut output = Vec::new();
         while !chunks.is_empty() {
-            self.decoder.decode_chunk(&mut chunks, max_bytes - output.len(), &mut output)?;
+            self.decoder
+                .decode_chunk(&mut chunks, max_bytes - output.len(), &mut output)?;
         }
         Ok(output)
     }
@@ -127,14 +136,18 @@ pub(crate) fn host_reports(hosts: std::ops::Range<u32>, cycle: u32) -> Vec<u8> {
         let value = series * 1000 + cycle * (series % 7);
         format!("servers.web{host}.plugin{name:x}.value {value} {}\n", 1_800_000_000 + cycle * 10)
     };
-    hosts.flat_map(|host| (0..100).map(move |series| line(host, series))).collect::<String>().into()
+    hosts
+        .flat_map(|host| (0..100).map(move |series| line(host, series)))
+        .collect::<String>()
+        .into()
 }
 
 #[test]
 fn edge_case_numbers_round_trip() {
     let odd = || EDGE_CASE_NUMBERS.split(' ');
-    let lines: String =
-        odd().flat_map(|value| odd().map(move |time| format!("a {value} {time}\n"))).collect();
+    let lines: String = odd()
+        .flat_map(|value| odd().map(move |time| format!("a {value} {time}\n")))
+        .collect();
     SeriesCodecPair::new(1 << 20).assert_round_trip(lines.as_bytes());
 }
 
@@ -216,7 +229,9 @@ fn series_that_are_no_longer_sent_are_evicted() {
 
     let mut pair = SeriesCodecPair::new(1 << 20);
     pair.assert_round_trip(&host_reports(0..30, 0));
-    let sizes: Vec<_> = (1..140).map(|cycle| pair.assert_round_trip(&host_reports(0..10, cycle))).collect();
+    let sizes: Vec<_> = (1..140)
+        .map(|cycle| pair.assert_round_trip(&host_reports(0..10, cycle)))
+        .collect();
 
     assert_eq!(pair.decoder.dictionary_bytes(), live_series_bytes);
     assert!(sizes[138] <= sizes[1], "{sizes:?}");
@@ -229,7 +244,8 @@ fn a_decoder_rejects_a_dictionary_that_exceeds_its_grant() {
     let chunks = pair.encode(&host_reports(0..1, 0));
 
     assert_eq!(
-        pair.decoder.decode_chunk(&mut &chunks[..], usize::MAX, &mut Vec::new()),
+        pair.decoder
+            .decode_chunk(&mut &chunks[..], usize::MAX, &mut Vec::new()),
         Err(SeriesDecodeError::DictionaryFull)
     );
 }

@@ -174,7 +174,13 @@ impl Sink for PrometheusSink {
     }
 
     fn has_capacity(&self) -> bool {
-        let max_weight = self.client.database.lock().window.bytes().max(MIN_SINK_CAPACITY_BYTES);
+        let max_weight = self
+            .client
+            .database
+            .lock()
+            .window
+            .bytes()
+            .max(MIN_SINK_CAPACITY_BYTES);
         self.failure.is_none()
             && self.scheduler.weight() < max_weight
             && self.scheduler.len() < MAX_UNFINISHED_BATCHES

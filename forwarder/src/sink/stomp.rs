@@ -222,7 +222,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller
     /// should continue in a new session.
     pub fn session_renewal_token(&self) -> Option<CancellationToken> {
-        self.redeclarer.as_ref().map(|redeclarer| redeclarer.limit_reached.clone())
+        self.redeclarer
+            .as_ref()
+            .map(|redeclarer| redeclarer.limit_reached.clone())
     }
 
     /// Returns a reason if the batch must not be sent because it would loop. An upstream that does not know
@@ -260,7 +262,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
         let should_flush = self.settings.is_agent
-            || self.pending_send.as_ref().is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
+            || self
+                .pending_send
+                .as_ref()
+                .is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
         if should_flush {
             self.flush_pending_send();
         }
@@ -288,7 +293,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             }
         };
 
-        message.headers.extend(self.settings.sender_status.take_update().into_headers());
+        message
+            .headers
+            .extend(self.settings.sender_status.take_update().into_headers());
 
         let send_seq = self.settings.send_seqs.as_ref().map(SendSeqCounter::next);
         if let Some(send_seq) = send_seq {
@@ -362,7 +369,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let receipt = receipt_id.to_string();
         let fixed_headers =
             [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
-        let default_headers: &[_] = if *is_agent { &[] } else { &[priority_header(lane), ANYCAST_HEADER] };
+        let default_headers: &[_] = if *is_agent {
+            &[]
+        } else {
+            &[priority_header(lane), ANYCAST_HEADER]
+        };
         let headers = fixed_headers
             .into_iter()
             .chain(borrow_headers(&message.headers))
@@ -424,7 +435,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
         let includes_sender_status = is_new && !settings.is_agent;
         if includes_sender_status && let Some(envelope) = envelopes.first_mut() {
-            envelope.headers.extend(settings.sender_status.latest().into_headers());
+            envelope
+                .headers
+                .extend(settings.sender_status.latest().into_headers());
         }
 
         for watermark in &watermarks {
@@ -482,10 +495,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         while let Some((&receipt_id, oldest_send)) = self.in_flight.first_key_value()
             && oldest_send.sent_at + OVERTAKEN_SEND_TIMEOUT <= confirmed_sent_at
         {
-            let Some(InFlightSend { leases, .. }) = self.remove_in_flight(receipt_id) else { break };
+            let Some(InFlightSend { leases, .. }) = self.remove_in_flight(receipt_id) else {
+                break;
+            };
 
             tracing::debug!(receipt = receipt_id, "a much later SEND got its receipt; resending this one");
-            self.events.push_back(SinkEvent::Lost { leases, may_be_poison: false });
+            self.events
+                .push_back(SinkEvent::Lost { leases, may_be_poison: false });
         }
     }
 
@@ -615,11 +631,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     fn take_unconfirmed(&mut self) -> Vec<Lease> {
-        std::mem::take(&mut self.in_flight).into_values().flat_map(|send| send.leases).collect()
+        std::mem::take(&mut self.in_flight)
+            .into_values()
+            .flat_map(|send| send.leases)
+            .collect()
     }
 
     fn has_capacity(&self) -> bool {
-        let next_weight = self.pending_send.as_ref().map_or(0, |send| total_weight(&send.leases));
+        let next_weight = self
+            .pending_send
+            .as_ref()
+            .map_or(0, |send| total_weight(&send.leases));
         self.fatal_error.is_none()
             && self.events.is_empty()
             && self.in_flight_weight + next_weight < self.settings.window.bytes()

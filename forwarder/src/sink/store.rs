@@ -60,7 +60,12 @@ pub struct StoreSink<S> {
 impl<S: BatchStore> StoreSink<S> {
     /// Creates an open sink.
     pub fn new(store: Arc<S>) -> Self {
-        Self { store, in_flight: FuturesUnordered::new(), in_flight_bytes: 0, close_reason: None }
+        Self {
+            store,
+            in_flight: FuturesUnordered::new(),
+            in_flight_bytes: 0,
+            close_reason: None,
+        }
     }
 }
 

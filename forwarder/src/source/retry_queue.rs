@@ -82,7 +82,12 @@ struct BatchRetryRecord {
 impl<T> RetryQueue<T> {
     /// Creates an empty queue.
     pub fn new(policy: BackoffPolicy) -> Self {
-        Self { policy, in_backoff: BTreeMap::new(), records: HashMap::new(), streak_len: 0 }
+        Self {
+            policy,
+            in_backoff: BTreeMap::new(),
+            records: HashMap::new(),
+            streak_len: 0,
+        }
     }
 
     /// Whether the queue belongs to a link rather than to subscribers.
@@ -168,7 +173,10 @@ impl<T> RetryQueue<T> {
 
     /// Removes and returns the first batch that matches `is_wanted`.
     pub fn take_matching(&mut self, is_wanted: impl Fn(LeaseKey, &T) -> bool) -> Option<(LeaseKey, T)> {
-        let (&(retry_at, key), _) = self.in_backoff.iter().find(|((_, key), data)| is_wanted(*key, data))?;
+        let (&(retry_at, key), _) = self
+            .in_backoff
+            .iter()
+            .find(|((_, key), data)| is_wanted(*key, data))?;
         let data = self.in_backoff.remove(&(retry_at, key))?;
         Some((key, data))
     }
@@ -211,7 +219,8 @@ impl<T> RetryQueue<T> {
     fn prune_records(&mut self) {
         let max_records = 2 * self.policy.max_batches;
         if self.records.len() > max_records {
-            self.records.retain(|key, _| self.in_backoff.keys().any(|(_, queued_key)| queued_key == key));
+            self.records
+                .retain(|key, _| self.in_backoff.keys().any(|(_, queued_key)| queued_key == key));
         }
     }
 }

@@ -189,7 +189,10 @@ impl StompSubscription {
 
     /// Whether the driver closed the session gracefully in order to return its messages to the upstream.
     fn has_returned_messages(&self) -> bool {
-        self.shared.driver_exit.get().is_some_and(SubscriptionExit::is_requeue)
+        self.shared
+            .driver_exit
+            .get()
+            .is_some_and(SubscriptionExit::is_requeue)
     }
 
     /// The next batch, if one may be leased now. Once the messages have been returned, one batch at a time is enough to
@@ -234,7 +237,11 @@ impl StompSubscription {
         message: MessageKey,
         outcome: LeasedBatchOutcome,
     ) -> Result<(), SourceError> {
-        let orphans = self.shared.unfinished_records.get().ok_or_else(|| self.exit_error())?;
+        let orphans = self
+            .shared
+            .unfinished_records
+            .get()
+            .ok_or_else(|| self.exit_error())?;
         if matches!(outcome, LeasedBatchOutcome::Accepted)
             && let Some(record) = orphans.get(&message)
             && !self.batches.has_batches_of(message)
@@ -323,7 +330,9 @@ impl Source for StompSubscription {
         // A batch with an origin is a whole message, so the node can set it aside. A batch built from plain lines can
         // only be stored locally.
         if self.is_upstream_node && lease.batch().origin.is_some() {
-            return self.finish_batch(lease.end(), LeasedBatchOutcome::Rejected(reason.to_owned())).await;
+            return self
+                .finish_batch(lease.end(), LeasedBatchOutcome::Rejected(reason.to_owned()))
+                .await;
         }
         if self.shared.driver_exit.get().is_some() {
             // The message will be redelivered, and must not become a dead letter twice.
@@ -340,7 +349,10 @@ impl Source for StompSubscription {
         };
 
         let dead_letter = self.hooks.validator.store_dead_letter(&lines, reason, &sender);
-        dead_letter.write.await.map_err(|error| SourceError::Failed(error.to_string()))?;
+        dead_letter
+            .write
+            .await
+            .map_err(|error| SourceError::Failed(error.to_string()))?;
         self.finish_batch(lease.end(), LeasedBatchOutcome::Accepted).await
     }
 

@@ -64,7 +64,9 @@ pub struct ConnectedFrame {
 impl ConnectedFrame {
     /// Whether the upstream is ActiveMQ Artemis.
     pub fn is_artemis(&self) -> bool {
-        self.server.as_ref().is_some_and(|server| server.starts_with("ActiveMQ-Artemis/"))
+        self.server
+            .as_ref()
+            .is_some_and(|server| server.starts_with("ActiveMQ-Artemis/"))
     }
 
     /// Whether the upstream is a Packetboat node, of whatever version, and not a broker.
@@ -84,7 +86,9 @@ impl ConnectedFrame {
 
     /// Whether the upstream is RabbitMQ. An unidentified broker counts as RabbitMQ, which can hide its name.
     pub fn is_rabbitmq(&self) -> bool {
-        self.server.as_deref().is_none_or(|server| server.starts_with("RabbitMQ"))
+        self.server
+            .as_deref()
+            .is_none_or(|server| server.starts_with("RabbitMQ"))
     }
 
     /// The major and minor version, if the upstream identifies itself as RabbitMQ.
@@ -104,7 +108,11 @@ pub(super) fn write_send_frame<'a>(
     version: StompVersion,
     out: &mut FrameOutbox,
 ) {
-    let send = ToServer::Send { destination: destination.to_owned(), transaction: None, body: None };
+    let send = ToServer::Send {
+        destination: destination.to_owned(),
+        transaction: None,
+        body: None,
+    };
     write_client_frame(send, headers, Some(body), version, out);
 }
 
@@ -221,7 +229,11 @@ fn write_client_frame<'a>(
 pub(super) fn parse_frame(frame: RawFrame, version: StompVersion) -> Result<UpstreamFrame, FrameParseError> {
     let command = head::parse_command(&frame.head);
     // CONNECTED is not escaped in any version, so it is read like STOMP 1.0.
-    let escape_version = if command == b"CONNECTED" { StompVersion::V1_0 } else { version };
+    let escape_version = if command == b"CONNECTED" {
+        StompVersion::V1_0
+    } else {
+        version
+    };
     let headers = StompHeaders::parse(&frame.head, escape_version);
 
     match command {
@@ -273,8 +285,14 @@ fn parse_message_frame(
 fn parse_receipt_frame(mut headers: StompHeaders) -> Result<ReceiptFrame, FrameParseError> {
     let id = take_required_header(&mut headers, "receipt-id")?;
     let reason = headers.get("packetboat-refused").map(to_single_line);
-    let line_count = headers.get("packetboat-refused-lines").and_then(|count| count.parse().ok());
-    Ok(ReceiptFrame { id, rejection_reason: reason, rejected_lines: line_count.unwrap_or(0) })
+    let line_count = headers
+        .get("packetboat-refused-lines")
+        .and_then(|count| count.parse().ok());
+    Ok(ReceiptFrame {
+        id,
+        rejection_reason: reason,
+        rejected_lines: line_count.unwrap_or(0),
+    })
 }
 
 fn parse_error_frame(mut headers: StompHeaders, body: &Bytes) -> UpstreamFrame {
@@ -289,7 +307,9 @@ fn parse_error_frame(mut headers: StompHeaders, body: &Bytes) -> UpstreamFrame {
 
 /// Parses the version in CONNECTED. STOMP 1.0 servers omit it.
 fn parse_negotiated_version(name: Option<String>) -> Result<StompVersion, FrameParseError> {
-    let Some(name) = name else { return Ok(StompVersion::V1_0) };
+    let Some(name) = name else {
+        return Ok(StompVersion::V1_0);
+    };
     StompVersion::ALL
         .into_iter()
         .find(|version| version.as_str() == name.trim())
@@ -320,7 +340,9 @@ fn format_error_text(message: Option<String>, body: &Bytes) -> String {
 
 /// Puts the text on one line, with at most [`MAX_ERROR_TEXT_CHARS`] characters.
 fn to_single_line(text: &str) -> String {
-    let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let words = text
+        .split(|c: char| c.is_whitespace() || c.is_control())
+        .filter(|word| !word.is_empty());
     let line = words.collect::<Vec<_>>().join(" ");
 
     match line.char_indices().nth(MAX_ERROR_TEXT_CHARS) {

@@ -142,9 +142,13 @@ impl DictionaryFrameCodec {
             Err(_) if bytes.len() <= MAX_LENGTH_PREFIX_BYTES => return Ok(None),
             _ => return Err(SeriesDecodeError::Corrupt),
         };
-        let Some(mut payload) = rest.split_off(..payload_length) else { return Ok(None) };
+        let Some(mut payload) = rest.split_off(..payload_length) else {
+            return Ok(None);
+        };
 
-        let checksum = payload.split_off(..size_of::<u32>()).ok_or(SeriesDecodeError::Corrupt)?;
+        let checksum = payload
+            .split_off(..size_of::<u32>())
+            .ok_or(SeriesDecodeError::Corrupt)?;
         let grant = read_length(&mut payload)?;
         self.unused_grant_bytes = self.unused_grant_bytes.saturating_add(grant);
 
@@ -154,7 +158,8 @@ impl DictionaryFrameCodec {
 
         let has_body = !payload.is_empty();
         if has_body {
-            self.decoder.decode_chunk(&mut payload, MAX_BATCH_RAW_BYTES, &mut frame)?;
+            self.decoder
+                .decode_chunk(&mut payload, MAX_BATCH_RAW_BYTES, &mut frame)?;
             self.grant_decoder_memory();
         }
         frame.reserve_exact(1);
@@ -188,9 +193,15 @@ impl DictionaryFrameCodec {
         let target_free_bytes = regular_grant.max(speculative_grant).min(max_grant);
 
         let is_half_used = free_bytes <= target_free_bytes / 2;
-        let missing_bytes = if is_half_used { target_free_bytes - free_bytes } else { 0 };
+        let missing_bytes = if is_half_used {
+            target_free_bytes - free_bytes
+        } else {
+            0
+        };
 
-        let grant = self.decoder_reservation.reserve_up_to(dictionary_bytes + free_bytes, missing_bytes);
+        let grant = self
+            .decoder_reservation
+            .reserve_up_to(dictionary_bytes + free_bytes, missing_bytes);
         self.decoder.grant_memory(grant);
         self.unannounced_grant_bytes += grant;
     }

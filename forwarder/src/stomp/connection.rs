@@ -118,9 +118,9 @@ pub enum StompHandshakeError {
 impl ClassifyLinkError for StompHandshakeError {
     fn classify(&self) -> LinkErrorCause {
         match self {
-            Self::LoginRejected(text) => {
-                error_text::classify_error_text(text).unwrap_or(LinkErrorKind::LoginRejected).into()
-            }
+            Self::LoginRejected(text) => error_text::classify_error_text(text)
+                .unwrap_or(LinkErrorKind::LoginRejected)
+                .into(),
             Self::Drained => LinkErrorKind::Drained.into(),
             Self::InvalidResponse(_) => LinkErrorKind::WrongPort.into(),
             Self::ConnectionLost(StompSessionError::Closed(_)) => LinkErrorKind::ClosedWithoutResponse.into(),
@@ -183,8 +183,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         let connected = expect_connected_frame(response)?;
 
         // STOMP 1.0 has no heartbeats.
-        let peer_offer =
-            if connected.version == StompVersion::V1_0 { None } else { connected.heart_beat.as_deref() };
+        let peer_offer = if connected.version == StompVersion::V1_0 {
+            None
+        } else {
+            connected.heart_beat.as_deref()
+        };
         let Some(intervals) = HeartbeatIntervals::negotiate(settings.heartbeat_interval, peer_offer) else {
             let reason = format!("heart-beat `{}` is not two numbers", peer_offer.unwrap_or_default());
             return Err(StompHandshakeError::InvalidResponse(reason));
@@ -201,8 +204,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
     /// Wraps a stream on which nothing was sent yet.
     fn from_stream(stream: S, peer: &str, settings: &StompClientSettings) -> Self {
         let (reader, writer) = tokio::io::split(stream);
-        let limits =
-            FrameLimits { max_head_bytes: settings.max_head_bytes, max_body_bytes: settings.max_body_bytes };
+        let limits = FrameLimits {
+            max_head_bytes: settings.max_head_bytes,
+            max_body_bytes: settings.max_body_bytes,
+        };
         let connected = ConnectedFrame {
             version: StompVersion::V1_2,
             server: None,
@@ -312,8 +317,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
             |version, out: &mut FrameOutbox| codec::write_ack_frame(token, version, out.tail_mut());
 
         // Only encoded frames carry the memory grants that the peer's encoder needs.
-        let is_peer_encoding =
-            self.frame_codec.as_deref().is_some_and(DictionaryFrameCodec::has_received_encoded_frame);
+        let is_peer_encoding = self
+            .frame_codec
+            .as_deref()
+            .is_some_and(DictionaryFrameCodec::has_received_encoded_frame);
         if is_peer_encoding {
             self.queue_encoded_frame(write_frame);
         } else {
@@ -413,7 +420,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> StompClientConnection<S> {
         self.queue_frame(|version, out| codec::write_disconnect_frame(DISCONNECT_RECEIPT, version, out));
         self.wait_for_receipt(DISCONNECT_RECEIPT).await?;
 
-        self.writer.shutdown().await.map_err(|error| StompSessionError::Closed(error.to_string()))
+        self.writer
+            .shutdown()
+            .await
+            .map_err(|error| StompSessionError::Closed(error.to_string()))
     }
 
     /// Waits for this receipt, and ignores all other frames.

@@ -21,7 +21,10 @@ const ERROR_PHRASES: [(&str, LinkErrorKind); 9] = [
 
 /// The cause that an upstream reports in the `text` of its ERROR.
 pub(crate) fn classify_error_text(text: &str) -> Option<LinkErrorKind> {
-    ERROR_PHRASES.iter().find(|(phrase, _)| text.contains(phrase)).map(|&(_, kind)| kind)
+    ERROR_PHRASES
+        .iter()
+        .find(|(phrase, _)| text.contains(phrase))
+        .map(|&(_, kind)| kind)
 }
 
 /// Whether RabbitMQ reports that a queue was not found. It also reports this while the queue's node is down.

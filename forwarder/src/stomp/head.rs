@@ -16,8 +16,11 @@ pub fn write_frame_head(
     headers: &[(&str, &[u8])],
     out: &mut impl BufMut,
 ) {
-    let escape_version =
-        if matches!(command, "CONNECT" | "CONNECTED") { StompVersion::V1_0 } else { version };
+    let escape_version = if matches!(command, "CONNECT" | "CONNECTED") {
+        StompVersion::V1_0
+    } else {
+        version
+    };
 
     out.put_slice(command.as_bytes());
     out.put_u8(b'\n');
@@ -186,7 +189,9 @@ mod tests {
 
         let packetboat_headers: String = (0..100).map(|number| format!("packetboat-{number}:1\n")).collect();
         assert_eq!(
-            shorten(&format!("MESSAGE\n{packetboat_headers}ack:7\n\n")).lines().count(),
+            shorten(&format!("MESSAGE\n{packetboat_headers}ack:7\n\n"))
+                .lines()
+                .count(),
             1 + MAX_PACKETBOAT_HEADERS + 2
         );
     }

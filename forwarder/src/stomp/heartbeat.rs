@@ -125,7 +125,11 @@ impl HeartbeatTimer {
 
     /// When to check the timers again. `is_writing` means that data is waiting to be written.
     pub(super) fn next_deadline(&self, is_writing: bool) -> Option<Instant> {
-        let write_deadline = if is_writing { Some(self.write_deadline()) } else { self.next_heartbeat_at() };
+        let write_deadline = if is_writing {
+            Some(self.write_deadline())
+        } else {
+            self.next_heartbeat_at()
+        };
         match (write_deadline, self.read_deadline()) {
             (Some(write_deadline), Some(read_deadline)) => Some(write_deadline.min(read_deadline)),
             (deadline, None) | (None, deadline) => deadline,

@@ -71,7 +71,12 @@ pub(super) struct FrameInbox {
 
 impl FrameInbox {
     pub(super) fn new(limits: FrameLimits) -> Self {
-        Self { buffer: BytesMut::new(), searched_bytes: 0, partial_frame: None, limits }
+        Self {
+            buffer: BytesMut::new(),
+            searched_bytes: 0,
+            partial_frame: None,
+            limits,
+        }
     }
 
     /// The buffer to which the next bytes of the stream are appended.
@@ -85,7 +90,9 @@ impl FrameInbox {
         if self.partial_frame.is_none() {
             self.partial_frame = self.take_head()?;
         }
-        let Some(PartialFrame { frame, content_length }) = &mut self.partial_frame else { return Ok(None) };
+        let Some(PartialFrame { frame, content_length }) = &mut self.partial_frame else {
+            return Ok(None);
+        };
 
         let consumed_bytes = frame.body.len() + frame.truncated_bytes;
         let remaining_bytes = content_length.map(|length| length - consumed_bytes);
@@ -101,7 +108,10 @@ impl FrameInbox {
         }
 
         // Keep the start of the body, and only count the bytes beyond the limit.
-        let mut chunk = self.buffer.split_to(nul_position.unwrap_or(self.buffer.len())).freeze();
+        let mut chunk = self
+            .buffer
+            .split_to(nul_position.unwrap_or(self.buffer.len()))
+            .freeze();
         if consumed_bytes == 0 {
             frame.body = chunk.split_to(chunk.len().min(max_body_bytes));
         }
@@ -183,7 +193,11 @@ impl FrameInbox {
 
     /// Skips newlines between frames. They are heartbeats, or the LF that brokers send after each NUL.
     fn skip_line_ends(&mut self) {
-        let count = self.buffer.iter().take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
+        let count = self
+            .buffer
+            .iter()
+            .take_while(|byte| matches!(byte, b'\n' | b'\r'))
+            .count();
         self.buffer.advance(count);
     }
 

@@ -50,7 +50,10 @@ impl StompLogin {
     /// RabbitMQ and ActiveMQ unescape CONNECT values, contrary to the specification, while other brokers do not.
     /// Whitespace around a passcode is usually accidental, but the upstream may have stored it.
     pub(super) fn encodings_to_try(&self) -> Vec<(Self, BackslashEscaping)> {
-        let trimmed_login = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
+        let trimmed_login = Self {
+            passcode: self.passcode.as_ref().map(Passcode::trimmed),
+            ..self.clone()
+        };
         let mut encodings =
             vec![(trimmed_login, BackslashEscaping::Doubled), (self.clone(), BackslashEscaping::Doubled)];
         encodings.dedup();
@@ -136,7 +139,11 @@ mod tests {
                 passcode: Some(Passcode::new(passcode)),
                 node: None,
             };
-            login.encodings_to_try().into_iter().filter_map(|(login, _)| login.passcode).collect::<Vec<_>>()
+            login
+                .encodings_to_try()
+                .into_iter()
+                .filter_map(|(login, _)| login.passcode)
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(attempts("secret"), [Passcode::new("secret")]);

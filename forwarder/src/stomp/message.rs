@@ -12,12 +12,19 @@ impl StompHeaders {
     /// Reads the headers of `head`. Invalid UTF-8 is replaced.
     pub(super) fn parse(head: &[u8], version: StompVersion) -> Self {
         let decode = |raw_bytes| String::from_utf8_lossy(&version.unescape(raw_bytes)).into_owned();
-        Self(head::parse_raw_headers(head).map(|(name, value)| (decode(name), decode(value))).collect())
+        Self(
+            head::parse_raw_headers(head)
+                .map(|(name, value)| (decode(name), decode(value)))
+                .collect(),
+        )
     }
 
     /// The value of `name`. If a header is repeated, the first wins ("Repeated Header Entries" in the specification).
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Like [`Self::get`], but removes the header.

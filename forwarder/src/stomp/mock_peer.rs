@@ -126,5 +126,7 @@ pub(crate) async fn open_mock_session_with(
 pub(crate) async fn open_mock_session(
     connected: &str,
 ) -> (StompClientConnection<DuplexStream>, MockStompPeer) {
-    open_mock_session_with(64 * 1024, connected, &StompClientSettings::default()).await.unwrap()
+    open_mock_session_with(64 * 1024, connected, &StompClientSettings::default())
+        .await
+        .unwrap()
 }

@@ -54,8 +54,9 @@ async fn each_version_is_accepted() {
 #[tokio::test]
 async fn frames_that_arrive_with_connected_are_kept() {
     let response = format!("{CONNECTED}RECEIPT\nreceipt-id:5\n\n\0");
-    let (mut connection, _peer) =
-        open_mock_session_with(1000, &response, &StompClientSettings::default()).await.unwrap();
+    let (mut connection, _peer) = open_mock_session_with(1000, &response, &StompClientSettings::default())
+        .await
+        .unwrap();
     assert!(
         matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "5")
     );
@@ -96,7 +97,12 @@ async fn a_silent_peer_ends_the_handshake_in_time() {
 #[tokio::test]
 async fn a_value_that_would_break_the_frame_is_not_sent() {
     let (local, remote) = duplex(1000);
-    let login = StompLogin { host: "/\nlogin:root".into(), login: None, passcode: None, node: None };
+    let login = StompLogin {
+        host: "/\nlogin:root".into(),
+        login: None,
+        passcode: None,
+        node: None,
+    };
 
     let error = StompClientConnection::open(
         local,
@@ -204,7 +210,14 @@ async fn a_rejected_passcode_with_a_backslash_is_retried_unescaped() {
 #[tokio::test]
 async fn without_a_passcode_no_connection_is_attempted() {
     let upstream = local_upstream(&[1], Some("/nonexistent/passcode".into()));
-    let error = connect(&upstream, None, &StompClientSettings::default()).await.err().unwrap();
+    let error = connect(&upstream, None, &StompClientSettings::default())
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, StompConnectError::Passcode(_)));
-    assert!(error.to_string().starts_with("cannot read the passcode file /nonexistent/passcode: "));
+    assert!(
+        error
+            .to_string()
+            .starts_with("cannot read the passcode file /nonexistent/passcode: ")
+    );
 }

@@ -64,8 +64,9 @@ impl StompVersion {
         }
 
         while let Some(backslash) = memchr::memchr(b'\\', line) {
-            let is_defined =
-                line.get(backslash + 1).is_some_and(|&escaped| self.unescape_octet(escaped).is_some());
+            let is_defined = line
+                .get(backslash + 1)
+                .is_some_and(|&escaped| self.unescape_octet(escaped).is_some());
             if !is_defined {
                 return false;
             }
@@ -113,7 +114,9 @@ impl StompVersion {
     #[inline]
     fn write_escaped(self, plain: &[u8], out: &mut impl BufMut) {
         // Most headers need no escape.
-        let has_special_octet = plain.iter().any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\'));
+        let has_special_octet = plain
+            .iter()
+            .any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\'));
         if !has_special_octet {
             out.put_slice(plain);
             return;

@@ -86,7 +86,11 @@ impl CertificateInfo {
         let omitted_count = hosts.len().saturating_sub(MAX_LISTED_HOSTS);
         hosts.truncate(MAX_LISTED_HOSTS);
         let list = hosts.join(", ");
-        if omitted_count > 0 { format!("{list} and {omitted_count} more") } else { list }
+        if omitted_count > 0 {
+            format!("{list} and {omitted_count} more")
+        } else {
+            list
+        }
     }
 
     /// Why the certificate is not valid at `now_seconds`. `None` if it is.
@@ -124,7 +128,10 @@ fn unique_common_name(subject: &X509Name<'_>) -> Option<String> {
 /// Sanitizes and truncates text from a peer for a single log line.
 fn sanitize_for_log(text: &str) -> String {
     const MAX_CHARS: usize = 200;
-    text.chars().take(MAX_CHARS).map(|char| if char.is_control() { '?' } else { char }).collect()
+    text.chars()
+        .take(MAX_CHARS)
+        .map(|char| if char.is_control() { '?' } else { char })
+        .collect()
 }
 
 /// Formats a Unix timestamp in seconds as a date.
@@ -170,7 +177,9 @@ mod tests {
         let expired = "has expired: it was valid until 2021-01-01T00:00:00Z";
         assert_eq!(certificate.validity_period_error(end + 1).as_deref(), Some(expired));
 
-        let early = certificate.validity_period_error(certificate.not_before_seconds - 1).unwrap();
+        let early = certificate
+            .validity_period_error(certificate.not_before_seconds - 1)
+            .unwrap();
         assert!(early.starts_with("is not valid yet: it becomes valid at 2020-01-01T00:00:00Z"), "{early}");
         assert!(early.contains("which shows 2019-12-31T23:59:59Z"), "{early}");
     }

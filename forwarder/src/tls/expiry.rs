@@ -51,7 +51,9 @@ pub(super) fn chain_expiry(
         .filter(|&expiry| expiry < leaf_expiry)
         .chain([leaf_expiry]);
 
-    let valid_until = candidates.filter(|&expiry| is_valid(UnixTime::since_unix_epoch(expiry))).max();
+    let valid_until = candidates
+        .filter(|&expiry| is_valid(UnixTime::since_unix_epoch(expiry)))
+        .max();
     Some(WallTime::EPOCH + valid_until.unwrap_or(leaf_expiry))
 }
 
@@ -71,7 +73,11 @@ mod tests {
         let [leaf, intermediates @ ..] = [2040, 2020, 2030].map(|year| {
             let mut params = rcgen::CertificateParams::default();
             params.not_after = end_of(year);
-            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+            params
+                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .unwrap()
+                .der()
+                .clone()
         });
 
         for (valid_until, expected) in [(2020, 2020), (2030, 2030), (2040, 2040), (1980, 2040)] {

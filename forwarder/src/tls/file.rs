@@ -37,7 +37,11 @@ impl<'a> PemFile<'a> {
     }
 
     pub(super) fn error(self, reason: impl Into<String>) -> PemFileError {
-        PemFileError { kind: self.kind, file: self.file.to_owned(), reason: reason.into() }
+        PemFileError {
+            kind: self.kind,
+            file: self.file.to_owned(),
+            reason: reason.into(),
+        }
     }
 
     /// Reads all certificates in the file. Fails if there is none.

@@ -41,7 +41,11 @@ impl CertificateWithKey {
             Err(_) => return Err(key_file.error(explain_key_mismatch(&pair, &files.cert))),
         }
 
-        Ok(Self { cert_path: files.cert.clone(), certificate: Arc::new(certificate), key: Arc::new(pair) })
+        Ok(Self {
+            cert_path: files.cert.clone(),
+            certificate: Arc::new(certificate),
+            key: Arc::new(pair),
+        })
     }
 
     /// The leaf certificate, which is first in the chain.
@@ -78,7 +82,9 @@ fn parse_chain_leaf(
 /// Explains why a key does not match its certificate.
 fn explain_key_mismatch(pair: &CertifiedKey, cert_file: &Path) -> String {
     let matches_key = |der: &CertificateDer<'static>| {
-        CertifiedKey::new(vec![der.clone()], Arc::clone(&pair.key)).keys_match().is_ok()
+        CertifiedKey::new(vec![der.clone()], Arc::clone(&pair.key))
+            .keys_match()
+            .is_ok()
     };
 
     let cert_file = cert_file.display();

@@ -38,13 +38,20 @@ impl CertificateSpec {
     /// A certificate for these hosts and addresses that is valid now.
     pub(crate) fn for_hosts(names: &[&str]) -> Self {
         let names = names.iter().map(|&name| name.to_owned()).collect();
-        Self { common_name: "leaf".into(), names, validity_years: (2020, 2120), is_ca: false }
+        Self {
+            common_name: "leaf".into(),
+            names,
+            validity_years: (2020, 2120),
+            is_ca: false,
+        }
     }
 
     fn params(&self) -> CertificateParams {
         let mut params = CertificateParams::new(self.names.clone()).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, self.common_name.clone());
+        params
+            .distinguished_name
+            .push(DnType::CommonName, self.common_name.clone());
 
         let (start_year, end_year) = self.validity_years;
         params.not_before = date_time_ymd(start_year, 1, 1);

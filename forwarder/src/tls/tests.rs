@@ -34,14 +34,21 @@ impl MockTlsUpstream<'_> {
         let chain: Vec<_> = certificate.chain.iter().map(|der| der.clone().into()).collect();
         let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).unwrap();
 
-        let versions: &[_] = if self.only_tls12 { &[&rustls::version::TLS12] } else { rustls::ALL_VERSIONS };
-        let builder =
-            ServerConfig::builder_with_provider(crypto_provider()).with_protocol_versions(versions).unwrap();
+        let versions: &[_] = if self.only_tls12 {
+            &[&rustls::version::TLS12]
+        } else {
+            rustls::ALL_VERSIONS
+        };
+        let builder = ServerConfig::builder_with_provider(crypto_provider())
+            .with_protocol_versions(versions)
+            .unwrap();
         let builder = match self.client_ca {
             None => builder.with_no_client_auth(),
             Some(authority) => {
                 let mut roots = rustls::RootCertStore::empty();
-                roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
+                roots
+                    .add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap())
+                    .unwrap();
                 let verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
                 builder.with_client_cert_verifier(verifier.build().unwrap())
@@ -152,7 +159,10 @@ async fn the_name_of_a_certificate_is_checked() {
 #[tokio::test]
 async fn the_time_of_a_certificate_is_checked() {
     assert_verification(
-        CertificateSpec { validity_years: (2020, 2021), ..CertificateSpec::for_hosts(&["localhost"]) },
+        CertificateSpec {
+            validity_years: (2020, 2021),
+            ..CertificateSpec::for_hosts(&["localhost"])
+        },
         Err("its certificate (CN=leaf) has expired: it was valid until 2021-01-01T00:00:00Z"),
     )
     .await;
@@ -241,7 +251,9 @@ async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
         ca: Some(write_file_atomically(dir.path(), "ca.pem", &certificate.cert_pem)),
         identity: None,
     };
-    let error = try_connect(MockTlsUpstream::default(), &certificate, tls).await.unwrap_err();
+    let error = try_connect(MockTlsUpstream::default(), &certificate, tls)
+        .await
+        .unwrap_err();
     assert!(error.contains("is a CA certificate, which a server cannot use"), "{error}");
     assert!(error.contains("-addext basicConstraints=critical,CA:FALSE"), "{error}");
 }
@@ -295,8 +307,9 @@ async fn a_client_certificate_is_sent_only_on_request() {
         let remedy = "it requested a client certificate, but the link has none: set tls.cert and tls.key";
         assert!(error.contains(remedy), "{only_tls12}: {error}");
 
-        let error =
-            try_connect(mutual_tls_server(), &certificate, client_with(&untrusted_client)).await.unwrap_err();
+        let error = try_connect(mutual_tls_server(), &certificate, client_with(&untrusted_client))
+            .await
+            .unwrap_err();
         let file = dir.path().join("client.pem");
         let remedy = format!("it may have rejected our client certificate {} (CN=leaf)", file.display());
         assert!(error.contains(&remedy), "{only_tls12}: {error}");
@@ -325,7 +338,11 @@ async fn error_for_plaintext_peer(
     let (result, ()) = tokio::join!(stomp::connect(&upstream, None, &settings), async {
         peer(listener.accept().await.unwrap().0).await;
     });
-    result.err().unwrap().to_string().replace(&format!("localhost:{port}: "), "")
+    result
+        .err()
+        .unwrap()
+        .to_string()
+        .replace(&format!("localhost:{port}: "), "")
 }
 
 #[tokio::test]
@@ -387,7 +404,9 @@ async fn frames_go_both_ways_over_tls() {
 
     let client = async {
         let upstream = upstream_config(port, "localhost", client_trusting(&ca, dir.path()));
-        let mut connection = stomp::connect(&upstream, None, &StompClientSettings::default()).await.unwrap();
+        let mut connection = stomp::connect(&upstream, None, &StompClientSettings::default())
+            .await
+            .unwrap();
         connection.send("/queue/a", [("receipt", "1")].into_iter(), &body);
         assert!(
             matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(receipt)) if receipt.id == "1")
@@ -451,17 +470,29 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
 #[tokio::test]
 async fn a_missing_file_and_an_endless_device_are_errors() {
     let client = |ca: &str| TlsClientSettings { ca: Some(ca.into()), identity: None };
-    let error = TlsClientCredentials::load(&client("/nonexistent/ca.pem")).await.unwrap_err().to_string();
+    let error = TlsClientCredentials::load(&client("/nonexistent/ca.pem"))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("the CA file /nonexistent/ca.pem cannot be read: "), "{error}");
 
-    let error = TlsClientCredentials::load(&client("/dev/zero")).await.unwrap_err().to_string();
+    let error = TlsClientCredentials::load(&client("/dev/zero"))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("the CA file /dev/zero is larger than 1 MiB"), "{error}");
 
-    let error = TlsClientCredentials::load(&client("/")).await.unwrap_err().to_string();
+    let error = TlsClientCredentials::load(&client("/"))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("the CA file / cannot be read: "), "{error}");
 
     let upstream = upstream_config(1, "localhost", client("/nonexistent/ca.pem"));
-    let error = stomp::connect(&upstream, None, &StompClientSettings::default()).await.err().unwrap();
+    let error = stomp::connect(&upstream, None, &StompClientSettings::default())
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, stomp::StompConnectError::TlsFiles(_)), "no connection was opened");
 }
 
@@ -486,7 +517,9 @@ async fn no_secret_is_shown() {
 async fn an_invalid_host_name_is_an_error() {
     let dir = TempDir::new().unwrap();
     let ca = TestCertificateAuthority::new("our ca");
-    let files = TlsClientCredentials::load(&client_trusting(&ca, dir.path())).await.unwrap();
+    let files = TlsClientCredentials::load(&client_trusting(&ca, dir.path()))
+        .await
+        .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
 

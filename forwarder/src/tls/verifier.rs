@@ -32,7 +32,13 @@ impl ExplainingCertVerifier {
 
         let authorities = authorities.clone();
         let host = host.to_owned();
-        Ok(Self { inner, authorities, host, rejection_reason: OnceLock::new(), expiry: OnceLock::new() })
+        Ok(Self {
+            inner,
+            authorities,
+            host,
+            rejection_reason: OnceLock::new(),
+            expiry: OnceLock::new(),
+        })
     }
 
     /// Why the certificate was rejected, if it was.
@@ -103,8 +109,10 @@ impl ServerCertVerifier for ExplainingCertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify_at =
-            |time| self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time);
+        let verify_at = |time| {
+            self.inner
+                .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time)
+        };
         let result = verify_at(now);
 
         self.expiry
@@ -112,10 +120,11 @@ impl ServerCertVerifier for ExplainingCertVerifier {
 
         if let Err(error) = &result {
             let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-            self.rejection_reason.get_or_init(|| match CertificateInfo::parse(end_entity) {
-                Some(certificate) => self.explain_rejection(error, &certificate, now_seconds),
-                None => format!("its certificate was rejected: {error}"),
-            });
+            self.rejection_reason
+                .get_or_init(|| match CertificateInfo::parse(end_entity) {
+                    Some(certificate) => self.explain_rejection(error, &certificate, now_seconds),
+                    None => format!("its certificate was rejected: {error}"),
+                });
         }
         result
     }

@@ -75,7 +75,11 @@ impl<'a> MessageEnvelope<'a> {
         Some(Self {
             send_seq,
             sender: last_hop,
-            lane: if header(LANE_HEADER) == Some(BACKLOG_LANE) { Lane::Backlog } else { Lane::Fresh },
+            lane: if header(LANE_HEADER) == Some(BACKLOG_LANE) {
+                Lane::Backlog
+            } else {
+                Lane::Fresh
+            },
             is_heartbeat: header(WATERMARK_HEADER).is_some(),
             ack_request: header(ACK_REQUEST_HEADER).map(AckRequest::parse),
         })
@@ -83,7 +87,11 @@ impl<'a> MessageEnvelope<'a> {
 
     /// The headers that turn a watermark message into a heartbeat.
     pub(crate) fn heartbeat_headers(&self, mesh: &str) -> Vec<(&'static str, String)> {
-        let lane = if self.lane == Lane::Backlog { BACKLOG_LANE } else { FRESH_LANE };
+        let lane = if self.lane == Lane::Backlog {
+            BACKLOG_LANE
+        } else {
+            FRESH_LANE
+        };
         let mut headers = vec![
             (MESH_HEADER, mesh.to_owned()),
             (HOPS_HEADER, self.sender.to_owned()),
@@ -105,8 +113,10 @@ mod tests {
 
     #[test]
     fn a_request_survives_the_wire_and_unknown_words_are_ignored() {
-        let request =
-            AckRequest { is_urgent: true, oldest_unacked: vec![SendSeq { run: Epoch([1; 16]), number: 7 }] };
+        let request = AckRequest {
+            is_urgent: true,
+            oldest_unacked: vec![SendSeq { run: Epoch([1; 16]), number: 7 }],
+        };
         assert_eq!(AckRequest::parse(&format!("{request},future,1:2")), request);
         assert_eq!(AckRequest::parse(""), AckRequest::default());
     }

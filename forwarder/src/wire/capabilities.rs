@@ -27,8 +27,11 @@ pub struct Capabilities {
 impl Capabilities {
     /// Parses the value of [`CAPABILITIES_HEADER`], ignoring unknown capabilities from newer versions.
     pub fn parse(names: &[u8]) -> Self {
-        let is_listed =
-            |name: &str| names.split(|&byte| byte == b',').any(|entry| entry.trim_ascii() == name.as_bytes());
+        let is_listed = |name: &str| {
+            names
+                .split(|&byte| byte == b',')
+                .any(|entry| entry.trim_ascii() == name.as_bytes())
+        };
 
         Self {
             rejection_receipt: is_listed(REJECTION_RECEIPT_CAPABILITY),

@@ -66,7 +66,9 @@ mod tests {
             let mut budget = EncodingCpuBudget::FULL;
             let start = Instant::now();
             let interval = Duration::from_secs(10) / batches;
-            (0..batches).filter(|&batch| budget.try_charge(64_000, start + interval * batch)).count()
+            (0..batches)
+                .filter(|&batch| budget.try_charge(64_000, start + interval * batch))
+                .count()
         };
 
         assert_eq!(encoded_in_ten_seconds(2000), 2000);

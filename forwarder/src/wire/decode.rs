@@ -94,7 +94,11 @@ pub fn decode<'h>(
         batch.replace_content(content.clone(), true);
     }
 
-    let other_mesh = if is_own_mesh { None } else { Some(sender_mesh.to_string()) };
+    let other_mesh = if is_own_mesh {
+        None
+    } else {
+        Some(sender_mesh.to_string())
+    };
     Ok(Some(DecodedBatch {
         batch,
         content,
@@ -116,8 +120,9 @@ fn check_content(content: &[u8], batch: &Batch) -> Result<(), WireError> {
 }
 
 fn check_request(chunk: &[u8], batch: &Batch) -> Result<(), WireError> {
-    let metrics =
-        remote_write::RemoteWriteChunk::parse_summary(chunk).map_err(BatchDecodeError::from)?.metric_count();
+    let metrics = remote_write::RemoteWriteChunk::parse_summary(chunk)
+        .map_err(BatchDecodeError::from)?
+        .metric_count();
     if batch.parts.len() == 1 && u64::from(metrics) == batch.lines() {
         return Ok(());
     }
@@ -125,7 +130,9 @@ fn check_request(chunk: &[u8], batch: &Batch) -> Result<(), WireError> {
 }
 
 fn is_newer_version(version: &str) -> bool {
-    version.parse::<u32>().is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
+    version
+        .parse::<u32>()
+        .is_ok_and(|version| version.to_string() != WIRE_VERSION && version > 0)
 }
 
 /// Parses and validates the headers of one frame.
@@ -197,7 +204,11 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> BatchHeaderParser<F> {
             node: self.parse_required(ORIGIN_HEADER, parse_name)?,
             epoch: self.parse_required(EPOCH_HEADER, Epoch::parse)?,
             hops: self.parse_required(HOPS_HEADER, parse_hops)?,
-            lane: if self.get(LANE_HEADER) == Some(BACKLOG_LANE) { Lane::Backlog } else { Lane::Fresh },
+            lane: if self.get(LANE_HEADER) == Some(BACKLOG_LANE) {
+                Lane::Backlog
+            } else {
+                Lane::Fresh
+            },
             is_unawaited: self.get(UNAWAITED_HEADER) == Some(HEADER_VALUE_TRUE),
         })
     }

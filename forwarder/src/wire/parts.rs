@@ -19,8 +19,10 @@ pub(super) struct AnnouncedPart {
 }
 
 pub(super) fn format_parts_header(parts: &[BatchPart]) -> String {
-    let entries: Vec<_> =
-        parts.iter().map(|part| format!("{}:{}:{}", part.seq, part.raw_bytes, part.lines)).collect();
+    let entries: Vec<_> = parts
+        .iter()
+        .map(|part| format!("{}:{}:{}", part.seq, part.raw_bytes, part.lines))
+        .collect();
     entries.join(",")
 }
 
@@ -69,7 +71,10 @@ fn split_plain_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<V
 
 fn split_content(mut rest: Bytes, announced_parts: &[AnnouncedPart]) -> Result<Vec<BatchPart>, WireError> {
     let actual_bytes = rest.len();
-    let raw_bytes = announced_parts.iter().map(|part| part.raw_bytes as usize).sum::<usize>();
+    let raw_bytes = announced_parts
+        .iter()
+        .map(|part| part.raw_bytes as usize)
+        .sum::<usize>();
     if raw_bytes != actual_bytes {
         return Err(WireError::Inconsistent(format!(
             "the body contains {actual_bytes} bytes, but {raw_bytes} were announced"
@@ -144,7 +149,13 @@ fn split_zstd_body(body: &Bytes, announced_parts: &[AnnouncedPart]) -> Result<Ve
 
 impl AnnouncedPart {
     fn into_part(self, body: Bytes) -> BatchPart {
-        BatchPart { seq: self.seq, lines: self.lines, raw_bytes: self.raw_bytes, body, plain: None }
+        BatchPart {
+            seq: self.seq,
+            lines: self.lines,
+            raw_bytes: self.raw_bytes,
+            body,
+            plain: None,
+        }
     }
 }
 

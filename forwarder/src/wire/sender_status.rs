@@ -52,10 +52,13 @@ impl SenderStatus {
 
     /// Encodes the status as headers.
     pub fn into_headers(self) -> impl Iterator<Item = (&'static str, String)> {
-        let backlog =
-            self.backlog.map(|backlog| (BACKLOG_HEADER, format!("{}:{}", backlog.lines, backlog.oldest.0)));
+        let backlog = self
+            .backlog
+            .map(|backlog| (BACKLOG_HEADER, format!("{}:{}", backlog.lines, backlog.oldest.0)));
         let clock = self.clock.map(|time| (CLOCK_HEADER, time.0.to_string()));
-        let health = self.health.map(|report| (HEALTH_HEADER, BASE64_URL_SAFE_NO_PAD.encode(report)));
+        let health = self
+            .health
+            .map(|report| (HEALTH_HEADER, BASE64_URL_SAFE_NO_PAD.encode(report)));
 
         [backlog, clock, health].into_iter().flatten()
     }
@@ -64,13 +67,18 @@ impl SenderStatus {
 impl SenderBacklog {
     fn parse(text: &str) -> Option<Self> {
         let (lines, oldest) = text.split_once(':')?;
-        Some(Self { lines: parse_number(lines)?, oldest: WallTime(parse_number(oldest)?) })
+        Some(Self {
+            lines: parse_number(lines)?,
+            oldest: WallTime(parse_number(oldest)?),
+        })
     }
 }
 
 /// Parses a number, limited so that sums cannot overflow.
 fn parse_number(text: &str) -> Option<i64> {
-    text.parse().ok().filter(|number| (0..STATUS_NUMBER_LIMIT).contains(number))
+    text.parse()
+        .ok()
+        .filter(|number| (0..STATUS_NUMBER_LIMIT).contains(number))
 }
 
 fn parse_health_report(text: &str) -> Option<Bytes> {
@@ -163,7 +171,12 @@ mod tests {
                 .map(|(name, value)| (name, value.to_owned()))
         );
 
-        let lookup = |name| headers.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str());
+        let lookup = |name| {
+            headers
+                .iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, value)| value.as_str())
+        };
         assert_eq!(SenderStatus::from_headers(lookup), example_status());
     }
 

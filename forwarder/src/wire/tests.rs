@@ -24,8 +24,16 @@ fn build_part(seq: u64, lines: &[String], encoding: BatchEncoding) -> BatchPart 
 }
 
 fn build_batch(parts: &[Vec<String>], encoding: BatchEncoding) -> Batch {
-    let parts = (5..).zip(parts).map(|(seq, lines)| build_part(seq, lines, encoding)).collect();
-    Batch { origin: Some(example_origin()), encoding, parts, accepted_ms: 1000..=2000 }
+    let parts = (5..)
+        .zip(parts)
+        .map(|(seq, lines)| build_part(seq, lines, encoding))
+        .collect();
+    Batch {
+        origin: Some(example_origin()),
+        encoding,
+        parts,
+        accepted_ms: 1000..=2000,
+    }
 }
 
 fn two_part_batch(encoding: BatchEncoding) -> Batch {
@@ -37,8 +45,11 @@ fn encode_batch(batch: &Batch, link_encoding: model::LinkEncoding) -> EncodedBat
 }
 
 fn decode_batch(encoded: &EncodedBatch) -> Result<Option<Batch>, WireError> {
-    let headers: HashMap<_, _> =
-        encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let headers: HashMap<_, _> = encoded
+        .headers
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()))
+        .collect();
     let Some(decoded) = decode(|name| headers.get(name).copied(), &encoded.body, "acme")? else {
         return Ok(None);
     };
@@ -88,7 +99,11 @@ fn a_batch_has_the_documented_headers() {
         ("content-encoding", "zstd"),
     ];
 
-    let headers: Vec<_> = encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let headers: Vec<_> = encoded
+        .headers
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()))
+        .collect();
     assert_eq!(headers, expected);
     assert_eq!(zstd::stream::decode_all(&encoded.body[..]).unwrap(), b"a 1 1\nb 2 2\nc 3 3\n");
 }
@@ -131,7 +146,11 @@ fn the_longest_headers_pass_where_a_head_may_have_8_kb() {
 
     // A colon is sent as two bytes.
     let escaped = |text: &str| text.len() + text.matches(':').count();
-    let head: usize = encoded.headers.iter().map(|(name, value)| name.len() + escaped(value) + 2).sum();
+    let head: usize = encoded
+        .headers
+        .iter()
+        .map(|(name, value)| name.len() + escaped(value) + 2)
+        .sum();
     // The session adds more headers: destination, receipt, content-length and the
     // like. A queue's name may be long.
     assert!(head + 400 < 8000, "{head}");
@@ -142,7 +161,12 @@ fn a_plain_body_never_has_a_final_lf() {
     for encoding in [BatchEncoding::Plain, BatchEncoding::Zstd] {
         let encoded = encode_batch(&two_part_batch(encoding), model::LinkEncoding::Plain);
         assert_eq!(encoded.body, "a 1 1\nb 2 2\nc 3 3");
-        assert!(!encoded.headers.iter().any(|(name, _)| *name == CONTENT_ENCODING_HEADER));
+        assert!(
+            !encoded
+                .headers
+                .iter()
+                .any(|(name, _)| *name == CONTENT_ENCODING_HEADER)
+        );
 
         let single_part = build_batch(&[vec!["a 1 1".into()]], encoding);
         assert_eq!(encode_batch(&single_part, model::LinkEncoding::Plain).body, "a 1 1");
@@ -274,7 +298,11 @@ fn a_batch_of_another_mesh_is_lines_without_an_origin() {
         Some("other"),
     );
     let header = |name: &'static str| {
-        encoded.headers.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_str())
+        encoded
+            .headers
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.as_str())
     };
 
     let decoded = decode(header, &encoded.body, "acme").unwrap().unwrap();
@@ -417,7 +445,11 @@ fn a_request_stays_one_for_a_receiver_that_supports_it_and_keeps_its_sender_as_l
 
     for encoded in [lines, encode_batch(&batch, model::LinkEncoding::Zstd)] {
         let mut chunk = Vec::new();
-        decode_batch(&encoded).unwrap().unwrap().append_content(&mut chunk).unwrap();
+        decode_batch(&encoded)
+            .unwrap()
+            .unwrap()
+            .append_content(&mut chunk)
+            .unwrap();
         assert_eq!(Ok(chunk), remote_write::chunk_from_lines(&sender, b"f 1.5 1700000000.001\n"));
     }
 }

@@ -67,7 +67,9 @@ impl WatermarkFeed {
 
     /// Waits for watermarks that this feed has not returned yet. Cancel-safe.
     pub async fn next(&mut self) -> WatermarkMessages {
-        let Some(receiver) = &mut self.0 else { return pending().await };
+        let Some(receiver) = &mut self.0 else {
+            return pending().await;
+        };
         if receiver.changed().await.is_err() {
             // The publisher is gone, so no more watermarks will come.
             return pending().await;

@@ -50,8 +50,10 @@ fn main() {
             }
         }
         ["once", name] => {
-            let workload =
-                WORKLOADS.iter().find(|workload| workload.name == name).expect("one of `micro names`");
+            let workload = WORKLOADS
+                .iter()
+                .find(|workload| workload.name == name)
+                .expect("one of `micro names`");
             measured(&mut workload.prepare_work());
         }
         _ => divan::main(),
@@ -69,7 +71,10 @@ fn measured(work: &mut MeasuredWork) -> usize {
 #[divan::bench(args = WORKLOADS, sample_size = 1)]
 fn lines(bencher: Bencher<'_, '_>, workload: &Workload) {
     let lines = ItemsCount::new(workload.lines);
-    bencher.counter(lines).with_inputs(|| workload.prepare_work()).bench_local_refs(measured);
+    bencher
+        .counter(lines)
+        .with_inputs(|| workload.prepare_work())
+        .bench_local_refs(measured);
 }
 
 #[cfg(test)]

@@ -97,7 +97,11 @@ pub(crate) fn handle_without_thread() -> (SpoolHandle, (SpoolThread, TempDir)) {
 /// A full batch.
 pub(crate) fn full_batch() -> RawBatch {
     let raw = lines::canonical_lines(BATCH_LINES);
-    RawBatch { raw, lines: u32::try_from(BATCH_LINES).expect("few"), ..RawBatch::default() }
+    RawBatch {
+        raw,
+        lines: u32::try_from(BATCH_LINES).expect("few"),
+        ..RawBatch::default()
+    }
 }
 
 /// The number of lines in a leased batch.

@@ -90,8 +90,9 @@ fn prepare_validation(body: Vec<u8>) -> MeasuredWork {
 
 /// Applies 49 rules that match nothing, followed by the `last` rule.
 fn prepare_rules(last: &str) -> MeasuredWork {
-    let unmatched_rules: Vec<_> =
-        (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
+    let unmatched_rules: Vec<_> = (0..49)
+        .map(|number| format!("{{ drop: bench.*.debug{number}.** }}"))
+        .collect();
     let yaml = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", unmatched_rules.join(", "));
     let rules = NodeRules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
 
@@ -149,7 +150,9 @@ fn prepare_intake(known: usize, series: usize) -> MeasuredWork {
     };
     let ingest = move |checked: &mut ValidatedLines| {
         let lines = checked.valid_count() as usize;
-        let pending = intake.accept_without_backpressure(&sender, DEFAULT_QUEUE, checked).now_or_never();
+        let pending = intake
+            .accept_without_backpressure(&sender, DEFAULT_QUEUE, checked)
+            .now_or_never();
         black_box(pending.expect("it does not wait while no batch is full"));
         lines
     };
@@ -182,7 +185,12 @@ fn prepare_commit() -> MeasuredWork {
 fn prepare_lease(commit: fn(&mut SpoolFixture)) -> MeasuredWork {
     let mut store = SpoolFixture::warmed_up();
     commit(&mut store);
-    Box::new(move || black_box(store.lease_all()).iter().map(spool_fixture::line_count).sum())
+    Box::new(move || {
+        black_box(store.lease_all())
+            .iter()
+            .map(spool_fixture::line_count)
+            .sum()
+    })
 }
 
 fn prepare_encode(form: LinkEncoding, commit: fn(&mut SpoolFixture)) -> MeasuredWork {

@@ -92,8 +92,9 @@ impl AgentUnderTest {
         let node = NodeFixture::new(name);
 
         // The largest backlogs exceed the default size.
-        let entry =
-            node.topology_entry(&scratch, extra_settings).replace("spool: { ", "spool: { max_size: 16GiB, ");
+        let entry = node
+            .topology_entry(&scratch, extra_settings)
+            .replace("spool: { ", "spool: { max_size: 16GiB, ");
         let topology = format!(
             "mesh: bench\nself_metrics: off\nqueue: {queue}\n{brokers}agents:\n{entry}{other_agents}"
         );
@@ -204,7 +205,11 @@ impl AgentUnderTest {
     /// The disk space of all files of the spool in bytes, including the reserve.
     pub(crate) fn spool_dir_bytes(&self) -> Result<f64> {
         let mut blocks = 0;
-        for entry in self.spool_dir.read_dir().with_context(|| self.spool_dir.display().to_string())? {
+        for entry in self
+            .spool_dir
+            .read_dir()
+            .with_context(|| self.spool_dir.display().to_string())?
+        {
             blocks += entry?.metadata()?.blocks();
         }
         Ok((blocks * BLOCK_BYTES) as f64)

@@ -100,8 +100,13 @@ struct ConsumedFrame<'a> {
 
 /// The first frame in `bytes`, or `None` while it is incomplete.
 fn parse_frame(bytes: &[u8]) -> Result<Option<ConsumedFrame<'_>>> {
-    let head_start = bytes.iter().take_while(|&&byte| byte == b'\n' || byte == b'\r').count();
-    let Some(head_length) = memmem::find(&bytes[head_start..], b"\n\n") else { return Ok(None) };
+    let head_start = bytes
+        .iter()
+        .take_while(|&&byte| byte == b'\n' || byte == b'\r')
+        .count();
+    let Some(head_length) = memmem::find(&bytes[head_start..], b"\n\n") else {
+        return Ok(None);
+    };
     let head = &bytes[head_start..head_start + head_length + 1];
 
     let body_start = head_start + head_length + 2;

@@ -30,13 +30,20 @@ struct LineArrivalStats {
 impl CountingGraphite {
     pub(crate) fn start() -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port for a Graphite")?;
-        let graphite =
-            Self { address: listener.local_addr()?, counts: Arc::default(), stopped: Arc::default() };
+        let graphite = Self {
+            address: listener.local_addr()?,
+            counts: Arc::default(),
+            stopped: Arc::default(),
+        };
 
         let counts = Arc::clone(&graphite.counts);
         let stopped = Arc::clone(&graphite.stopped);
         thread::spawn(move || {
-            for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)).flatten() {
+            for connection in listener
+                .incoming()
+                .take_while(|_| !stopped.load(Ordering::SeqCst))
+                .flatten()
+            {
                 let counts = Arc::clone(&counts);
                 // An error only means that the connection has no more lines.
                 thread::spawn(move || count_lines(connection, &counts).ok());

@@ -98,7 +98,11 @@ impl LatencyProbes {
 
         let mut delays = Vec::with_capacity(send_times.len());
         for (sent_at, arrival) in send_times.iter().zip(&*self.lock()) {
-            delays.push(arrival.context("a line came without its number")?.duration_since(*sent_at));
+            delays.push(
+                arrival
+                    .context("a line came without its number")?
+                    .duration_since(*sent_at),
+            );
         }
         delays.sort_unstable();
         Ok(delays)
@@ -117,5 +121,9 @@ pub(crate) fn percentile_ms(delays: &[Duration], percent: usize) -> f64 {
 /// The number of a timed line.
 fn parse_probe_number(line: &[u8]) -> Option<usize> {
     let (name, rest) = std::str::from_utf8(line).ok()?.split_once(' ')?;
-    if name.ends_with(".timed") { rest.split(' ').next()?.parse().ok() } else { None }
+    if name.ends_with(".timed") {
+        rest.split(' ').next()?.parse().ok()
+    } else {
+        None
+    }
 }

@@ -67,7 +67,9 @@ impl MachineInfo {
 /// Returns the value of the first `key: value` line in a file.
 fn read_proc_field(path: &str, key: &str) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let value = text.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix(':'));
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix(':'));
     value.unwrap_or_default().trim().to_owned()
 }
 

@@ -73,8 +73,10 @@ fn run_benchmarks(settings: BenchOptions) -> Result<()> {
     let start = Instant::now();
     let machine = MachineInfo::detect(&settings);
     let bench = BenchContext::new(settings);
-    let rows: Vec<&BenchScenario> =
-        rows::SCENARIOS.iter().filter(|row| bench.settings.is_selected(row)).collect();
+    let rows: Vec<&BenchScenario> = rows::SCENARIOS
+        .iter()
+        .filter(|row| bench.settings.is_selected(row))
+        .collect();
     ensure!(
         !rows.is_empty(),
         "no row's name contains that; there are: {}",

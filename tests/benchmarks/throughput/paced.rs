@@ -32,7 +32,9 @@ pub(crate) fn send_at_rate(
     while sent_lines < total_lines {
         let due_lines = lines_due(start.elapsed(), rate).min(total_lines);
         while sent_lines < due_lines {
-            let (Some((bytes, lines)), Some(number)) = (writes.next(), round_robin.next()) else { break };
+            let (Some((bytes, lines)), Some(number)) = (writes.next(), round_robin.next()) else {
+                break;
+            };
             streams[number].write_all(&bytes)?;
             sent_lines += lines;
         }

@@ -26,7 +26,10 @@ pub(crate) trait ProcessUnderTest {
     fn measure_cpu(&self, transfer: impl FnOnce() -> Result<TransferStats>) -> Result<TransferStats> {
         let cpu_before = cpu_seconds(self.process_id())?;
         let stats = transfer()?;
-        Ok(TransferStats { cpu_seconds: cpu_seconds_when_idle(self.process_id())? - cpu_before, ..stats })
+        Ok(TransferStats {
+            cpu_seconds: cpu_seconds_when_idle(self.process_id())? - cpu_before,
+            ..stats
+        })
     }
 }
 

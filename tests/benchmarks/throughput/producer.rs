@@ -57,7 +57,11 @@ pub(crate) fn send_plaintext(to: SocketAddr, payload: &BenchPayload, lines: usiz
     stream.shutdown(Shutdown::Write)?;
     let response_bytes = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
     ensure!(response_bytes == 0, "a plaintext receiver answered by bytes");
-    Ok(TransferStats { lines: sent_lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
+    Ok(TransferStats {
+        lines: sent_lines,
+        elapsed: start.elapsed(),
+        cpu_seconds: 0.0,
+    })
 }
 
 /// Sends at least `lines` lines in SENDs over one session, and waits for the last receipt.

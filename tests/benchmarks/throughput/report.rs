@@ -96,7 +96,11 @@ impl BenchReport {
     }
 
     fn get_or_insert_result(&mut self, group: &str, unit: &str, targets: &[BenchTarget]) -> &mut BenchResult {
-        if let Some(index) = self.0.iter().position(|result| result.group == group && result.unit == unit) {
+        if let Some(index) = self
+            .0
+            .iter()
+            .position(|result| result.group == group && result.unit == unit)
+        {
             return &mut self.0[index];
         }
 
@@ -152,7 +156,11 @@ impl BenchResult {
             format_compact(median),
             format!("{} .. {}", format_compact(min), format_compact(max)),
             self.format_baseline(),
-            self.targets.iter().map(|target| self.format_target(*target)).collect::<Vec<_>>().join("; "),
+            self.targets
+                .iter()
+                .map(|target| self.format_target(*target))
+                .collect::<Vec<_>>()
+                .join("; "),
         ]
     }
 
@@ -164,7 +172,9 @@ impl BenchResult {
     fn baseline_ratios(&self) -> Vec<f64> {
         let is_rate = self.unit.starts_with("lines/s");
         let pairs = self.values.iter().zip(&self.baseline);
-        pairs.map(|(agent, baseline)| if is_rate { agent / baseline } else { baseline / agent }).collect()
+        pairs
+            .map(|(agent, baseline)| if is_rate { agent / baseline } else { baseline / agent })
+            .collect()
     }
 
     fn outcome(&self, target: BenchTarget) -> TargetOutcome {
@@ -237,7 +247,11 @@ pub(crate) fn median_min_max(values: &[f64]) -> (f64, f64, f64) {
     };
 
     let half = sorted.len() / 2;
-    let median = if sorted.len() % 2 == 1 { sorted[half] } else { (sorted[half - 1] + sorted[half]) / 2.0 };
+    let median = if sorted.len() % 2 == 1 {
+        sorted[half]
+    } else {
+        (sorted[half - 1] + sorted[half]) / 2.0
+    };
     (median, min, max)
 }
 

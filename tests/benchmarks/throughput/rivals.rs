@@ -56,8 +56,10 @@ pub(crate) struct RivalOptions {
 
 /// Measures all chosen rivals and prints the tables or the JSON lines.
 pub(crate) fn measure_all(settings: &RivalOptions) -> Result<()> {
-    let rivals: Vec<RivalConfig> =
-        all_rivals().into_iter().filter(|rival| settings.is_selected(rival)).collect();
+    let rivals: Vec<RivalConfig> = all_rivals()
+        .into_iter()
+        .filter(|rival| settings.is_selected(rival))
+        .collect();
     ensure!(!rivals.is_empty(), "no rival is called {}", settings.only.join(" or "));
 
     let mut payloads = PayloadCache::default();
@@ -72,7 +74,14 @@ pub(crate) fn measure_all(settings: &RivalOptions) -> Result<()> {
         }
     }
 
-    print!("{}", if settings.json { results.json_lines() } else { results.format_tables() });
+    print!(
+        "{}",
+        if settings.json {
+            results.json_lines()
+        } else {
+            results.format_tables()
+        }
+    );
     Ok(())
 }
 
@@ -120,8 +129,15 @@ mod tests {
 
     #[test]
     fn rivals_are_selected_by_a_part_of_their_name() {
-        let settings = RivalOptions { only: vec!["rabbit".to_owned()], runs: NonZeroUsize::MIN, json: false };
-        let chosen = all_rivals().into_iter().filter(|rival| settings.is_selected(rival)).count();
+        let settings = RivalOptions {
+            only: vec!["rabbit".to_owned()],
+            runs: NonZeroUsize::MIN,
+            json: false,
+        };
+        let chosen = all_rivals()
+            .into_iter()
+            .filter(|rival| settings.is_selected(rival))
+            .count();
         assert_eq!(chosen, rabbitmq::RIVALS.len());
     }
 }

@@ -53,7 +53,8 @@ impl BenchContext {
 
     /// The lines as plaintext. The first call generates them.
     pub(crate) fn plaintext_payload(&self) -> &BenchPayload {
-        self.plaintext.get_or_init(|| BenchPayload::plaintext(self.scaled_count(DISTINCT_LINES)))
+        self.plaintext
+            .get_or_init(|| BenchPayload::plaintext(self.scaled_count(DISTINCT_LINES)))
     }
 
     /// The lines as STOMP messages of `lines_per_message` lines.

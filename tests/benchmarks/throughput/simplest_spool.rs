@@ -82,7 +82,9 @@ impl BaselineProgress {
         &self,
         condition: impl FnMut(&mut ProgressCounters) -> bool,
     ) -> MutexGuard<'_, ProgressCounters> {
-        self.changed.wait_while(self.lock_counters(), condition).unwrap_or_else(PoisonError::into_inner)
+        self.changed
+            .wait_while(self.lock_counters(), condition)
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -188,10 +190,16 @@ fn ingest_connection(
 
 /// Whether a line has the form `name value timestamp`.
 fn is_metric(line: &[u8]) -> bool {
-    let Some(name_end) = memchr(b' ', line) else { return false };
+    let Some(name_end) = memchr(b' ', line) else {
+        return false;
+    };
     let rest = &line[name_end + 1..];
-    let Some(value_end) = memchr(b' ', rest) else { return false };
-    let value = std::str::from_utf8(&rest[..value_end]).ok().and_then(|value| value.parse::<f64>().ok());
+    let Some(value_end) = memchr(b' ', rest) else {
+        return false;
+    };
+    let value = std::str::from_utf8(&rest[..value_end])
+        .ok()
+        .and_then(|value| value.parse::<f64>().ok());
     let timestamp = &rest[value_end + 1..];
 
     name_end > 0
@@ -228,13 +236,17 @@ fn run_commit_loop(
         let mut count = 0;
         for blob in first.into_iter().chain(blobs.try_iter()).take(MAX_BLOBS_PER_COMMIT) {
             let lines = compressor.compress(&blob.bytes)?;
-            transaction.prepare_cached("INSERT INTO blobs (lines) VALUES (?1)")?.execute([lines])?;
+            transaction
+                .prepare_cached("INSERT INTO blobs (lines) VALUES (?1)")?
+                .execute([lines])?;
             count += 1;
         }
         let last_row = transaction.last_insert_rowid();
 
         if confirmed > deleted {
-            transaction.prepare_cached("DELETE FROM blobs WHERE id <= ?1")?.execute(params![confirmed])?;
+            transaction
+                .prepare_cached("DELETE FROM blobs WHERE id <= ?1")?
+                .execute(params![confirmed])?;
             deleted = confirmed;
             may_shrink = true;
         }
@@ -305,7 +317,9 @@ fn send_blobs(
     }
 
     let session = Arc::new(BaselineSession::default());
-    let Ok(mut receipts) = connection.try_clone() else { return Ok(()) };
+    let Ok(mut receipts) = connection.try_clone() else {
+        return Ok(());
+    };
     let receipt_thread = thread::spawn({
         let session = Arc::clone(&session);
         move || {

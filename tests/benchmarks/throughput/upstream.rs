@@ -75,7 +75,11 @@ impl CountingUpstream {
         let counts = Arc::clone(&upstream.counts);
         let stopped = Arc::clone(&upstream.stopped);
         thread::spawn(move || {
-            for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)).flatten() {
+            for connection in listener
+                .incoming()
+                .take_while(|_| !stopped.load(Ordering::SeqCst))
+                .flatten()
+            {
                 let counts = Arc::clone(&counts);
                 let watch = Arc::clone(&watch);
                 thread::spawn(move || serve(connection, &counts, &*watch));
@@ -91,7 +95,10 @@ impl CountingUpstream {
 
     /// When the first SEND arrived.
     pub(crate) fn first_send_at(&self) -> Option<Instant> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).first_send_at
+        self.counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .first_send_at
     }
 
     /// Waits until `lines` lines have arrived.
@@ -180,7 +187,9 @@ fn handle_frame(
 
     let body_start = head_end + 2;
     let length = header_value(head, "content-length").map_or(Ok(0), str::parse::<usize>)?;
-    let Some(end) = frame.get(body_start + length) else { return Ok(None) };
+    let Some(end) = frame.get(body_start + length) else {
+        return Ok(None);
+    };
     ensure!(*end == 0, "a frame does not end in NUL");
 
     if head.starts_with(b"SEND\n") {
@@ -219,7 +228,10 @@ fn header_value<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
     while let Some(end) = memchr(b'\n', rest) {
         let line = &rest[..end];
         let after = &rest[end + 1..];
-        if let Some(value) = line.strip_prefix(name.as_bytes()).and_then(|value| value.strip_prefix(b":")) {
+        if let Some(value) = line
+            .strip_prefix(name.as_bytes())
+            .and_then(|value| value.strip_prefix(b":"))
+        {
             return std::str::from_utf8(value).ok();
         }
         rest = after;

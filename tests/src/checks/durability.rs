@@ -52,7 +52,9 @@ pub fn find_violations(calls: &[Syscall], sends: &BTreeMap<String, String>) -> V
             }
         };
 
-        let is_synced = syncs.iter().any(|sync| sync.start > committed_at && sync.end < receipt_sent_at);
+        let is_synced = syncs
+            .iter()
+            .any(|sync| sync.start > committed_at && sync.end < receipt_sent_at);
         if !is_synced {
             violations.push(DurabilityViolation::NotSynced(id.clone()));
         }
@@ -66,7 +68,10 @@ fn commit_positions(calls: &[Syscall]) -> HashMap<String, usize> {
     let mut uncommitted_lines = HashSet::new();
     let mut is_commit = false;
 
-    for call in calls.iter().filter(|call| call.name == "pwrite64" && call.target.ends_with(WAL_FILE)) {
+    for call in calls
+        .iter()
+        .filter(|call| call.name == "pwrite64" && call.target.ends_with(WAL_FILE))
+    {
         // Skip writes that failed or never returned.
         let Some((end, 1..)) = call.exit else { continue };
 
@@ -101,7 +106,11 @@ fn lines_in_page(page: &[u8]) -> Vec<String> {
 fn decompress(bytes: &[u8]) -> Option<String> {
     let mut body = String::new();
     let decoder = zstd::stream::read::Decoder::with_buffer(bytes).ok()?;
-    decoder.single_frame().take(MAX_BODY_BYTES).read_to_string(&mut body).ok()?;
+    decoder
+        .single_frame()
+        .take(MAX_BODY_BYTES)
+        .read_to_string(&mut body)
+        .ok()?;
     Some(body)
 }
 
@@ -177,7 +186,10 @@ mod tests {
     }
 
     fn receipt_write(ids: &[&str]) -> TraceStep {
-        let frames: String = ids.iter().map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n\0\n")).collect();
+        let frames: String = ids
+            .iter()
+            .map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n\0\n"))
+            .collect();
         ("sendto", "socket:[77]", frames.into_bytes())
     }
 

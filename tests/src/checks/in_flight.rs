@@ -89,7 +89,9 @@ impl TrackedSession {
     pub(crate) fn on_forwarded_to_upstream(&mut self, bytes: &[u8], monitor: &InFlightMonitor) {
         for FrameSummary { head, body_lines, body_bytes } in self.to_upstream.feed(bytes) {
             self.last_frame_at = Some(Instant::now());
-            let Some(receipt) = header(&head, "SEND", "receipt") else { continue };
+            let Some(receipt) = header(&head, "SEND", "receipt") else {
+                continue;
+            };
 
             let batch = InFlightTotals { batches: 1, lines: body_lines, bytes: body_bytes };
             self.unconfirmed_at_sender.insert(receipt.to_owned(), batch);
@@ -116,7 +118,9 @@ impl TrackedSession {
         let now = Instant::now();
         for FrameSummary { head, .. } in self.to_sender.feed(bytes) {
             self.last_frame_at = Some(now);
-            let Some(id) = header(&head, "RECEIPT", "receipt-id") else { continue };
+            let Some(id) = header(&head, "RECEIPT", "receipt-id") else {
+                continue;
+            };
             if let Some(batch) = self.unconfirmed_at_sender.remove(id) {
                 self.recent_receipts.push_back((now, batch));
             }
@@ -173,7 +177,9 @@ struct FrameSummary {
 /// The value of a header, if the frame has this `command`.
 fn header<'a>(head: &'a str, command: &str, name: &str) -> Option<&'a str> {
     let headers = head.strip_prefix(command)?.strip_prefix('\n')?;
-    headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    headers
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 fn numeric_header(head: &str, command: &str, name: &str) -> Option<usize> {
@@ -224,10 +230,17 @@ fn parse_first_frame(bytes: &[u8]) -> Option<(FrameSummary, usize)> {
     // The lines of a compressed body cannot be counted, but its header has their number.
     let body_lines = match numeric_header(&head, command, "packetboat-count") {
         Some(count) => count,
-        None => body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count(),
+        None => body
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+            .count(),
     };
 
-    let frame = FrameSummary { head, body_lines: body_lines as u64, body_bytes: body.len() as u64 };
+    let frame = FrameSummary {
+        head,
+        body_lines: body_lines as u64,
+        body_bytes: body.len() as u64,
+    };
     Some((frame, body_end + 1))
 }
 
@@ -263,7 +276,10 @@ mod tests {
         session.on_close(&monitor);
         assert_eq!(
             monitor.ended_sessions(),
-            [EndedSession { unconfirmed: totals(2, 3, 18), recently_confirmed: InFlightTotals::default() }]
+            [EndedSession {
+                unconfirmed: totals(2, 3, 18),
+                recently_confirmed: InFlightTotals::default()
+            }]
         );
     }
 
@@ -288,7 +304,10 @@ mod tests {
         let late = InFlightTotals::default();
         let expected = [
             EndedSession { unconfirmed: totals(2, 2, 10), recently_confirmed: late },
-            EndedSession { unconfirmed: totals(1, 1, 5), recently_confirmed: totals(1, 1, 5) },
+            EndedSession {
+                unconfirmed: totals(1, 1, 5),
+                recently_confirmed: totals(1, 1, 5),
+            },
             EndedSession { unconfirmed: totals(1, 1, 5), recently_confirmed: late },
         ];
         assert_eq!(monitor.ended_sessions(), expected);

@@ -67,7 +67,9 @@ impl PointLedger {
 
     /// Records the last line of a connection, if it had no LF.
     pub fn record_partial_line(&self, partial_line: &[u8]) {
-        self.lock_records().partial_lines.push(String::from_utf8_lossy(partial_line).into_owned());
+        self.lock_records()
+            .partial_lines
+            .push(String::from_utf8_lossy(partial_line).into_owned());
     }
 
     /// Records that the receiver has confirmed these points.
@@ -119,7 +121,10 @@ impl PointLedger {
 
     /// How often the point with this identity arrived.
     pub fn arrival_count(&self, name: &str, timestamp: i64) -> u64 {
-        self.lock_records().points.get(&(name.to_owned(), timestamp)).map_or(0, |entry| entry.arrival_count)
+        self.lock_records()
+            .points
+            .get(&(name.to_owned(), timestamp))
+            .map_or(0, |entry| entry.arrival_count)
     }
 
     /// Whether any point of this metric arrived. Looks at all points, so it is for small tests.

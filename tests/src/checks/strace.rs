@@ -61,7 +61,9 @@ pub fn parse_trace(trace: &str) -> Vec<Syscall> {
     let mut unfinished_calls: HashMap<&str, usize> = HashMap::new();
 
     for (line_number, line) in trace.lines().enumerate() {
-        let (thread, event) = line.split_once(' ').unwrap_or_else(|| panic!("not of strace: {line}"));
+        let (thread, event) = line
+            .split_once(' ')
+            .unwrap_or_else(|| panic!("not of strace: {line}"));
         let event = event.trim_start();
         let is_exit_or_signal = event.starts_with("+++") || event.starts_with("---");
         if is_exit_or_signal {
@@ -75,7 +77,9 @@ pub fn parse_trace(trace: &str) -> Vec<Syscall> {
             continue;
         }
 
-        let (name, arguments) = event.split_once('(').unwrap_or_else(|| panic!("not of strace: {line}"));
+        let (name, arguments) = event
+            .split_once('(')
+            .unwrap_or_else(|| panic!("not of strace: {line}"));
         let mut call = Syscall {
             name: name.to_owned(),
             target: descriptor_target(arguments).unwrap_or_default(),
@@ -111,7 +115,12 @@ fn descriptor_target(arguments: &str) -> Option<String> {
 
 /// The bytes of all strings between quotation marks.
 fn quoted_bytes(arguments: &str) -> Vec<u8> {
-    arguments.split('"').skip(1).step_by(2).flat_map(unescape_hex).collect()
+    arguments
+        .split('"')
+        .skip(1)
+        .step_by(2)
+        .flat_map(unescape_hex)
+        .collect()
 }
 
 /// Decodes each `\xHH`. Any other byte stands for itself.

@@ -153,7 +153,11 @@ impl WhisperArchive {
 /// Copies a directory's contents, preserving sparse files.
 fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder can be made");
-    let status = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();
+    let status = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(from.join("."))
+        .arg(to)
+        .status();
     assert!(status.expect("cp can be run").success(), "cp failed");
 }
 

@@ -52,7 +52,9 @@ pub fn send_plaintext_across_fault(
     std::thread::scope(|scope| {
         let producer = scope.spawn(|| send_plaintext(address, points, 0..last_quarter));
         fault();
-        producer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        producer
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
 
     send_plaintext(address, points, last_quarter..points.count())

@@ -18,8 +18,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Panics
 /// If the page has no such recipe.
 pub fn config_from_manual(heading: &str, agent: &NodeFixture) -> String {
-    let (_, section) =
-        SENDERS_MANUAL.split_once(&format!("\n### {heading}\n")).expect("the page has this heading");
+    let (_, section) = SENDERS_MANUAL
+        .split_once(&format!("\n### {heading}\n"))
+        .expect("the page has this heading");
     let (_, file) = section.split_once("<<'EOF'\n").expect("the recipe writes a file");
     let (text, _) = file.split_once("EOF\n").expect("the file ends");
 
@@ -71,9 +72,15 @@ pub fn start_statsd(
 ) -> ChildProcess {
     let settings =
         format!("{{ port: {}, mgmt_port: {}, flushInterval: 1000,", port.number(), management.number());
-    let config = scratch.write("statsd.js", &recipe.replacen('{', &settings, 1)).display().to_string();
+    let config = scratch
+        .write("statsd.js", &recipe.replacen('{', &settings, 1))
+        .display()
+        .to_string();
 
-    let program = crate::node_js::modules_dir().join("statsd/bin/statsd").display().to_string();
+    let program = crate::node_js::modules_dir()
+        .join("statsd/bin/statsd")
+        .display()
+        .to_string();
     start_program("statsd", "/usr/bin/node", &[&program, &config], scratch)
 }
 

@@ -25,7 +25,10 @@ pub struct RawStompFrame {
 impl RawStompFrame {
     /// The first header of this name, escaped as it came.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.headers
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// The body as text.
@@ -54,7 +57,10 @@ impl StompConnection {
         session.write_frame("CONNECT", &[headers, &default_headers].concat(), b"")?;
 
         let response = session.read_frame()?;
-        response.header("server").unwrap_or_default().clone_into(&mut session.server);
+        response
+            .header("server")
+            .unwrap_or_default()
+            .clone_into(&mut session.server);
         session.stream.get_ref().set_read_timeout(Some(READ_TIMEOUT))?;
         match response.command.as_str() {
             "CONNECTED" => Ok(session),

@@ -15,7 +15,11 @@ pub struct AgentEntry {
 impl AgentEntry {
     /// Creates an entry without listeners or spool settings.
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), listeners: Vec::new(), spool_settings: Vec::new() }
+        Self {
+            name: name.to_owned(),
+            listeners: Vec::new(),
+            spool_settings: Vec::new(),
+        }
     }
 
     /// Adds a listener.

@@ -117,7 +117,13 @@ impl ConsumerGroupConfig {
             consumers.push(ConsumerFixture { process, sink, dead_letter_dir: dead_letters });
         }
 
-        ConsumerGroup { consumers, broker, queue, passcode_file, _deployment: deployment }
+        ConsumerGroup {
+            consumers,
+            broker,
+            queue,
+            passcode_file,
+            _deployment: deployment,
+        }
     }
 
     /// Starts the consumers, and waits until all have subscribed.
@@ -204,7 +210,10 @@ impl ConsumerFixture {
         let comparison = ledger.compare(points, points.all());
         assert_eq!(
             comparison,
-            LedgerComparison { duplicates: comparison.duplicates, ..LedgerComparison::default() }
+            LedgerComparison {
+                duplicates: comparison.duplicates,
+                ..LedgerComparison::default()
+            }
         );
         assert_eq!(ledger.malformed_lines(), [""; 0]);
     }

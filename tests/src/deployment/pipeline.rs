@@ -71,8 +71,22 @@ impl PipelineFixture {
 
         let file = topology.write();
         let agent = deployment.start_agent("edge", &file);
-        let consumers = CONSUMERS.iter().map(|name| deployment.start_consumer(name, &file)).collect();
-        Self { agent, consumers, link, in_flight, carbon_proxies, ledger, carbon, broker, queue, deployment }
+        let consumers = CONSUMERS
+            .iter()
+            .map(|name| deployment.start_consumer(name, &file))
+            .collect();
+        Self {
+            agent,
+            consumers,
+            link,
+            in_flight,
+            carbon_proxies,
+            ledger,
+            carbon,
+            broker,
+            queue,
+            deployment,
+        }
     }
 
     /// The agent's STOMP address.
@@ -88,14 +102,22 @@ impl PipelineFixture {
     /// Metrics that the agent has accepted and its broker has not confirmed.
     pub fn backlog(&self) -> f64 {
         let series = "packetboat_backlog_metrics{to=\"eu\"}";
-        self.agent.metrics().get(series).expect("the backlog of a declared link is always shown")
+        self.agent
+            .metrics()
+            .get(series)
+            .expect("the backlog of a declared link is always shown")
     }
 
     /// Metrics that each consumer has delivered since its start.
     pub fn delivered_per_consumer(&self) -> Vec<f64> {
         self.consumers
             .iter()
-            .map(|consumer| consumer.metrics().sum("packetboat_delivered_metrics_total").unwrap_or(0.0))
+            .map(|consumer| {
+                consumer
+                    .metrics()
+                    .sum("packetboat_delivered_metrics_total")
+                    .unwrap_or(0.0)
+            })
             .collect()
     }
 

@@ -56,8 +56,11 @@ impl RunningAgent {
         let scratch = ScratchDir::new("edge");
         let ca = CertificateAuthority::new(scratch.path(), "ca");
         ca.issue("edge", &["IP:127.0.0.1"], 30);
-        let client_certificate =
-            if mutual { Some(ca.issue("client", &["DNS:client.test"], 30)) } else { None };
+        let client_certificate = if mutual {
+            Some(ca.issue("client", &["DNS:client.test"], 30))
+        } else {
+            None
+        };
 
         let tls = ClientTlsPaths { ca: ca.cert_path(), client_certificate };
         Self::start_with_optional_tls(scratch, "", "[]", Some(tls))

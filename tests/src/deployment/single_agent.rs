@@ -29,7 +29,10 @@ pub struct AgentFixture {
 impl AgentFixture {
     /// Reserves the ports and starts the sink. `name` becomes part of the directory name.
     pub fn new(name: &str) -> Self {
-        Self { sink: MockGraphite::standalone(), deployment: Deployment::new(name, &["edge"]) }
+        Self {
+            sink: MockGraphite::standalone(),
+            deployment: Deployment::new(name, &["edge"]),
+        }
     }
 
     /// The directory for the topology, the log and, by default, the spool.
@@ -70,7 +73,11 @@ impl AgentFixture {
     pub fn write_topology_with_link(&self, spool: &str, forward: &str) -> PathBuf {
         let entry = self.deployment.agent_entry("edge").spool(spool);
         let forward = format!("forward: {{ {forward} }}");
-        self.deployment.topology().queue(QUEUE).custom_agent(&entry, &[&forward]).write()
+        self.deployment
+            .topology()
+            .queue(QUEUE)
+            .custom_agent(&entry, &[&forward])
+            .write()
     }
 
     /// Starts the agent and waits until it is ready.

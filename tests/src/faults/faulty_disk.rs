@@ -134,7 +134,10 @@ impl DiskImage {
 impl Drop for DiskImage {
     fn drop(&mut self) {
         // `tests/run` reports an image that stays mounted.
-        Command::new("umount").args(["-l", path_to_str(&self.file)]).status().ok();
+        Command::new("umount")
+            .args(["-l", path_to_str(&self.file)])
+            .status()
+            .ok();
     }
 }
 
@@ -147,7 +150,10 @@ struct DiskImageState {
 impl DiskImageState {
     fn parse(response: &str) -> Option<Self> {
         let (power, failed_writes) = response.split_once(' ')?;
-        Some(Self { has_power: power == "on", failed_writes: failed_writes.parse().ok()? })
+        Some(Self {
+            has_power: power == "on",
+            failed_writes: failed_writes.parse().ok()?,
+        })
     }
 }
 
@@ -187,7 +193,11 @@ impl FaultyDisk {
         };
         run_checked(program, &[options, &[path_to_str(image.path())]].concat());
 
-        let disk = Self { image, mount_point: scratch.path().join("mount"), _scratch: scratch };
+        let disk = Self {
+            image,
+            mount_point: scratch.path().join("mount"),
+            _scratch: scratch,
+        };
         disk.mount();
         disk
     }
@@ -202,7 +212,10 @@ impl FaultyDisk {
     pub fn remount(&self) {
         // A child forked by another thread briefly holds this process's file descriptors.
         poll_until(WAIT_TIMEOUT, "an unmounted disk", || {
-            let output = Command::new("umount").arg(&self.mount_point).output().expect("umount is there");
+            let output = Command::new("umount")
+                .arg(&self.mount_point)
+                .output()
+                .expect("umount is there");
             ok_if(output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
         });
 
@@ -234,6 +247,9 @@ impl FaultyDisk {
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        Command::new("umount").args(["-l", path_to_str(&self.mount_point)]).status().ok();
+        Command::new("umount")
+            .args(["-l", path_to_str(&self.mount_point)])
+            .status()
+            .ok();
     }
 }

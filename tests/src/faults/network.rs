@@ -63,8 +63,10 @@ impl VirtualNetwork {
     /// Allows the connections that `packetboat topology flows --format nftables` lists.
     pub fn allow_flows(&self, rules: &str) {
         // A chain can only jump to chains in the same table.
-        self.router.apply_nft_rules(&rules.replace("inet filter", "inet firewall"));
-        self.router.apply_nft_rules("add rule inet firewall forward jump packetboat");
+        self.router
+            .apply_nft_rules(&rules.replace("inet filter", "inet firewall"));
+        self.router
+            .apply_nft_rules("add rule inet firewall forward jump packetboat");
     }
 
     /// Silently drops all packets between two hosts, until [`VirtualNetwork::restore`].
@@ -149,7 +151,8 @@ impl VirtualHost {
 
     /// Lets other hosts reach the programs that listen on its loopback.
     pub fn expose_loopback(&self) {
-        self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"]);
+        self.namespace
+            .run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"]);
         self.namespace.apply_nft_rules(
             "table ip published {
                 chain prerouting {
@@ -163,15 +166,18 @@ impl VirtualHost {
     /// Gives it a second address, and returns that.
     pub fn add_address(&self) -> Ipv4Addr {
         let address = Ipv4Addr::new(10, 77, self.number, 3);
-        self.namespace.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
+        self.namespace
+            .run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
         address
     }
 
     /// Changes the host's address without closing existing connections.
     pub fn change_address(&self) {
-        self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries"]);
+        self.namespace
+            .run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries"]);
         self.add_address();
-        self.namespace.run("ip", &["address", "delete", &format!("{}/24", self.ip()), "dev", "eth0"]);
+        self.namespace
+            .run("ip", &["address", "delete", &format!("{}/24", self.ip()), "dev", "eth0"]);
     }
 
     /// Connects this host to the router.

@@ -204,12 +204,18 @@ impl FaultProxy {
 
     /// Delays all bytes by this time in each direction, from now on.
     pub fn set_delay(&self, one_way: Duration) {
-        *self.state.delay.lock().expect("no code panics while it holds the delay") = one_way;
+        *self
+            .state
+            .delay
+            .lock()
+            .expect("no code panics while it holds the delay") = one_way;
     }
 
     /// Limits all connections together to this rate in each direction, from now on.
     pub fn throttle(&self, bytes_per_second: u64) {
-        self.state.max_bytes_per_second.store(bytes_per_second, Ordering::SeqCst);
+        self.state
+            .max_bytes_per_second
+            .store(bytes_per_second, Ordering::SeqCst);
     }
 
     /// Bytes forwarded to the upstream.
@@ -258,7 +264,11 @@ impl FaultProxy {
 
     /// Connections that are open.
     pub fn open_connections(&self) -> usize {
-        self.state.lock_relays().iter().filter(|relay| relay.strong_count() > 0).count()
+        self.state
+            .lock_relays()
+            .iter()
+            .filter(|relay| relay.strong_count() > 0)
+            .count()
     }
 }
 
@@ -294,7 +304,9 @@ impl FaultProxyState {
     }
 
     fn lock_confirmations(&self) -> MutexGuard<'_, Vec<(Instant, u64)>> {
-        self.confirmations.lock().expect("no code panics while it holds the confirmations")
+        self.confirmations
+            .lock()
+            .expect("no code panics while it holds the confirmations")
     }
 
     fn delay(&self) -> Duration {
@@ -311,9 +323,14 @@ impl FaultProxyState {
     /// Reserves bandwidth for `bytes`, and returns when their transmission completes.
     fn reserve_bandwidth(&self, direction: TrafficDirection, bytes: usize) -> Instant {
         let now = Instant::now();
-        let Some(limit) = self.max_bytes_per_second() else { return now };
+        let Some(limit) = self.max_bytes_per_second() else {
+            return now;
+        };
 
-        let mut per_direction = self.busy_until.lock().expect("no code panics while it holds the times");
+        let mut per_direction = self
+            .busy_until
+            .lock()
+            .expect("no code panics while it holds the times");
         let busy_until = &mut per_direction[direction as usize];
         let start = busy_until.map_or(now, |time| time.max(now));
         let end = start + Duration::from_secs_f64(bytes as f64 / limit as f64);
@@ -397,7 +414,9 @@ fn run_accept_loop(port: &TestPort, upstream: SocketAddr, state: &Arc<FaultProxy
 
 fn listen_nonblocking(port: &TestPort) -> TcpListener {
     let listener = port.listen();
-    listener.set_nonblocking(true).expect("a listener can be made non-blocking");
+    listener
+        .set_nonblocking(true)
+        .expect("a listener can be made non-blocking");
     listener
 }
 

@@ -35,7 +35,11 @@ impl SmallDisk {
         // `-m 0` reserves no blocks for root, because the tests run as root.
         run_checked("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK_BYTES.to_string(), path_to_str(&image)]);
 
-        let disk = Self { filler: mount.join("filler"), mount_point: mount, _scratch: scratch };
+        let disk = Self {
+            filler: mount.join("filler"),
+            mount_point: mount,
+            _scratch: scratch,
+        };
         run_checked("mount", &["-o", "loop", path_to_str(&image), path_to_str(&disk.mount_point)]);
         disk
     }
@@ -75,15 +79,23 @@ impl SmallDisk {
 
     /// Frees `bytes` of the space that [`SmallDisk::fill`] took.
     pub fn shrink_filler(&self, bytes: u64) {
-        let filler = File::options().write(true).open(&self.filler).expect("the disk was filled");
+        let filler = File::options()
+            .write(true)
+            .open(&self.filler)
+            .expect("the disk was filled");
         let new_length = filler.metadata().expect("the filler has a length").len() - bytes;
-        filler.set_len(new_length).and_then(|()| filler.sync_all()).expect("the filler can be cut");
+        filler
+            .set_len(new_length)
+            .and_then(|()| filler.sync_all())
+            .expect("the filler can be cut");
     }
 
     /// Creates empty files until the disk has no inode left.
     pub fn use_up_inodes(&self) {
         let try_create = |number| File::create(self.mount_point.join(format!("inode-{number}"))).err();
-        let error = (0..u32::MAX).find_map(try_create).expect("a small disk has few inodes");
+        let error = (0..u32::MAX)
+            .find_map(try_create)
+            .expect("a small disk has few inodes");
         assert_eq!(error.kind(), ErrorKind::StorageFull, "the inodes cannot be used up: {error}");
     }
 
@@ -109,7 +121,10 @@ impl Drop for SmallDisk {
     fn drop(&mut self) {
         // `-l` unmounts lazily, because an exiting process may still be using the disk. `tests/run` reports leftover
         // mounts.
-        Command::new("umount").args(["-l", path_to_str(&self.mount_point)]).status().ok();
+        Command::new("umount")
+            .args(["-l", path_to_str(&self.mount_point)])
+            .status()
+            .ok();
     }
 }
 

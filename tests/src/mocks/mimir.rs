@@ -151,8 +151,11 @@ fn serve_connection(mut connection: &TcpStream, storage: &Mutex<MimirStorage>) -
 
 /// Reads a request up to its body. Returns `None` if the connection closes or the length is malformed.
 fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
-    let mut headers =
-        PushHeaders { content_length: 0, tenant_prefix: String::new(), version: RemoteWriteVersion::V1 };
+    let mut headers = PushHeaders {
+        content_length: 0,
+        tenant_prefix: String::new(),
+        version: RemoteWriteVersion::V1,
+    };
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line).ok()? == 0 {
@@ -191,7 +194,11 @@ fn format_response(
     match result {
         Ok(()) => format!("HTTP/1.1 200 OK\r\n{count_header}Content-Length: 0\r\n\r\n"),
         Err(PushRejection { status, message }) => {
-            let retry_header = if status == TOO_MANY_REQUESTS { "Retry-After: 6\r\n" } else { "" };
+            let retry_header = if status == TOO_MANY_REQUESTS {
+                "Retry-After: 6\r\n"
+            } else {
+                ""
+            };
             format!(
                 "HTTP/1.1 {status} X\r\n{retry_header}{count_header}Content-Length: {}\r\n\r\n{message}\n",
                 message.len() + 1
@@ -209,7 +216,9 @@ fn decode_request(
 
     let mut request = Vec::new();
     while let Some(item) = message.next_item()? {
-        let RemoteWriteItem::Series(series) = item else { continue };
+        let RemoteWriteItem::Series(series) = item else {
+            continue;
+        };
 
         let labels = series.labels.iter().map(|&(name, value)| MimirLabel {
             name: String::from_utf8_lossy(name).into_owned(),
@@ -230,8 +239,10 @@ impl MimirStorage {
         if let Some(first_series) = request.first()
             && let Some(replica) = label_value(&first_series.labels, "__replica__")
         {
-            let elected_replica =
-                self.elected_replicas.entry(prefix.to_owned()).or_insert_with(|| replica.to_owned());
+            let elected_replica = self
+                .elected_replicas
+                .entry(prefix.to_owned())
+                .or_insert_with(|| replica.to_owned());
             if elected_replica != replica {
                 let message = "replicas did not match, rejecting sample".to_owned();
                 return Err(PushRejection { status: ACCEPTED, message });

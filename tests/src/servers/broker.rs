@@ -144,7 +144,9 @@ impl BrokerServer {
         let Ok(address) = std::env::var(kind.address_env_var()) else {
             return Self::start(kind);
         };
-        let address = address.parse().expect("the variable of a shared broker holds HOST:PORT");
+        let address = address
+            .parse()
+            .expect("the variable of a shared broker holds HOST:PORT");
         Self { kind, address, instance: None }
     }
 
@@ -165,8 +167,10 @@ impl BrokerServer {
     pub fn start_with_management_api(kind: BrokerKind) -> (Self, SocketAddr) {
         let port = TestPort::reserve();
         let api = port.address();
-        let ports =
-            BrokerPorts { management: Some(port), ..BrokerPorts::reserve(Arc::new(TestPort::reserve())) };
+        let ports = BrokerPorts {
+            management: Some(port),
+            ..BrokerPorts::reserve(Arc::new(TestPort::reserve()))
+        };
 
         let mut broker = Self::launch_on_ports(kind, ports, "");
         broker.wait_until_ready();
@@ -221,7 +225,11 @@ impl BrokerServer {
     /// # Panics
     /// If the broker is shared.
     pub fn dir(&self) -> &Path {
-        self.instance.as_ref().expect("only a broker of the test's own has files to change").scratch.path()
+        self.instance
+            .as_ref()
+            .expect("only a broker of the test's own has files to change")
+            .scratch
+            .path()
     }
 
     /// Opens a session as [`LOGIN`].
@@ -366,7 +374,9 @@ impl BrokerServer {
     /// # Panics
     /// If the broker is shared, because other tests depend on it.
     fn owned_instance(&mut self) -> &mut BrokerInstance {
-        self.instance.as_mut().expect("only a broker of the test's own may be stopped or started")
+        self.instance
+            .as_mut()
+            .expect("only a broker of the test's own may be stopped or started")
     }
 }
 
@@ -422,7 +432,10 @@ pub fn topology_entry(name: &str, address: SocketAddr, passcode_file: &Path) -> 
 
 /// As [`topology_entry`], with several addresses in failover order.
 pub fn failover_entry(name: &str, addresses: &[SocketAddr], passcode_file: &Path) -> String {
-    let urls: Vec<String> = addresses.iter().map(|address| format!("\"stomp://{address}\"")).collect();
+    let urls: Vec<String> = addresses
+        .iter()
+        .map(|address| format!("\"stomp://{address}\""))
+        .collect();
     format!(
         "  {name}:\n    urls: [{}]\n    vhost: /\n    login: {LOGIN}\n    passcode_file: {}\n",
         urls.join(", "),

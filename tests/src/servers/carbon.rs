@@ -81,10 +81,16 @@ impl CarbonCache {
         let mut carbon = Self { whisper_dir: dir.join("whisper"), ..Self::new_stopped() };
 
         let packaged_config = read_packaged_file("carbon.conf");
-        let (defaults, _) = packaged_config.split_once("[relay]").expect("the cache has the first section");
+        let (defaults, _) = packaged_config
+            .split_once("[relay]")
+            .expect("the cache has the first section");
         let all_overrides = format!("{}{overrides}", carbon.isolation_settings());
-        carbon.scratch.write("carbon.conf", &merge_settings(defaults, &all_overrides));
-        carbon.scratch.write("storage-schemas.conf", &read_packaged_file("storage-schemas.conf"));
+        carbon
+            .scratch
+            .write("carbon.conf", &merge_settings(defaults, &all_overrides));
+        carbon
+            .scratch
+            .write("storage-schemas.conf", &read_packaged_file("storage-schemas.conf"));
 
         carbon.restart();
         carbon
@@ -179,8 +185,14 @@ impl CarbonCache {
         std::fs::remove_file(self.pid_file()).ok();
 
         let mut command = ChildProcess::command(PYTHON);
-        command.arg(CARBON_CACHE).arg("--config").arg(self.scratch.path().join("carbon.conf"));
-        command.arg("--pidfile").arg(self.pid_file()).args(["--nodaemon", "start"]);
+        command
+            .arg(CARBON_CACHE)
+            .arg("--config")
+            .arg(self.scratch.path().join("carbon.conf"));
+        command
+            .arg("--pidfile")
+            .arg(self.pid_file())
+            .args(["--nodaemon", "start"]);
 
         let log = self.scratch.path().join("carbon.log");
         self.process = Some(ChildProcess::spawn("carbon-cache", &mut command, &log));

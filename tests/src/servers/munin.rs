@@ -64,7 +64,9 @@ impl MuninNodeServer {
         );
 
         let mut command = ChildProcess::command("/usr/bin/perl");
-        command.args(["-MMunin::Common::Defaults", "-e", NODE_WRAPPER_SCRIPT]).arg(scratch.path());
+        command
+            .args(["-MMunin::Common::Defaults", "-e", NODE_WRAPPER_SCRIPT])
+            .arg(scratch.path());
         command.arg("--config").arg(scratch.write("node.conf", &text));
         let mut process = ChildProcess::spawn("munin-node", &mut command, &scratch.path().join("output"));
         wait_until_listening(&mut process, port.address());
@@ -83,7 +85,9 @@ impl MuninNodeServer {
         let log = self.scratch.path().join("history.log");
 
         let mut command = ChildProcess::command(MUNIN_ASYNCD_PATH);
-        command.args(["--minrate", "1", "--host", &self.address().to_string(), "--spool"]).arg(&spool);
+        command
+            .args(["--minrate", "1", "--host", &self.address().to_string(), "--spool"])
+            .arg(&spool);
         let poller = ChildProcess::spawn("munin-asyncd", &mut command, &log);
 
         let mut command = ChildProcess::command("systemd-socket-activate");

@@ -77,8 +77,9 @@ impl PrometheusServer {
     /// # Panics
     /// If the query fails.
     pub fn query(&self, query: &str) -> Vec<Value> {
-        let data =
-            self.api_get("query", &[("query", query)]).unwrap_or_else(|error| panic!("{query}: {error}"));
+        let data = self
+            .api_get("query", &[("query", query)])
+            .unwrap_or_else(|error| panic!("{query}: {error}"));
         data["result"].as_array().expect("a query returns a list").clone()
     }
 
@@ -86,18 +87,33 @@ impl PrometheusServer {
     pub fn rules(&self) -> Vec<Value> {
         let data = self.api_get("rules", &[]).expect("Prometheus answers");
         let groups = data["groups"].as_array().expect("rules are in groups");
-        groups.iter().filter_map(|group| group["rules"].as_array()).flatten().cloned().collect()
+        groups
+            .iter()
+            .filter_map(|group| group["rules"].as_array())
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     fn api_get(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value, String> {
         let url = format!("http://{}/api/v1/{path}", self.port.address());
         let request = ureq::get(url).query_pairs(parameters.iter().copied()).config();
-        let request = request.timeout_global(Some(HTTP_TIMEOUT)).http_status_as_error(false).build();
+        let request = request
+            .timeout_global(Some(HTTP_TIMEOUT))
+            .http_status_as_error(false)
+            .build();
 
         let mut response = request.call().map_err(|error| error.to_string())?;
-        let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
+        let text = response
+            .body_mut()
+            .read_to_string()
+            .map_err(|error| error.to_string())?;
         let body: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
 
-        if body["status"] == "success" { Ok(body["data"].clone()) } else { Err(body.to_string()) }
+        if body["status"] == "success" {
+            Ok(body["data"].clone())
+        } else {
+            Err(body.to_string())
+        }
     }
 }

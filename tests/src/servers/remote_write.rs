@@ -116,13 +116,22 @@ impl DatabaseServer {
         scratch.write("prometheus.yaml", config);
 
         let process = start_database_with_command(command, kind, &port, &graphite_port, &scratch);
-        Self { kind, process, failing_stub: None, port, graphite_port, scratch }
+        Self {
+            kind,
+            process,
+            failing_stub: None,
+            port,
+            graphite_port,
+            scratch,
+        }
     }
 
     /// Reloads Prometheus with a new `config`, and waits until it is applied.
     pub fn reload(&mut self, config: &str) {
         self.scratch.write("prometheus.yaml", config);
-        ureq::post(format!("http://{}/-/reload", self.address())).send_empty().expect("the config is valid");
+        ureq::post(format!("http://{}/-/reload", self.address()))
+            .send_empty()
+            .expect("the config is valid");
     }
 
     /// As [`DatabaseServer::start`], with its data on `disk`.
@@ -140,7 +149,14 @@ impl DatabaseServer {
         scratch.write("prometheus.yaml", config);
 
         let process = start_database(kind, &port, &graphite_port, &scratch);
-        Self { kind, process, failing_stub: None, port, graphite_port, scratch }
+        Self {
+            kind,
+            process,
+            failing_stub: None,
+            port,
+            graphite_port,
+            scratch,
+        }
     }
 
     /// Its program.
@@ -190,11 +206,19 @@ impl DatabaseServer {
     pub fn samples(&self) -> SamplesBySeries {
         let url = format!("http://{}/api/v1/query", self.address());
         let query = [("query", "{__name__!=\"\"}[1d]")];
-        let request = ureq::get(url).query_pairs(query).config().timeout_global(Some(HTTP_TIMEOUT)).build();
+        let request = ureq::get(url)
+            .query_pairs(query)
+            .config()
+            .timeout_global(Some(HTTP_TIMEOUT))
+            .build();
 
         let mut response = request.call().expect("the database answers");
-        let text =
-            response.body_mut().with_config().limit(u64::MAX).read_to_string().expect("an answer is text");
+        let text = response
+            .body_mut()
+            .with_config()
+            .limit(u64::MAX)
+            .read_to_string()
+            .expect("an answer is text");
         let body: Value = serde_json::from_str(&text).expect("an answer is JSON");
 
         let series = body["data"]["result"].as_array().expect("a query returns a list");
@@ -265,7 +289,10 @@ impl RemoteWriteSender {
 
     fn spawn_vmagent(mut command: Command, to: &[SocketAddr], scratch: ScratchDir) -> Self {
         let port = TestPort::reserve();
-        command.args(to.iter().map(|to| format!("-remoteWrite.url=http://{to}/api/v1/write")));
+        command.args(
+            to.iter()
+                .map(|to| format!("-remoteWrite.url=http://{to}/api/v1/write")),
+        );
         // Parallel queues would reorder samples.
         command.arg("-remoteWrite.queues=1");
         command.arg(format!("-remoteWrite.tmpDataPath={}", scratch.path().join("data").display()));
@@ -347,7 +374,10 @@ pub fn parse_samples(values: &Value) -> BTreeMap<i64, f64> {
     let mut samples = BTreeMap::new();
     for sample in values.as_array().expect("a series has samples") {
         let seconds = sample[0].as_f64().expect("a time is a number");
-        let value = sample[1].as_str().and_then(|value| value.parse().ok()).expect("a value is a number");
+        let value = sample[1]
+            .as_str()
+            .and_then(|value| value.parse().ok())
+            .expect("a value is a number");
         #[expect(clippy::cast_possible_truncation, reason = "times have few digits")]
         let time_ms = (seconds * 1000.0).round() as i64;
         samples.insert(time_ms, value);

@@ -12,7 +12,10 @@ const TESTS_DIR: &str = env!("CARGO_MANIFEST_DIR");
 #[test]
 fn the_benchmark_reports_every_result() {
     let arguments = ["--runs", "1", "--scale", "0.002", "--json"];
-    let output = Command::new(tests::packetboat::helper_path("bench")).args(arguments).output().unwrap();
+    let output = Command::new(tests::packetboat::helper_path("bench"))
+        .args(arguments)
+        .output()
+        .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
 
@@ -31,7 +34,10 @@ fn the_benchmark_reports_every_result() {
         );
 
         let group = result["group"].as_str().unwrap().to_owned();
-        units_by_group.entry(group).or_default().push(result["unit"].as_str().unwrap().to_owned());
+        units_by_group
+            .entry(group)
+            .or_default()
+            .push(result["unit"].as_str().unwrap().to_owned());
     }
 
     let assert_reports = |group: &str, units: &[&str]| {
@@ -132,7 +138,10 @@ fn assert_results_page_is_complete(results: &str) {
 fn ordinary_traffic_is_measured_beside_vmagent() {
     let mut bench = Command::new(format!("{TESTS_DIR}/bench"));
     bench.args(["everyday", "--only", "collectd:200", "--seconds", "10"]);
-    let output = bench.env("PACKETBOAT_BINARY", tests::packetboat::binary_path()).output().unwrap();
+    let output = bench
+        .env("PACKETBOAT_BINARY", tests::packetboat::binary_path())
+        .output()
+        .unwrap();
 
     let page = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(

@@ -50,11 +50,13 @@ impl BrokeredAgents {
     }
 
     fn start_us(&self, hub: SocketAddr) -> PacketboatProcess {
-        self.deployment.start_agent("us", &self.write_topology("us.yaml", hub))
+        self.deployment
+            .start_agent("us", &self.write_topology("us.yaml", hub))
     }
 
     fn start_eu(&self, hub: SocketAddr) -> PacketboatProcess {
-        self.deployment.start_agent("eu", &self.write_topology("eu.yaml", hub))
+        self.deployment
+            .start_agent("eu", &self.write_topology("eu.yaml", hub))
     }
 
     /// Waits until all points are at the sink. Checks that there are at most `max_duplicates` duplicates.
@@ -74,7 +76,12 @@ impl BrokeredAgents {
 fn wait_for_hub_link_state(agent: &PacketboatProcess, state: &str) {
     poll_until(WAIT_TIMEOUT, &format!("the link to be {state}"), || {
         let links = agent.status()["links"].clone();
-        let hub = links.as_array().unwrap().iter().find(|link| link["name"] == "hub").unwrap();
+        let hub = links
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|link| link["name"] == "hub")
+            .unwrap();
         ok_if(hub["state"] == state, hub.clone())
     });
 }
@@ -201,7 +208,10 @@ fn assert_redeliveries_are_deduplicated(kind: BrokerKind) {
     assert!(eu.terminate(WAIT_TIMEOUT).success());
     let mut session = broker.connect();
     session.subscribe(&mesh.queue, 100).unwrap();
-    session.socket().set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    session
+        .socket()
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
     while let Ok(message) = session.read_message() {
         assert!(message.header("packetboat-mark").is_some(), "a batch is left on the queue");
     }

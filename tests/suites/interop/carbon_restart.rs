@@ -128,7 +128,10 @@ fn assert_only_confirmed_points_lost(
     let missing = || mesh.carbon.whisper().missing_points(points, numbers.clone());
     poll_until(WAIT_TIMEOUT, "every value in whisper except those that the killed carbon had read", || {
         let missing = missing();
-        let unexplained = missing.iter().filter(|number| !confirmed_before_restart.contains(number)).count();
+        let unexplained = missing
+            .iter()
+            .filter(|number| !confirmed_before_restart.contains(number))
+            .count();
         ok_if(unexplained == 0, format!("{unexplained} of {} missing are unexplained", missing.len()))
     });
 

@@ -28,7 +28,9 @@ fn the_idle_timeout_of_a_paused_carbon_confirms_nothing() {
     let filler = TestPoints::new("filler", CACHE_SIZE + 1, CACHE_SIZE + 1);
     // Carbon resumes once it has written a twentieth of its cache, which takes 50 seconds.
     let mut client = TcpStream::connect(carbon.address()).expect("carbon listens");
-    client.write_all(filler.lines(filler.all()).as_bytes()).expect("carbon reads");
+    client
+        .write_all(filler.lines(filler.all()).as_bytes())
+        .expect("carbon reads");
     poll_until(WAIT_TIMEOUT, "a full cache", || {
         let log = carbon.log();
         ok_if(log.contains("MetricCache is full"), log)

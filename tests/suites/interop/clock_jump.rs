@@ -30,7 +30,9 @@ fn wait_for_ages(agent: &PacketboatProcess, pointers: &[&str], min_seconds: i64)
     poll_until(WAIT_TIMEOUT, &format!("the ages of {pointers:?}"), || {
         let status = agent.status();
         let ages: Vec<_> = pointers.iter().map(|pointer| age_seconds(&status, pointer)).collect();
-        let are_plausible = ages.iter().all(|age| age.is_some_and(|age| (min_seconds..600).contains(&age)));
+        let are_plausible = ages
+            .iter()
+            .all(|age| age.is_some_and(|age| (min_seconds..600).contains(&age)));
         ok_if(are_plausible && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
     });
 }

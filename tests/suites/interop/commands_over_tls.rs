@@ -26,7 +26,10 @@ fn emit_and_status_work_over_tls() {
     };
     let status_text = lossy_text(&status(&tls_flags).stdout);
     assert!(status_text.starts_with("agent edge of mesh test"), "{status_text:?}");
-    let backlog = status_text.lines().find(|line| line.starts_with("subscribers:")).unwrap();
+    let backlog = status_text
+        .lines()
+        .find(|line| line.starts_with("subscribers:"))
+        .unwrap();
     assert_eq!(backlog.split_whitespace().nth(2), Some("1"), "{status_text:?}");
 
     let assert_rejected = |output: Output, expected: &str| {

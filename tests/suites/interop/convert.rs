@@ -85,7 +85,9 @@ fn assert_agent_routes_like_relay(
 #[test]
 fn an_agent_routes_like_carbon_c_relay() {
     let shards = MockShards::start(&[1, 2, 3, 4, 5, 6]);
-    let &[web, db, all, a, b, c] = shards.addresses() else { panic!() };
+    let &[web, db, all, a, b, c] = shards.addresses() else {
+        panic!()
+    };
     let text = format!(
         r"cluster web forward {web}; cluster db any_of {db}; cluster all forward {all};
 cluster ring carbon_ch replication 2 {a}=a {b}=b {c};
@@ -215,7 +217,9 @@ fn verify_names_each_difference_of_an_edited_topology() {
     let scratch = ScratchDir::new("verify");
     let file = scratch
         .write("relay.conf", "cluster c forward 127.0.0.1:1; rewrite ^old into new; match * send to c;");
-    let text = String::from_utf8(run_convert(&file, &[]).stdout).unwrap().replace("to: new", "to: other");
+    let text = String::from_utf8(run_convert(&file, &[]).stdout)
+        .unwrap()
+        .replace("to: new", "to: other");
     let names = scratch.write("names", "old.a\nweb.a 1 2\n");
     let edited = scratch.write("edited.yaml", &text);
 

@@ -28,7 +28,11 @@ struct AuthenticatedAgentPair {
 impl AuthenticatedAgentPair {
     fn new(name: &str) -> Self {
         let sink = MockGraphite::standalone();
-        Self { scratch: ScratchDir::new(name), ports: std::array::from_fn(|_| TestPort::reserve()), sink }
+        Self {
+            scratch: ScratchDir::new(name),
+            ports: std::array::from_fn(|_| TestPort::reserve()),
+            sink,
+        }
     }
 
     fn dir(&self) -> &Path {
@@ -84,7 +88,10 @@ impl AuthenticatedAgentPair {
 
 /// The last error of the link of `us`.
 fn last_link_error(us: &PacketboatProcess) -> String {
-    us.status()["links"][0]["last_error"].as_str().unwrap_or_default().to_owned()
+    us.status()["links"][0]["last_error"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 const CERTIFICATE_USER_ENTRY: &str =
@@ -223,6 +230,14 @@ fn hash_passcode(passcode: &str) -> String {
         .spawn()
         .unwrap();
 
-    child.stdin.take().unwrap().write_all(format!("{passcode}\n").as_bytes()).unwrap();
-    String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().to_owned()
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(format!("{passcode}\n").as_bytes())
+        .unwrap();
+    String::from_utf8(child.wait_with_output().unwrap().stdout)
+        .unwrap()
+        .trim()
+        .to_owned()
 }

@@ -27,7 +27,11 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
     let second = POINT_COUNT / 3..POINT_COUNT / 3 * 2;
     let last = POINT_COUNT / 3 * 2..POINT_COUNT;
 
-    let load = StompLoadGenerator { destination: QUEUE.to_owned(), lines_per_send: 50, window: 100 };
+    let load = StompLoadGenerator {
+        destination: QUEUE.to_owned(),
+        lines_per_send: 50,
+        window: 100,
+    };
     let outcome = load.run(
         StompConnection::connect(edge.stomp_address(), &[]),
         &points,
@@ -45,7 +49,10 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
     sink.proxy().go_offline();
     send_plaintext(edge.graphite_address(), &points, second.clone())
         .expect("the producer does not notice that carbon is down");
-    let backlog = edge.agent.metrics().get("packetboat_backlog_metrics{to=\"graphite\"}");
+    let backlog = edge
+        .agent
+        .metrics()
+        .get("packetboat_backlog_metrics{to=\"graphite\"}");
     assert_eq!(backlog, Some(second.len() as f64));
     poll_until(WAIT_TIMEOUT, "the link to be down", || {
         let link = edge.agent.status()["links"][0].clone();
@@ -90,7 +97,10 @@ fn lines_in_flight_are_sent_again_after_a_short_outage() {
     let comparison = sink.ledger().compare(&points, points.all());
     assert_eq!(
         comparison,
-        LedgerComparison { duplicates: comparison.duplicates, ..LedgerComparison::default() }
+        LedgerComparison {
+            duplicates: comparison.duplicates,
+            ..LedgerComparison::default()
+        }
     );
     assert!(comparison.duplicates > 0, "no line was in flight");
 }
@@ -101,7 +111,11 @@ fn dead_graphites_in_a_list_are_named_until_they_return() {
     let sinks: [MockGraphite; 3] = std::array::from_fn(|_| MockGraphite::standalone());
     let urls = sinks.each_ref().map(|sink| format!("graphite://{}", sink.address()));
     let forward = format!("forward: {{ name: g, to: {urls:?} }}");
-    let topology = deployment.topology().with_self_metrics().agent("edge", &[&forward]).write();
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .agent("edge", &[&forward])
+        .write();
 
     sinks[1].proxy().go_offline();
     let agent = deployment.start_agent("edge", &topology);
@@ -112,7 +126,9 @@ fn dead_graphites_in_a_list_are_named_until_they_return() {
         ok_if(problems().contains("2 of 3 Graphite endpoints down"), problems())
     });
     assert_eq!(
-        sinks.each_ref().map(|sink| problems().contains(&sink.address().to_string())),
+        sinks
+            .each_ref()
+            .map(|sink| problems().contains(&sink.address().to_string())),
         [false, true, true]
     );
     assert_eq!(agent.metrics().sum("packetboat_link_endpoint_down"), Some(2.0));

@@ -71,9 +71,13 @@ impl AckedMesh {
     fn launch(mut self, settings: &[&str]) -> Self {
         self.broker_proxy.set_delay(Duration::from_millis(50));
         let topology = self.write_topology("topology.yaml", settings);
-        self.consumers =
-            (0..2).map(|number| self.start_consumer(number, &binary_path(), &topology)).collect();
-        self.sites = SITES.iter().map(|name| self.deployment.start_agent(name, &topology)).collect();
+        self.consumers = (0..2)
+            .map(|number| self.start_consumer(number, &binary_path(), &topology))
+            .collect();
+        self.sites = SITES
+            .iter()
+            .map(|name| self.deployment.start_agent(name, &topology))
+            .collect();
         self
     }
 
@@ -101,7 +105,8 @@ impl AckedMesh {
     }
 
     fn start_consumer(&self, number: usize, binary: &Path, topology: &Path) -> PacketboatProcess {
-        self.deployment.start_consumer_binary(binary, CONSUMERS[number], topology)
+        self.deployment
+            .start_consumer_binary(binary, CONSUMERS[number], topology)
     }
 
     fn reload_sites(&mut self, settings: &[&str]) {
@@ -158,7 +163,10 @@ impl AckedMesh {
             });
         }
 
-        self.sites.iter().map(|site| site.metrics().sum("packetboat_unacknowledged_metrics").unwrap()).sum()
+        self.sites
+            .iter()
+            .map(|site| site.metrics().sum("packetboat_unacknowledged_metrics").unwrap())
+            .sum()
     }
 
     /// Waits until the consumers have acknowledged everything.
@@ -177,7 +185,9 @@ impl AckedMesh {
     fn edit_topology(&mut self, old: &str, new: &str) {
         let text = std::fs::read_to_string(self.file_path("topology.yaml")).unwrap();
         assert!(text.contains(old), "{text}");
-        self.deployment.scratch().write("topology.yaml", &text.replace(old, new));
+        self.deployment
+            .scratch()
+            .write("topology.yaml", &text.replace(old, new));
 
         for site in &mut self.sites {
             reload_topology(site);
@@ -196,13 +206,22 @@ impl AckedMesh {
                 watermarks.extend_from_slice(consumer.status()["complete"].as_array().unwrap());
             }
 
-            let have_passed = watermarks
-                .iter()
-                .all(|watermark| watermark["until_ms"].as_i64().is_some_and(|until_ms| until_ms > start_ms));
+            let have_passed = watermarks.iter().all(|watermark| {
+                watermark["until_ms"]
+                    .as_i64()
+                    .is_some_and(|until_ms| until_ms > start_ms)
+            });
             ok_if(watermarks.len() >= 2 && have_passed, json!(watermarks).to_string())
         });
 
-        assert_eq!(self.graphite.ledger().compare(&self.points, 0..sent_count).missing.len(), 0);
+        assert_eq!(
+            self.graphite
+                .ledger()
+                .compare(&self.points, 0..sent_count)
+                .missing
+                .len(),
+            0
+        );
     }
 
     /// Waits until Graphite has all points so far.
@@ -216,16 +235,27 @@ impl AckedMesh {
     }
 
     fn resent_count(&self) -> f64 {
-        self.sites.iter().filter_map(|site| site.metrics().sum("packetboat_resent_metrics_total")).sum()
+        self.sites
+            .iter()
+            .filter_map(|site| site.metrics().sum("packetboat_resent_metrics_total"))
+            .sum()
     }
 
     fn duplicate_count(&self) -> u64 {
-        self.graphite.ledger().compare(&self.points, 0..self.sent_count).duplicates
+        self.graphite
+            .ledger()
+            .compare(&self.points, 0..self.sent_count)
+            .duplicates
     }
 
     #[track_caller]
     fn assert_no_loss_reported(&self) {
-        for status in self.sites.iter().chain(&self.consumers).map(PacketboatProcess::status) {
+        for status in self
+            .sites
+            .iter()
+            .chain(&self.consumers)
+            .map(PacketboatProcess::status)
+        {
             assert_eq!([&status["losses"], &status["unverified"]], [&json!([]); 2], "{}", status["name"]);
         }
     }
@@ -343,7 +373,13 @@ fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
         r"^(acked|packetboat\.acks\.)",
     ]);
     mesh.wait_for_watermarks();
-    assert!(["us", "c1"].iter().all(|node| check(node).contains("ok     reply queue")), "{}", check("c1"));
+    assert!(
+        ["us", "c1"]
+            .iter()
+            .all(|node| check(node).contains("ok     reply queue")),
+        "{}",
+        check("c1")
+    );
 
     broker.rabbitmqctl(&["set_permissions", LOGIN, "^acked", "^$", "^acked"]);
     assert!(check("c1").contains("FAULT  reply queue"), "{}", check("c1"));
@@ -389,7 +425,11 @@ fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
 
     mesh.consumers[1].kill();
-    assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")]).status.success());
+    assert!(
+        run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")])
+            .status
+            .success()
+    );
     mesh.consumers[1] =
         mesh.start_consumer(1, &programs::released_binary("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
 

@@ -23,7 +23,9 @@ fn start_exporter(
     scratch: &ScratchDir,
 ) -> ChildProcess {
     let mut exporter = ChildProcess::command(program);
-    exporter.args(arguments).arg(format!("--web.listen-address={address}"));
+    exporter
+        .args(arguments)
+        .arg(format!("--web.listen-address={address}"));
     let exporter = ChildProcess::spawn(program, &mut exporter, &scratch.path().join("exporter.log"));
 
     poll_until(WAIT_TIMEOUT, "the exporter to listen", || TcpStream::connect(address));
@@ -105,8 +107,11 @@ fn a_response_with_a_bom_and_latin1_is_read_and_the_line_is_named() {
     let agent = AllInputsAgent::start(scratch, &[&poll]);
 
     let (mut client, _) = listener.accept().unwrap();
-    let head: Vec<String> =
-        BufReader::new(&client).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+    let head: Vec<String> = BufReader::new(&client)
+        .lines()
+        .map(Result::unwrap)
+        .take_while(|line| !line.is_empty())
+        .collect();
     assert!(head.contains(&"authorization: Bearer sea-mail".to_owned()), "{head:?}");
 
     client

@@ -31,7 +31,10 @@ const MAX_WINDOW_LINES: u64 = 4 * 1024 * 1024 / 700 + MAX_LINES_PER_BATCH;
 const MAX_PREFETCH_LINES: u64 = 128 * MAX_LINES_PER_BATCH;
 
 fn accepted_count(agent: &PacketboatProcess) -> f64 {
-    agent.metrics().sum("packetboat_accepted_metrics_total").unwrap_or_default()
+    agent
+        .metrics()
+        .sum("packetboat_accepted_metrics_total")
+        .unwrap_or_default()
 }
 
 /// Checks that all points are at the sink, with at most `max_duplicates` duplicates.
@@ -94,8 +97,11 @@ fn restart_agent(agent: &mut PacketboatProcess) {
 fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
     const PRODUCERS: usize = 3;
 
-    let load =
-        StompLoadGenerator { destination: "/queue/graphite".to_owned(), lines_per_send: 20, window: 50 };
+    let load = StompLoadGenerator {
+        destination: "/queue/graphite".to_owned(),
+        lines_per_send: 20,
+        window: 50,
+    };
     let mut pair = FailoverAgentPair::new(ScratchDir::new("producers"), "");
     let count = short_or_full(40_000, 400_000);
     let points: Vec<TestPoints> = (0..PRODUCERS)
@@ -175,7 +181,11 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     restart_agent(&mut pair.a);
     if prefer_first {
         poll_until(WAIT_TIMEOUT, "the return to the first", || {
-            ok_if(us.log().contains("the first endpoint has recovered; failing back to it"), us.log())
+            ok_if(
+                us.log()
+                    .contains("the first endpoint has recovered; failing back to it"),
+                us.log(),
+            )
         });
     }
 
@@ -235,7 +245,9 @@ fn one_of_two_brokers_is_lost(kinds: [BrokerKind; 2]) {
         let Some(links) = status["links"].as_array() else {
             return Err(status.to_string());
         };
-        let is_subscribed = links.iter().any(|link| link["name"] == "first" && link["state"] == "up");
+        let is_subscribed = links
+            .iter()
+            .any(|link| link["name"] == "first" && link["state"] == "up");
         ok_if(is_subscribed, status.to_string())
     });
     let mut us = deployment.start_agent("us", &topology);
@@ -270,7 +282,11 @@ fn one_of_two_brokers_is_lost(kinds: [BrokerKind; 2]) {
 fn an_upstream_that_accepts_no_messages_is_skipped() {
     let fixture = AgentFixture::new("refusing-first");
     let first = MockStompUpstream::new(|frame| {
-        if frame.command == "SEND" { ScriptedAction::Close } else { ScriptedAction::Accept }
+        if frame.command == "SEND" {
+            ScriptedAction::Close
+        } else {
+            ScriptedAction::Accept
+        }
     });
     let second = MockStompUpstream::accepting_all();
 
@@ -308,13 +324,19 @@ fn acknowledgements_fail_over_after(failure: ScriptedAction) {
             return ScriptedAction::Accept;
         }
         let had_confirmed = has_confirmed.swap(true, Ordering::SeqCst);
-        if had_confirmed { failure.clone() } else { ScriptedAction::Accept }
+        if had_confirmed {
+            failure.clone()
+        } else {
+            ScriptedAction::Accept
+        }
     });
 
     let (destination_sender, destinations) = mpsc::sync_channel(1);
     let second = MockStompUpstream::new(move |frame| {
         if frame.command == "SEND" {
-            destination_sender.try_send(frame.header("destination").unwrap().to_owned()).ok();
+            destination_sender
+                .try_send(frame.header("destination").unwrap().to_owned())
+                .ok();
         }
         ScriptedAction::Accept
     });

@@ -83,7 +83,9 @@ fn receipts_before_the_sync_are_found_with_synchronous_normal() {
     // With NORMAL, SQLite syncs its log only before it copies the log into the database. That is rare.
     assert!(violations.len() > SENDS_TO_COMMITTER / 2, "{violations:?}");
     assert!(
-        violations.iter().all(|violation| matches!(violation, DurabilityViolation::NotSynced(_))),
+        violations
+            .iter()
+            .all(|violation| matches!(violation, DurabilityViolation::NotSynced(_))),
         "{violations:?}"
     );
 }

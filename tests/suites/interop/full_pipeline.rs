@@ -66,8 +66,13 @@ fn cut_the_link_in_a_frame(mesh: &PipelineFixture, points: &TestPoints) -> u64 {
     let first_half = 0..POINT_COUNT / 2;
     let third_quarter = POINT_COUNT / 2..POINT_COUNT / 4 * 3;
 
-    mesh.link.disconnect_after(points.lines(0..POINT_COUNT / 8).len() as u64 + 7);
-    let load = StompLoadGenerator { destination: mesh.queue.clone(), lines_per_send: 100, window: 200 };
+    mesh.link
+        .disconnect_after(points.lines(0..POINT_COUNT / 8).len() as u64 + 7);
+    let load = StompLoadGenerator {
+        destination: mesh.queue.clone(),
+        lines_per_send: 100,
+        window: 200,
+    };
     let outcome = load.run(
         StompConnection::connect(mesh.stomp_address(), &[]),
         points,
@@ -83,7 +88,10 @@ fn cut_the_link_in_a_frame(mesh: &PipelineFixture, points: &TestPoints) -> u64 {
     assert!(mesh.backlog() >= (POINT_COUNT / 4) as f64, "the backlog holds at least the lines of the outage");
     assert!(mesh.ledger.distinct_count() < POINT_COUNT / 2, "a cut link passes nothing");
 
-    wait_for_ended_sessions(mesh).iter().map(|session| session.unconfirmed.lines).sum()
+    wait_for_ended_sessions(mesh)
+        .iter()
+        .map(|session| session.unconfirmed.lines)
+        .sum()
 }
 
 /// Waits until every session on the link has closed. The backlog and the fresh metrics use separate sessions.
@@ -121,7 +129,10 @@ fn kill_the_agent_with_a_window_in_flight(mesh: &mut PipelineFixture) -> u64 {
 
     mesh.agent.restart();
     mesh.agent.wait_until_ready();
-    sessions.iter().map(|session| session.unconfirmed.lines + session.recently_confirmed.lines).sum()
+    sessions
+        .iter()
+        .map(|session| session.unconfirmed.lines + session.recently_confirmed.lines)
+        .sum()
 }
 
 /// Holds the first consumer's connections to carbon until its prefetch is full, and kills the consumer. The

@@ -76,7 +76,11 @@ impl HashRingFixture {
         let text = format!("cluster all {hash} replication {replicas} {list};\nmatch * send to all;\n");
 
         // On other architectures, C's `char` is unsigned.
-        let word = if cfg!(target_arch = "x86_64") { "größe.温度" } else { "size" };
+        let word = if cfg!(target_arch = "x86_64") {
+            "größe.温度"
+        } else {
+            "size"
+        };
         self.assert_routes_like(
             &CarbonRelayProcess::start_carbon_c_relay(&text, "öß温度"),
             "relay: carbon-c-relay",
@@ -112,8 +116,11 @@ impl HashRingFixture {
         let actual = self.shards.wait_for_placement(name_count * self.replicas);
 
         assert_eq!((expected.len(), actual.len()), (name_count, name_count));
-        let differences: Vec<_> =
-            expected.iter().zip(&actual).filter(|(expected, actual)| expected != actual).collect();
+        let differences: Vec<_> = expected
+            .iter()
+            .zip(&actual)
+            .filter(|(expected, actual)| expected != actual)
+            .collect();
         assert!(
             differences.is_empty(),
             "{link}: {} names differ, such as {:?}",
@@ -173,7 +180,11 @@ const SERIES_COUNT: usize = 60;
 const FAILING_CACHE_INDEX: usize = 1;
 
 fn ring_members(caches: &[CarbonCache]) -> Vec<String> {
-    caches.iter().zip('a'..).map(|(cache, instance)| format!("{}:{instance}", cache.address())).collect()
+    caches
+        .iter()
+        .zip('a'..)
+        .map(|(cache, instance)| format!("{}:{instance}", cache.address()))
+        .collect()
 }
 
 /// The number of points in the files of a cache.
@@ -244,8 +255,9 @@ fn a_cache_that_was_down_gets_the_files_of_a_cluster_without_the_outage() {
         edge.start(&topology, &scratch),
         PacketboatProcess::start_consumer("writer", &topology, http.address(), &scratch),
     ];
-    let links =
-        clusters.each_ref().map(|caches| format!("graphite:{}", ring_members(caches)[FAILING_CACHE_INDEX]));
+    let links = clusters
+        .each_ref()
+        .map(|caches| format!("graphite:{}", ring_members(caches)[FAILING_CACHE_INDEX]));
 
     // Each series has one point per second, sent in real time.
     let start = now_seconds();

@@ -34,8 +34,11 @@ fn every_receiver_gets_every_number() {
         ["45.0", "+45.0", ".50", "-.5", "+.5", "45.", "-45.", "007.5", "1.5e-3", ".5e1", "5.e1", "+1E+3"];
     let carbon = CarbonCache::start();
     let databases: Vec<DatabaseServer> = victoriametrics_versions().map(DatabaseServer::start).collect();
-    let receivers =
-        databases.iter().map(DatabaseServer::graphite_address).chain([carbon.address()]).enumerate();
+    let receivers = databases
+        .iter()
+        .map(DatabaseServer::graphite_address)
+        .chain([carbon.address()])
+        .enumerate();
     let links: Vec<String> = receivers
         .map(|(number, address)| format!("{{ name: l{number}, to: \"graphite://{address}\" }}"))
         .collect();
@@ -58,8 +61,10 @@ fn every_receiver_gets_every_number() {
         });
         for database in &databases {
             poll_until(WAIT_TIMEOUT, &format!("{number} in {}", database.kind()), || {
-                let actual =
-                    database.samples().get(&name).and_then(|samples| samples.get(&(time * 1000)).copied());
+                let actual = database
+                    .samples()
+                    .get(&name)
+                    .and_then(|samples| samples.get(&(time * 1000)).copied());
                 ok_if(actual == expected, format!("{actual:?}"))
             });
         }
@@ -119,8 +124,11 @@ fn victoriametrics_keeps_lines_through_bad_ones_and_a_restart() {
 
 /// Waits until carbon has written or dropped these points, by sending another value that it writes after them.
 fn wait_until_written_or_dropped(carbon: &CarbonCache, edge: &RunningAgent, points: &[(String, i64, f64)]) {
-    let find_written_point =
-        || points.iter().find(|(name, time, _)| carbon.whisper().value(name, *time).is_some());
+    let find_written_point = || {
+        points
+            .iter()
+            .find(|(name, time, _)| carbon.whisper().value(name, *time).is_some())
+    };
     let (name, ..) = poll_until(WAIT_TIMEOUT, "a file", || find_written_point().ok_or("none"));
 
     let time = now_seconds() / SECONDS_PER_MINUTE * SECONDS_PER_MINUTE;

@@ -40,7 +40,10 @@ fn consume_only_message(broker: &BrokerServer, queue: &str) -> RawStompFrame {
 
     let mut second_consumer = broker.connect();
     second_consumer.subscribe(queue, 10).unwrap();
-    second_consumer.socket().set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    second_consumer
+        .socket()
+        .set_read_timeout(Some(Duration::from_millis(500)))
+        .unwrap();
     let error = second_consumer.read_message().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock, "an acknowledged message came again: {error}");
     message
@@ -110,8 +113,11 @@ fn the_load_counts_only_receipted_points_when_its_broker_dies() {
     let link = FaultProxy::new(broker.address());
     let points = TestPoints::new("instruments.receipts", 10, 10_000);
     let progress = AtomicUsize::new(0);
-    let load =
-        StompLoadGenerator { destination: unique_queue("instruments"), lines_per_send: 10, window: 20 };
+    let load = StompLoadGenerator {
+        destination: unique_queue("instruments"),
+        lines_per_send: 10,
+        window: 20,
+    };
 
     link.disconnect_after(points.lines(0..4_000).len() as u64);
     let session = StompConnection::connect(link.address(), &[]);

@@ -34,17 +34,26 @@ impl HttpPostAgent {
         let entry = deployment.agent_entry("edge").listen("post", post.address());
         let forward = forward_to_graphite("graphite", sink.address());
         let settings = [&[forward.as_str()], extra_settings].concat();
-        let topology =
-            deployment.topology().setting("queues: [/queue/billing]").custom_agent(&entry, &settings).write();
+        let topology = deployment
+            .topology()
+            .setting("queues: [/queue/billing]")
+            .custom_agent(&entry, &settings)
+            .write();
 
-        Self { edge: deployment.start_agent("edge", &topology), post_port: post, sink, deployment }
+        Self {
+            edge: deployment.start_agent("edge", &topology),
+            post_port: post,
+            sink,
+            deployment,
+        }
     }
 
     /// Runs curl with these arguments and `body` as its input. Returns the response's status and body.
     fn post_with_curl(&self, path: &str, arguments: &[&str], body: &[u8]) -> (u16, String) {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--max-time", "60", "--data-binary", "@-", "--write-out", "%{http_code}"]);
-        curl.args(arguments).arg(format!("http://{}{path}", self.post_port.address()));
+        curl.args(arguments)
+            .arg(format!("http://{}{path}", self.post_port.address()));
         let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         curl.stdin.take().unwrap().write_all(body).unwrap();
 
@@ -56,8 +65,12 @@ impl HttpPostAgent {
 
 /// Compresses `input` with `program`.
 fn compress_with(program: &str, input: &[u8]) -> Vec<u8> {
-    let mut child =
-        Command::new(program).arg("-c").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = Command::new(program)
+        .arg("-c")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut stdin = child.stdin.take().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(move || stdin.write_all(input).unwrap());
@@ -70,7 +83,9 @@ fn compress_with(program: &str, input: &[u8]) -> Vec<u8> {
 fn posted_lines_are_on_disk_once_they_are_acknowledged() {
     let mut fixture = HttpPostAgent::start(&[]);
     fixture.sink.proxy().go_offline();
-    let lines: String = (0..100_000).map(|number| format!("m{number} {number} 1700000000\n")).collect();
+    let lines: String = (0..100_000)
+        .map(|number| format!("m{number} {number} 1700000000\n"))
+        .collect();
     let accepted = |count| (200, format!("{count} metrics accepted\n"));
 
     assert_eq!(fixture.post_with_curl("/", &[], lines.as_bytes()), accepted(100_000));
@@ -141,9 +156,24 @@ fn a_bad_request_gets_a_helpful_response() {
     );
 
     assert_eq!(fixture.post_with_curl("/", &["-X", "GET"], b"").0, 405);
-    assert_eq!(fixture.post_with_curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
-    assert_eq!(fixture.post_with_curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
-    assert_eq!(fixture.post_with_curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
+    assert_eq!(
+        fixture
+            .post_with_curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n")
+            .0,
+        403
+    );
+    assert_eq!(
+        fixture
+            .post_with_curl("/", &["-H", "Content-Encoding: br"], b"a 1\n")
+            .0,
+        415
+    );
+    assert_eq!(
+        fixture
+            .post_with_curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n")
+            .0,
+        400
+    );
 
     let dead_letters = run_packetboat(&[
         "spool",
@@ -161,7 +191,9 @@ fn only_a_few_requests_may_send_zstd_at_once() {
     let zstd = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
     let wait_for_status = |status| {
         poll_until(WAIT_TIMEOUT, "the status", || {
-            let actual_status = fixture.post_with_curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
+            let actual_status = fixture
+                .post_with_curl("/", &["-H", "Content-Encoding: zstd"], &zstd)
+                .0;
             ok_if(actual_status == status, actual_status)
         });
     };
@@ -215,7 +247,12 @@ fn users_need_their_passcode_and_may_send_only_their_metrics() {
 
     let (status, text) = fixture.post_with_curl("/", &["-u", &credentials], b"web.a 1\nother 1\n");
     assert_eq!((status, text.contains("not_allowed: other 1 ")), (200, true), "{text}");
-    assert_eq!(fixture.post_with_curl("/queue/billing", &["-u", &credentials], b"web.a 1\n").0, 403);
+    assert_eq!(
+        fixture
+            .post_with_curl("/queue/billing", &["-u", &credentials], b"web.a 1\n")
+            .0,
+        403
+    );
 
     assert_eq!(fixture.post_with_curl("/", &["-u", "web:wrong"], b"web.a 1\n").0, 401);
     let (status, text) = fixture.post_with_curl("/", &[], b"web.a 1\n");

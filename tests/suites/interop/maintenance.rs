@@ -22,7 +22,11 @@ const RENEWAL_HEADING: &str = "Renew certificates";
 
 /// Returns a block of commands from the page.
 fn maintenance_recipe(heading: &str, number: usize) -> String {
-    ManualPage::from_docs("maintenance.md").section(heading).code_blocks().swap_remove(number).text
+    ManualPage::from_docs("maintenance.md")
+        .section(heading)
+        .code_blocks()
+        .swap_remove(number)
+        .text
 }
 
 fn start_deployment() -> MaintenanceHosts {
@@ -216,7 +220,9 @@ fn all_nodes_roll_back_to_spool_format_2_with_the_link_down() {
     deployment.hosts["us"].run_script(&export).unwrap_err();
 
     deployment.brokers["eu"].proxy.restore();
-    let typo = deployment.hosts["us"].run_script(&export.replace("--link eu", "--link typo")).unwrap_err();
+    let typo = deployment.hosts["us"]
+        .run_script(&export.replace("--link eu", "--link typo"))
+        .unwrap_err();
     assert!(typo.contains("no link `typo`"), "{typo}");
 
     for site in AGENTS {

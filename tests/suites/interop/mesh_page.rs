@@ -29,12 +29,19 @@ const CONSUMERS: [&str; 2] = ["one", "two"];
 fn wait_for_mesh(node: &PacketboatProcess, what: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
     poll_until(WAIT_TIMEOUT, what, || {
         let mesh: Value = serde_json::from_str(&node.http_get("/mesh.json").unwrap().1).unwrap();
-        ok_if(is_expected(&mesh), &mesh).map_err(ToString::to_string).map(|()| mesh.clone())
+        ok_if(is_expected(&mesh), &mesh)
+            .map_err(ToString::to_string)
+            .map(|()| mesh.clone())
     })
 }
 
 fn find_node<'a>(mesh: &'a Value, name: &str) -> &'a Value {
-    mesh["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
+    mesh["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|node| node["name"] == name)
+        .unwrap_or(&Value::Null)
 }
 
 /// Whether the worst problem contains `words`.
@@ -86,7 +93,9 @@ fn the_page_shows_dead_consumers_first_and_reports_when_it_is_out_of_date() {
     let _edge = us.start(&topology, &scratch);
     let consumers = start_consumers(&topology, &ports, &scratch);
 
-    ureq::post(format!("http://{}/", post.address())).send("a.b 1 1797490920\n").unwrap();
+    ureq::post(format!("http://{}/", post.address()))
+        .send("a.b 1 1797490920\n")
+        .unwrap();
     let mut client = UnixStream::connect(socket).unwrap();
     client.write_all(b"a.c 2 1797490920\n").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
@@ -158,13 +167,18 @@ fn check_queue_and_alarm_reports(kind: BrokerKind) {
 
     let page = query_mesh_status(&topology);
     assert!(
-        page.lines().nth(2).unwrap().starts_with(&format!("CRITICAL  {cause}: nothing is consuming")),
+        page.lines()
+            .nth(2)
+            .unwrap()
+            .starts_with(&format!("CRITICAL  {cause}: nothing is consuming")),
         "{page}"
     );
 
     broker.rabbitmqctl(&["eval", "rabbit_disk_monitor:set_disk_free_limit(1 bsl 60), vm_memory_monitor:set_vm_memory_high_watermark(0.00001)."]);
     wait_for_mesh(&agent, "both alarms", |mesh| {
-        ["disk alarm on", "memory alarm on"].iter().all(|alarm| mesh["problems"].to_string().contains(alarm))
+        ["disk alarm on", "memory alarm on"]
+            .iter()
+            .all(|alarm| mesh["problems"].to_string().contains(alarm))
     });
 
     // RabbitMQ's own image has this setting. The list of nodes then has no fields for alarms.

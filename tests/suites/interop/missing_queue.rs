@@ -111,7 +111,9 @@ fn metrics_wait_until_somebody_makes_a_queue_that_rabbitmq_never_makes() {
 #[test]
 fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
     let mut cluster = RabbitMqCluster::start(2);
-    let [home, other] = cluster.addresses()[..] else { panic!("two nodes") };
+    let [home, other] = cluster.addresses()[..] else {
+        panic!("two nodes")
+    };
     let connect =
         |address| StompConnection::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)]).unwrap();
     let us = NodeFixture::new("us");

@@ -32,8 +32,12 @@ fn run_promtool(arguments: &[&str], input: &str) {
     command.env("GOGC", "800");
     command.args(arguments).current_dir(deploy_path("prometheus"));
 
-    let mut promtool =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut promtool = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     promtool.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
 
@@ -80,7 +84,10 @@ fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
 
 fn assert_every_query_finds_data(mesh: &MonitoredMesh, prometheus: &PrometheusServer) {
     let dashboards = ["mesh", "node"].map(Dashboard::read);
-    let panel_queries = dashboards.iter().flat_map(Dashboard::panels).flat_map(|panel| panel.queries("expr"));
+    let panel_queries = dashboards
+        .iter()
+        .flat_map(Dashboard::panels)
+        .flat_map(|panel| panel.queries("expr"));
     let rules = prometheus.rules();
     let rule_queries = rules.iter().map(|rule| rule["query"].as_str().unwrap().to_owned());
     let (error_queries, mut missing): (Vec<String>, Vec<String>) = panel_queries
@@ -110,7 +117,9 @@ fn assert_every_query_finds_data(mesh: &MonitoredMesh, prometheus: &PrometheusSe
 
             let results = prometheus.query(&expand_variables(target["expr"].as_str().unwrap()));
             let is_named = |series: &Value| {
-                ["edge", "eu", "graphite"].iter().any(|node| series["metric"]["node"] == *node)
+                ["edge", "eu", "graphite"]
+                    .iter()
+                    .any(|node| series["metric"]["node"] == *node)
             };
             assert!(!legend.contains("{{node}}") || results.iter().all(is_named), "{target}: {results:?}");
         }
@@ -159,16 +168,23 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         PrometheusServer::start(PrometheusVersion::Two, &[], &deploy_path("prometheus/rules.yaml"));
     let runbook = std::fs::read_to_string(deploy_path("../docs/runbook.md")).unwrap();
     let mut sections: Vec<&str> = runbook.split("\n## ").skip(1).collect();
-    let panels: Vec<String> =
-        ["mesh", "node"].iter().flat_map(|name| Dashboard::read(name).panel_urls()).collect();
+    let panels: Vec<String> = ["mesh", "node"]
+        .iter()
+        .flat_map(|name| Dashboard::read(name).panel_urls())
+        .collect();
 
     for alert in prometheus.rules().iter().filter(|rule| rule["type"] == "alerting") {
         let name = alert["name"].as_str().unwrap();
         let annotations = &alert["annotations"];
-        let section = sections.iter().position(|section| section.lines().next() == Some(name));
+        let section = sections
+            .iter()
+            .position(|section| section.lines().next() == Some(name));
         let section = sections.remove(section.unwrap_or_else(|| panic!("no section for {name}")));
 
-        let commands = section.split("```").nth(1).map_or(0, |commands| commands.lines().count() - 1);
+        let commands = section
+            .split("```")
+            .nth(1)
+            .map_or(0, |commands| commands.lines().count() - 1);
         assert_eq!(commands, 3, "the commands for {name}");
         for part in ["**Meaning:** ", "**Impact:** ", "**Resolution:** "] {
             assert!(section.contains(part), "{name} lacks {part}");
@@ -193,14 +209,24 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
 fn graphite_web_draws_every_graph() {
     let mesh = MonitoredMesh::start();
     poll_until(WAIT_TIMEOUT, "the figures of both agents in carbon", || {
-        let file = |agent| mesh.carbon.whisper().metric_path(&format!("carbon.packetboat.{agent}.accepted"));
-        let missing: Vec<PathBuf> =
-            ["edge", "eu"].map(file).into_iter().filter(|file| !file.exists()).collect();
+        let file = |agent| {
+            mesh.carbon
+                .whisper()
+                .metric_path(&format!("carbon.packetboat.{agent}.accepted"))
+        };
+        let missing: Vec<PathBuf> = ["edge", "eu"]
+            .map(file)
+            .into_iter()
+            .filter(|file| !file.exists())
+            .collect();
         ok_if(missing.is_empty(), format!("{missing:?}"))
     });
 
     let dashboard = Dashboard::read("graphite");
-    let targets = dashboard.panels().into_iter().flat_map(|panel| panel.queries("target"));
+    let targets = dashboard
+        .panels()
+        .into_iter()
+        .flat_map(|panel| panel.queries("target"));
     let mut draw = Command::new("/usr/bin/python3");
     draw.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/draw.py"))
         .arg(mesh.carbon.storage_dir());

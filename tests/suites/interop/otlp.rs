@@ -59,8 +59,15 @@ impl OtlpSite {
 
     /// Starts a program that is configured with only the endpoint and its `name`. It exits after `seconds`.
     fn spawn_program(&self, name: &str, program: &mut Command, scheme: &str, seconds: usize) -> ChildProcess {
-        let port = if name == "grpc" { self.ports[0].number() } else { self.ports[1].number() };
-        program.current_dir(FIXTURE_DIR).arg(seconds.to_string()).env("OTEL_SERVICE_NAME", name);
+        let port = if name == "grpc" {
+            self.ports[0].number()
+        } else {
+            self.ports[1].number()
+        };
+        program
+            .current_dir(FIXTURE_DIR)
+            .arg(seconds.to_string())
+            .env("OTEL_SERVICE_NAME", name);
         program.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://localhost:{port}"));
         ChildProcess::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
     }
@@ -72,10 +79,18 @@ impl OtlpSite {
         for &(name, value) in headers {
             request = request.header(name, value);
         }
-        let mut response = request.config().http_status_as_error(false).build().send(body.as_ref()).unwrap();
+        let mut response = request
+            .config()
+            .http_status_as_error(false)
+            .build()
+            .send(body.as_ref())
+            .unwrap();
 
-        let retry_after =
-            response.headers().get("retry-after").map_or("", |value| value.to_str().unwrap()).to_owned();
+        let retry_after = response
+            .headers()
+            .get("retry-after")
+            .map_or("", |value| value.to_str().unwrap())
+            .to_owned();
         let json = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
         (response.status().as_u16(), retry_after, json)
     }
@@ -127,7 +142,11 @@ fn prometheus_makes_the_same_series_of_the_same_requests() {
     {
         let [oracle, database] =
             [&format!("otlp: {{ {config} }}"), "global: {}"].map(DatabaseServer::start_upstream_prometheus);
-        let promoted = if config == promote { format!("otlp_{promote}") } else { String::new() };
+        let promoted = if config == promote {
+            format!("otlp_{promote}")
+        } else {
+            String::new()
+        };
         let site = OtlpSite::start(
             "otlp",
             &[&format!("otlp_names: {names}"), "otlp_deltas: pass", &promoted],
@@ -183,24 +202,35 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
         run("http", python_sdk_command().env("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")),
         run(
             "node",
-            ChildProcess::command("/usr/bin/node").env("NODE_PATH", node_js::modules_dir()).arg("program.js"),
+            ChildProcess::command("/usr/bin/node")
+                .env("NODE_PATH", node_js::modules_dir())
+                .arg("program.js"),
         ),
     ];
     let mut expected = Vec::from(["grpc", "http", "node"].map(|job| ("shop_orders_total;country=de", job)));
 
     let agent = programs::java_agent_path();
     let mut compiler = ChildProcess::command("javac");
-    compiler.arg("-d").arg(site.scratch.path()).arg(format!("{FIXTURE_DIR}/Program.java"));
+    compiler
+        .arg("-d")
+        .arg(site.scratch.path())
+        .arg(format!("{FIXTURE_DIR}/Program.java"));
     assert!(compiler.status().unwrap().success());
 
     let mut java = ChildProcess::command("java");
-    java.arg(format!("-javaagent:{}", agent.display())).arg("-cp").arg(site.scratch.path()).arg("Program");
+    java.arg(format!("-javaagent:{}", agent.display()))
+        .arg("-cp")
+        .arg(site.scratch.path())
+        .arg("Program");
     // The Java agent stops measuring the JVM before its last export.
     java.envs(short_or_full(Some(("OTEL_METRIC_EXPORT_INTERVAL", "1000")), None));
     let java = site.spawn_program("java", &mut java, "http", 600);
     poll_until(WAIT_TIMEOUT, "the exports of Java", || {
         ok_if(
-            site.run_command(&["spool", "export"]).matches("jvm_cpu_count").count() > seconds / 60,
+            site.run_command(&["spool", "export"])
+                .matches("jvm_cpu_count")
+                .count()
+                > seconds / 60,
             java.log(),
         )
     });
@@ -220,8 +250,9 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
 
     let samples = database.samples();
     for (name, job) in expected {
-        let series =
-            samples.iter().find(|(key, _)| key.starts_with(name) && key.ends_with(&format!(";job={job}")));
+        let series = samples
+            .iter()
+            .find(|(key, _)| key.starts_with(name) && key.ends_with(&format!(";job={job}")));
         let (_, values) = series.unwrap_or_else(|| panic!("no {name} of {job}: {logs}"));
         assert!(
             values.len() > seconds / 60 && values.values().all(|&value| value == 7.0 || job == "java"),
@@ -286,7 +317,11 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     };
 
     run("nobody", "grpc", "");
-    assert!(site.edge.status()["troubled_clients"].to_string().contains("OTEL_EXPORTER_OTLP_HEADERS"));
+    assert!(
+        site.edge.status()["troubled_clients"]
+            .to_string()
+            .contains("OTEL_EXPORTER_OTLP_HEADERS")
+    );
 
     let login = "authorization=Basic%20d2ViOmNvcnJlY3QgaG9yc2U=";
     let logs = [("other", "grpc"), ("grpc", "grpc"), ("http", "http/protobuf")]
@@ -306,7 +341,9 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     }
 
     assert!(
-        site.edge.metrics().get("packetboat_rejected_metrics_total{input=\"otlp\",reason=\"not_allowed\"}")
+        site.edge
+            .metrics()
+            .get("packetboat_rejected_metrics_total{input=\"otlp\",reason=\"not_allowed\"}")
             > Some(0.0)
     );
 }
@@ -372,7 +409,11 @@ fn a_body_that_decompresses_beyond_the_memory_is_rejected() {
     let cap = ["--pid", &site.edge.pid().to_string(), &format!("--data={}", 256 << 20)];
     assert!(Command::new("prlimit").args(cap).status().unwrap().success());
 
-    let body = Command::new("sh").args(["-c", "head -c 512M /dev/zero | gzip -1"]).output().unwrap().stdout;
+    let body = Command::new("sh")
+        .args(["-c", "head -c 512M /dev/zero | gzip -1"])
+        .output()
+        .unwrap()
+        .stdout;
     assert_eq!(site.post("/v1/metrics", &[("content-encoding", "gzip")], body).0, 413);
     assert_eq!(site.post("/v1/metrics", &[], sum_request([(2, "c".to_owned())])).0, 200);
 }
@@ -429,20 +470,30 @@ fn points_that_lag_behind_others_cause_no_rejected_request() {
         wait_for_empty_backlog(&site.edge, "hub");
         wait_for_empty_backlog(&hub, "db");
 
-        let mut response = ureq::get(format!("http://{}/metrics", database.address())).call().unwrap();
+        let mut response = ureq::get(format!("http://{}/metrics", database.address()))
+            .call()
+            .unwrap();
         let metrics = response.body_mut().read_to_string().unwrap();
         rejection_counters.push(metrics.lines().filter(|line| line.contains("code=\"400\"")).collect());
     }
 
     assert_eq!(rejection_counters[0], rejection_counters[5], "only the probes at the start are rejected");
-    assert_eq!(database.samples().values().map(|samples| samples.len()).sum::<usize>(), 30 * (6 + 6 + 7));
+    assert_eq!(
+        database
+            .samples()
+            .values()
+            .map(|samples| samples.len())
+            .sum::<usize>(),
+        30 * (6 + 6 + 7)
+    );
 }
 
 #[test]
 fn a_collision_names_the_attribute_to_promote() {
     let site = OtlpSite::start("otlp", &["otlp_promote_resource_attributes: host.name"], &["serve: true"]);
     let post = |attribute| {
-        site.post("/v1/metrics", &[], multi_resource_request(attribute, &[("up", 1_700_000_000_000)])).2
+        site.post("/v1/metrics", &[], multi_resource_request(attribute, &[("up", 1_700_000_000_000)]))
+            .2
     };
 
     assert_eq!(post("host.name"), json!({}));

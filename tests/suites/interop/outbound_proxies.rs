@@ -61,7 +61,13 @@ impl RealProxy {
         scratch.write("proxy.conf", &proxy_config(kind, port.number(), allowed, scratch.path()));
         let passcode_file = scratch.write("proxy.passcode", &format!("{PASSCODE}\n"));
 
-        Self { kind, process: spawn_proxy(kind, &port, scratch.path()), port, passcode_file, scratch }
+        Self {
+            kind,
+            process: spawn_proxy(kind, &port, scratch.path()),
+            port,
+            passcode_file,
+            scratch,
+        }
     }
 
     /// Stops the proxy gracefully, because only then does squid remove its shared memory. Signals the whole process
@@ -79,7 +85,11 @@ impl RealProxy {
     fn url(&self) -> String {
         format!(
             "{}://{}",
-            if self.kind == ProxyProgram::Dante { "socks5" } else { "http" },
+            if self.kind == ProxyProgram::Dante {
+                "socks5"
+            } else {
+                "http"
+            },
             self.port.address()
         )
     }
@@ -214,7 +224,11 @@ fn wait_for_link_error(node: &PacketboatProcess, text: &str) {
 fn check_upstream(file: &Path) -> String {
     let output = run_packetboat(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
     let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    report.lines().find(|line| line.contains(" upstream ")).unwrap_or(&report).to_owned()
+    report
+        .lines()
+        .find(|line| line.contains(" upstream "))
+        .unwrap_or(&report)
+        .to_owned()
 }
 
 #[test]
@@ -322,7 +336,11 @@ fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
             without_login,
             "set login and passcode_file for the proxy",
         );
-        let rule = if kind == ProxyProgram::Dante { "add a proxy rule" } else { "squid allows only 443" };
+        let rule = if kind == ProxyProgram::Dante {
+            "add a proxy rule"
+        } else {
+            "squid allows only 443"
+        };
         check(&proxy.topology_key(), &other, "from", forbidden, rule);
         check(&proxy.topology_key(), &allowed, "from", unreachable, "on the proxy host");
 
@@ -379,12 +397,19 @@ fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
 fn send_samples(agent: &NodeFixture, numbers: std::ops::Range<usize>) {
     let now = tests::points::now_seconds();
     let lines: String = numbers.map(|number| format!("series_{number} 1 {now}\n")).collect();
-    TcpStream::connect(agent.graphite_address()).unwrap().write_all(lines.as_bytes()).unwrap();
+    TcpStream::connect(agent.graphite_address())
+        .unwrap()
+        .write_all(lines.as_bytes())
+        .unwrap();
 }
 
 fn wait_for_series(database: &DatabaseServer, series: usize) {
     poll_until(WAIT_TIMEOUT, "all series", || {
-        let count = database.samples().keys().filter(|name| name.starts_with("series_")).count();
+        let count = database
+            .samples()
+            .keys()
+            .filter(|name| name.starts_with("series_"))
+            .count();
         ok_if(count == series, count)
     });
 }
@@ -450,8 +475,10 @@ fn the_environment_names_no_proxy() {
 
     let names = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "https_proxy", "http_proxy", "all_proxy"];
     let variables = names.map(|name| format!("{name}=http://{}", unused.address()));
-    let wrapper: Vec<_> =
-        ["env", "NO_PROXY=", "no_proxy="].into_iter().chain(variables.iter().map(String::as_str)).collect();
+    let wrapper: Vec<_> = ["env", "NO_PROXY=", "no_proxy="]
+        .into_iter()
+        .chain(variables.iter().map(String::as_str))
+        .collect();
 
     let _hub = hub.start(&file, &scratch);
     let mut agent =

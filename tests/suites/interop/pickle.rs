@@ -48,7 +48,12 @@ impl PickleAgent {
         let forward = forward_to_graphite("graphite", carbon.address());
         let topology = deployment.topology().custom_agent(&entry, &[&forward]).write();
 
-        Self { edge: deployment.start_agent("edge", &topology), pickle, carbon, deployment }
+        Self {
+            edge: deployment.start_agent("edge", &topology),
+            pickle,
+            carbon,
+            deployment,
+        }
     }
 
     fn wait_for_value(&self, name: &str, time: i64, value: f64) {
@@ -94,7 +99,10 @@ fn carbon_relay_sends_with_its_default_protocol() {
         fixture.wait_for_value(&format!("relayed.{}", number % 10), now - number / 10, number as f64 + 0.5);
     }
     poll_until(WAIT_TIMEOUT, "all metrics", || {
-        let accepted = fixture.edge.metrics().get("packetboat_accepted_metrics_total{input=\"pickle\"}");
+        let accepted = fixture
+            .edge
+            .metrics()
+            .get("packetboat_accepted_metrics_total{input=\"pickle\"}");
         ok_if(accepted >= Some(900.0), format!("{accepted:?}"))
     });
 }

@@ -50,8 +50,9 @@ fn start_stalling_server(greeting: &'static [u8]) -> SocketAddr {
 #[test]
 fn the_metrics_of_munin_nodes_arrive_in_whisper() {
     let node = |node: usize| {
-        let plugins: Vec<_> =
-            (0..PLUGINS).map(|number| munin_plugin(number, node * 10_000 + number * 100)).collect();
+        let plugins: Vec<_> = (0..PLUGINS)
+            .map(|number| munin_plugin(number, node * 10_000 + number * 100))
+            .collect();
         MuninNodeServer::start(&format!("web{node}.example.net"), &plugins)
     };
     let nodes: Vec<MuninNodeServer> = (0..NODES).map(node).collect();
@@ -97,7 +98,10 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
         ok_if(missing.is_empty(), format!("{} missing, such as {:?}", missing.len(), missing.first()))
     });
 
-    let up = |address: SocketAddr| edge.metrics().get(&format!("packetboat_poll_up{{target=\"{address}\"}}"));
+    let up = |address: SocketAddr| {
+        edge.metrics()
+            .get(&format!("packetboat_poll_up{{target=\"{address}\"}}"))
+    };
     assert!(nodes.iter().all(|node| up(node.address()) == Some(1.0)));
 
     poll_until(WAIT_TIMEOUT, "a problem for each bad node", || {
@@ -174,8 +178,11 @@ fn the_metrics_of_an_exporter_wait_for_graphite() {
     );
     let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
 
-    let accepted_count =
-        || edge.metrics().get("packetboat_accepted_metrics_total{input=\"prometheus\"}").unwrap_or(0.0);
+    let accepted_count = || {
+        edge.metrics()
+            .get("packetboat_accepted_metrics_total{input=\"prometheus\"}")
+            .unwrap_or(0.0)
+    };
     poll_until(WAIT_TIMEOUT, "the first scrape", || ok_if(accepted_count() > 3.0, accepted_count()));
     let first = accepted_count();
     poll_until(WAIT_TIMEOUT, "the second scrape", || {
@@ -192,15 +199,19 @@ fn the_metrics_of_an_exporter_wait_for_graphite() {
             Some((timestamp, whisper.value("x.node_time_seconds.127_0_0_1", timestamp)?))
         });
         let values: Vec<(i64, f64)> = values.collect();
-        let are_right =
-            values.iter().all(|(timestamp, value)| (0.0..5.0).contains(&(value - *timestamp as f64)));
+        let are_right = values
+            .iter()
+            .all(|(timestamp, value)| (0.0..5.0).contains(&(value - *timestamp as f64)));
         ok_if(values.len() >= 2 && are_right, format!("{values:?}"))
     });
 
     poll_until(WAIT_TIMEOUT, "the other metrics", || {
         let up = whisper.first_point("x.up.127_0_0_1").map(|(_, value)| value);
         // The remaining labels become additional name segments.
-        let has_uname = whisper.metric_path("x.node_uname_info.Linux").with_extension("").is_dir();
+        let has_uname = whisper
+            .metric_path("x.node_uname_info.Linux")
+            .with_extension("")
+            .is_dir();
         ok_if(up == Some(1.0) && has_uname, format!("up: {up:?}, uname: {has_uname}"))
     });
 }

@@ -68,7 +68,12 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
         let queues =
             cluster.rabbitmqctl((failed_node + 1) % NODES, &["list_queues", "name", "type", "--quiet"]);
         let name = queue.trim_start_matches("/queue/");
-        assert!(queues.lines().any(|line| line.starts_with(name) && line.ends_with("quorum")), "{queues}");
+        assert!(
+            queues
+                .lines()
+                .any(|line| line.starts_with(name) && line.ends_with("quorum")),
+            "{queues}"
+        );
 
         wait_for_empty_backlog(&eu, "sink");
         let comparison = sink.ledger().compare(&points, points.all());
@@ -87,5 +92,8 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
 }
 
 fn accepted_metrics(agent: &PacketboatProcess) -> f64 {
-    agent.metrics().sum("packetboat_accepted_metrics_total").unwrap_or_default()
+    agent
+        .metrics()
+        .sum("packetboat_accepted_metrics_total")
+        .unwrap_or_default()
 }

@@ -19,7 +19,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
-    let recipe = ManualPage::from_docs("brokers.md").section("Set up RabbitMQ").code_blocks();
+    let recipe = ManualPage::from_docs("brokers.md")
+        .section("Set up RabbitMQ")
+        .code_blocks();
     // The second block is for RabbitMQ 4 only.
     for (kind, blocks) in [(BrokerKind::RabbitMq, &recipe[..1]), (BrokerKind::RabbitMq4, &recipe[..])] {
         let mut broker = BrokerServer::start(kind);
@@ -53,7 +55,10 @@ fn assert_delivers_a_metric(broker: &BrokerServer) {
 
     let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
         let mut command = ChildProcess::command(binary_path());
-        command.args(node.split(' ')).args(["-t", "topology.yaml"]).current_dir(scratch.path());
+        command
+            .args(node.split(' '))
+            .args(["-t", "topology.yaml"])
+            .current_dir(scratch.path());
         ChildProcess::spawn(node, &mut command, &scratch.path().join("nodes.log"))
     });
 

@@ -70,8 +70,12 @@ fn check_competing_consumers(chain: &mut BrokerPipeline) {
     chain.wait_for_delivery();
 
     poll_until(WAIT_TIMEOUT, "each metric at one consumer", || {
-        let shares: Vec<usize> =
-            chain.delivered_per_consumer().iter().zip(&before).map(|(now, before)| now - before).collect();
+        let shares: Vec<usize> = chain
+            .delivered_per_consumer()
+            .iter()
+            .zip(&before)
+            .map(|(now, before)| now - before)
+            .collect();
         let is_shared =
             shares.iter().sum::<usize>() == METRICS_PER_STEP && shares.iter().all(|share| *share > 0);
         ok_if(is_shared, format!("{shares:?} of {METRICS_PER_STEP}"))
@@ -131,7 +135,9 @@ fn check_broker_restart(chain: &mut BrokerPipeline) {
 fn check_database_failure(chain: &mut BrokerPipeline) {
     if chain.broker.kind() == BrokerKind::RabbitMq4 {
         let policy = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
-        chain.broker.rabbitmqctl(&["set_policy", "returns", ".*", policy, "--apply-to", "queues"]);
+        chain
+            .broker
+            .rabbitmqctl(&["set_policy", "returns", ".*", policy, "--apply-to", "queues"]);
     }
 
     chain.database.replace_with_failing_stub();

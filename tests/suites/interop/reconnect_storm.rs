@@ -38,7 +38,11 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
     text += &(failover_entry("eu", &[proxy.address()], &passcode) + PRIORITY_HEADERS);
     text += &(failover_entry("eu-inside", &[broker.address()], &passcode) + PRIORITY_HEADERS);
     text += "agents:\n";
-    text.extend(agents.iter().map(|agent| agent.topology_entry(&scratch, &["forward: { to: eu }"])));
+    text.extend(
+        agents
+            .iter()
+            .map(|agent| agent.topology_entry(&scratch, &["forward: { to: eu }"])),
+    );
     text += &format!(
         "consumers:\n  graphite:\n    from: eu-inside\n    graphite: [\"{}\"]\n    max_rate: {MAX_RATE}/s\n    \
          listen: {{ http: \"{}\" }}\n",

@@ -30,12 +30,19 @@ fn forward_to_databases(databases: &[(DatabaseProduct, SocketAddr)]) -> String {
 
 /// One database of each kind, each behind a proxy.
 fn start_all_databases() -> (Vec<DatabaseServer>, Vec<FaultProxy>, String) {
-    let databases: Vec<DatabaseServer> =
-        DatabaseProduct::all().into_iter().map(DatabaseServer::start).collect();
-    let proxies: Vec<FaultProxy> =
-        databases.iter().map(|database| FaultProxy::new(database.address())).collect();
-    let endpoints: Vec<_> =
-        databases.iter().map(DatabaseServer::kind).zip(proxies.iter().map(FaultProxy::address)).collect();
+    let databases: Vec<DatabaseServer> = DatabaseProduct::all()
+        .into_iter()
+        .map(DatabaseServer::start)
+        .collect();
+    let proxies: Vec<FaultProxy> = databases
+        .iter()
+        .map(|database| FaultProxy::new(database.address()))
+        .collect();
+    let endpoints: Vec<_> = databases
+        .iter()
+        .map(DatabaseServer::kind)
+        .zip(proxies.iter().map(FaultProxy::address))
+        .collect();
     let forward = forward_to_databases(&endpoints);
     (databases, proxies, forward)
 }
@@ -80,11 +87,17 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
         let mut text = String::new();
         let time = start_time + second;
         for series in 0..50 {
-            let name =
-                if series % 2 == 0 { format!("web.m{series}") } else { format!("m{series};dc=eu;host=a:1") };
+            let name = if series % 2 == 0 {
+                format!("web.m{series}")
+            } else {
+                format!("m{series};dc=eu;host=a:1")
+            };
             let value = random.i32(..);
             writeln!(text, "{name} {value} {time}").unwrap();
-            expected.entry(name).or_default().insert(time * 1000, f64::from(value));
+            expected
+                .entry(name)
+                .or_default()
+                .insert(time * 1000, f64::from(value));
         }
         send_lines(agent.graphite_address(), &text);
 
@@ -144,7 +157,12 @@ fn only_the_rejected_samples_are_set_aside() {
         &format!("{good}late 1 {}\nlate 2 {time}\nold 1 {old}\nahead 1 {future}\n", time - 60),
     );
 
-    wait_for_samples(&database, &(0..500).map(|number| single_sample(&format!("m{number}"), time)).collect());
+    wait_for_samples(
+        &database,
+        &(0..500)
+            .map(|number| single_sample(&format!("m{number}"), time))
+            .collect(),
+    );
     for reason in ["out_of_order", "duplicate", "too_old", "in_future"] {
         wait_for_one_rejection(&edge, reason);
     }
@@ -179,7 +197,9 @@ fn scrapes_during_an_outage_reach_the_databases() {
     let scrapes: u32 = short_or_full(3, 60);
     let up = format!("up;instance={}", port.address());
     poll_until(Duration::from_secs(700), "the scrapes of the outage", || {
-        let backlog_age = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
+        let backlog_age = edge
+            .metrics()
+            .get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
         ok_if(backlog_age > Some(10.0 * f64::from(scrapes)), format!("{backlog_age:?}"))
     });
 
@@ -189,8 +209,10 @@ fn scrapes_during_an_outage_reach_the_databases() {
     for database in &databases {
         poll_until(WAIT_TIMEOUT, "every scrape", || {
             let samples = database.samples();
-            let times: Vec<i64> =
-                samples.get(&up).map(|series| series.keys().copied().collect()).unwrap_or_default();
+            let times: Vec<i64> = samples
+                .get(&up)
+                .map(|series| series.keys().copied().collect())
+                .unwrap_or_default();
             let has_gap = times.windows(2).any(|pair| pair[1] - pair[0] > 10_000);
 
             let clock = samples.get(&format!("node_time_seconds;instance={}", port.address()));
@@ -208,12 +230,19 @@ fn a_collected_backlog_keeps_its_order() {
     let deployment = Deployment::new("collected", &["site", "hub"]);
     let database = DatabaseServer::start(DatabaseProduct::Prometheus);
     let forward = forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]);
-    let file =
-        deployment.topology().agent("site", &[]).agent("hub", &["collect: { from: site }", &forward]).write();
+    let file = deployment
+        .topology()
+        .agent("site", &[])
+        .agent("hub", &["collect: { from: site }", &forward])
+        .write();
 
     let site_agent = deployment.start_agent("site", &file);
     let long_name = "long_name_".repeat(20);
-    let scrape = |time| (0..300).map(|number| format!("{long_name}{number} 1 {time}\n")).collect::<String>();
+    let scrape = |time| {
+        (0..300)
+            .map(|number| format!("{long_name}{number} 1 {time}\n"))
+            .collect::<String>()
+    };
     send_lines(
         deployment.node("site").graphite_address(),
         &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>(),
@@ -270,7 +299,10 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
 
         let time = now_seconds();
         let mut expected = SamplesBySeries::new();
-        for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""].into_iter().enumerate() {
+        for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""]
+            .into_iter()
+            .enumerate()
+        {
             send_lines(
                 agent.graphite_address(),
                 &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"),
@@ -381,10 +413,15 @@ fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
     for time in start_time..start_time + 200 {
         send_lines(
             site.graphite_address(),
-            &(0..500).map(|series| format!("m{series} 1 {time}\n")).collect::<String>(),
+            &(0..500)
+                .map(|series| format!("m{series} 1 {time}\n"))
+                .collect::<String>(),
         );
         for series in 0..500 {
-            expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0);
+            expected
+                .entry(format!("m{series}"))
+                .or_default()
+                .insert(time * 1000, 1.0);
         }
     }
 
@@ -422,7 +459,10 @@ fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
     consumer.wait_until_healthy();
 
     send_lines(site.graphite_address(), &format!("last 1 {start_time}\n"));
-    expected.entry("last".to_owned()).or_default().insert(start_time * 1000, 1.0);
+    expected
+        .entry("last".to_owned())
+        .or_default()
+        .insert(start_time * 1000, 1.0);
     wait_for_samples(&database, &expected);
     assert!(consumer.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0));
     assert_eq!(rejected_samples(&consumer, "out_of_order"), 0.0);

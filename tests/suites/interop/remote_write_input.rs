@@ -25,7 +25,9 @@ fn remote_write_agent_entry(
     extra_keys: &[&str],
 ) -> String {
     let listen = format!("listen: {{ remote_write: \"{}\",", port.address());
-    agent.topology_entry(scratch, extra_keys).replace("listen: {", &listen)
+    agent
+        .topology_entry(scratch, extra_keys)
+        .replace("listen: {", &listen)
 }
 
 /// The series that a database returns for a query at a time.
@@ -34,9 +36,19 @@ fn query_database(database: SocketAddr, query: &str, time_ms: i64) -> Vec<Value>
     // Without `nocache`, VictoriaMetrics hides the last 30 s. It looks back by `step`.
     let pairs = [("query", query), ("time", &time), ("nocache", "1"), ("step", "5m")];
     let request = ureq::get(format!("http://{database}/api/v1/query")).query_pairs(pairs);
-    let mut response = request.config().timeout_global(Some(WAIT_TIMEOUT)).build().call().unwrap();
+    let mut response = request
+        .config()
+        .timeout_global(Some(WAIT_TIMEOUT))
+        .build()
+        .call()
+        .unwrap();
 
-    let text = response.body_mut().with_config().limit(u64::MAX).read_to_string().unwrap();
+    let text = response
+        .body_mut()
+        .with_config()
+        .limit(u64::MAX)
+        .read_to_string()
+        .unwrap();
     let mut json: Value = serde_json::from_str(&text).unwrap();
     serde_json::from_value(json["data"]["result"].take()).unwrap()
 }

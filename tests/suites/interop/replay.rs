@@ -22,7 +22,11 @@ const DAY_SECONDS: i64 = 24 * 3600;
 /// Runs `packetboat spool` for the spool in `dir`. Returns whether it succeeded, and its output.
 fn run_spool_command(dir: &Path, words: &[&str]) -> (bool, String) {
     let output = run_packetboat(&[&["spool"], words, &["--dir", &dir.display().to_string()]].concat());
-    let text = if output.status.success() { output.stdout } else { output.stderr };
+    let text = if output.status.success() {
+        output.stdout
+    } else {
+        output.stderr
+    };
     (output.status.success(), String::from_utf8(text).unwrap())
 }
 
@@ -60,7 +64,11 @@ fn wait_for_quiet_time(edge: &RunningAgent) -> String {
     let second = poll_until(WAIT_TIMEOUT, "two seconds without a confirmation", || {
         let now_ms = edge.agent.status()["now_ms"].as_i64().unwrap();
         let quiet_ms = now_ms - edge.agent.link_status("graphite")["confirmed_ms"].as_i64().unwrap();
-        if quiet_ms > 2000 { Ok(now_ms / 1000 % DAY_SECONDS) } else { Err(quiet_ms) }
+        if quiet_ms > 2000 {
+            Ok(now_ms / 1000 % DAY_SECONDS)
+        } else {
+            Err(quiet_ms)
+        }
     });
     format!("{:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60)
 }
@@ -213,7 +221,9 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
         format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
     };
     let forward = format!("forward: [{}, {}]", link("a", &sinks[0]), link("b", &sinks[1]));
-    let entry = edge.topology_entry(&scratch, &[&forward]).replace("spool: {", "spool: { max_size: 16MiB,");
+    let entry = edge
+        .topology_entry(&scratch, &[&forward])
+        .replace("spool: {", "spool: { max_size: 16MiB,");
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
     let agent = edge.start(&topology, &scratch);

@@ -24,7 +24,12 @@ fn batches_that_come_twice_reach_their_shards_once() {
     let shards = MockShards::start(&[1, 2, 3, 4]);
     let proxy = FaultProxy::new(hub.stomp_address());
 
-    let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let ring = shards
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");
     let entries = edge.topology_entry(&scratch, &["forward: hub"]) + &hub.topology_entry(&scratch, &[&ring]);
     let topology = format!("mesh: m\nself_metrics: off\nagents:\n{entries}");
@@ -45,7 +50,12 @@ fn batches_that_come_twice_reach_their_shards_once() {
     wait_for_empty_backlog(&edge_agent, "hub");
 
     let mut rounds = 0;
-    while hub_agent.metrics().sum("packetboat_duplicate_batches_total").unwrap_or_default() == 0.0 {
+    while hub_agent
+        .metrics()
+        .sum("packetboat_duplicate_batches_total")
+        .unwrap_or_default()
+        == 0.0
+    {
         // The hub accepts a batch, but its receipt is lost. A backlog of small batches follows.
         proxy.disconnect_after_bytes(TrafficDirection::Down, 1);
         for _ in 0..ROUNDS {

@@ -58,14 +58,23 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
     );
 
     let shards = MockShards::start(&[1, 2, 3, 4]);
-    let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let ring = shards
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ");
     topology("16MiB", format!("graphite: {{ ring: [{ring}], replicas: {REPLICAS} }}"));
     agent.signal(Signal::HUP);
 
     let advice = poll_until(WAIT_TIMEOUT, "the advice", || {
         let problems = agent.status()["problems"].to_string();
-        let advice = problems.split('`').find_map(|text| text.strip_prefix("packetboat spool move "));
-        advice.map(|flags| format!("spool move {flags}")).ok_or(problems.clone())
+        let advice = problems
+            .split('`')
+            .find_map(|text| text.strip_prefix("packetboat spool move "));
+        advice
+            .map(|flags| format!("spool move {flags}"))
+            .ok_or(problems.clone())
     });
 
     let text = run_successfully(&advice.split(' ').collect::<Vec<_>>());

@@ -49,8 +49,11 @@ fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
 
     let keys: [&[&str]; 4] =
         [&["collect: dmz", "forward: { to: mq }"], &["forward: { to: hub }"], &[], &["forward: { to: mq }"]];
-    let agents: String =
-        fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.topology_entry(&scratch, keys)).collect();
+    let agents: String = fixtures
+        .iter()
+        .zip(keys)
+        .map(|(fixture, keys)| fixture.topology_entry(&scratch, keys))
+        .collect();
     let text = format!(
         "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{agents}consumers:\n  eu: {{ from: mq, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
         unique_queue("clocks"),
@@ -74,7 +77,10 @@ fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
         &slow_clock,
     );
     hub.wait_until_ready();
-    let _others: Vec<_> = fixtures[1..].iter().map(|fixture| fixture.start(&topology, &scratch)).collect();
+    let _others: Vec<_> = fixtures[1..]
+        .iter()
+        .map(|fixture| fixture.start(&topology, &scratch))
+        .collect();
     let consumer = PacketboatProcess::start_consumer("eu", &topology, http.address(), &scratch);
 
     let points = TestPoints::new("clocks", 1, 1);
@@ -95,7 +101,10 @@ fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
         ok_if(status.contains("clock: this host is 2h behind dmz, us"), status)
     });
 
-    let ahead = consumer.metrics().get("packetboat_node_clock_ahead_seconds{node=\"hub\"}").unwrap();
+    let ahead = consumer
+        .metrics()
+        .get("packetboat_node_clock_ahead_seconds{node=\"hub\"}")
+        .unwrap();
     assert!((-7300.0..=-7200.0).contains(&ahead), "{ahead}");
 }
 
@@ -177,7 +186,12 @@ fn names_that_carbon_cannot_store_are_named() {
         || {},
     );
 
-    let file = |name: &String| carbon.storage_dir().join("whisper").join(name.replace('.', "/") + ".wsp");
+    let file = |name: &String| {
+        carbon
+            .storage_dir()
+            .join("whisper")
+            .join(name.replace('.', "/") + ".wsp")
+    };
     poll_until(WAIT_TIMEOUT, "the files of carbon", || {
         ok_if(valid_names.iter().all(|name| file(name).exists()), carbon.log())
     });
@@ -211,7 +225,11 @@ fn the_largest_producer_comes_first() {
     send_plaintext(fixture.graphite_address(), &TestPoints::new("large", 10, 900), 0..900).unwrap();
 
     let status = query_status(fixture.http_address());
-    let rows = status.lines().skip_while(|line| !line.starts_with("SENDS MOST")).skip(1).take(2);
+    let rows = status
+        .lines()
+        .skip_while(|line| !line.starts_with("SENDS MOST"))
+        .skip(1)
+        .take(2);
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split_whitespace().collect()).collect();
     assert_eq!(
         [rows[0][0], rows[0][1], rows[0][3], rows[1][3], rows[1][4]],

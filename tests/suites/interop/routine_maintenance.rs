@@ -132,7 +132,9 @@ impl MaintainedMesh {
             }
             RoutineOperation::Reload => {
                 let text = std::fs::read_to_string(&self.topology).unwrap();
-                self.deployment.scratch().write("topology.yaml", &text.replace("debug.**", "trace.**"));
+                self.deployment
+                    .scratch()
+                    .write("topology.yaml", &text.replace("debug.**", "trace.**"));
                 for node in &mut self.nodes {
                     node.signal(Signal::HUP);
                 }
@@ -166,8 +168,9 @@ impl MaintainedMesh {
 
         let nodes = mesh["overview"]["nodes"].as_array().unwrap().iter();
         let agents = nodes.filter(|node| NODES[..3].contains(&node["name"].as_str().unwrap()));
-        let watermarks_ms: Vec<i64> =
-            agents.map(|agent| agent["complete"][0]["until_ms"].as_i64()).collect::<Option<_>>()?;
+        let watermarks_ms: Vec<i64> = agents
+            .map(|agent| agent["complete"][0]["until_ms"].as_i64())
+            .collect::<Option<_>>()?;
         Some(watermarks_ms.iter().min()? / 1000)
     }
 }
@@ -199,9 +202,15 @@ fn routine_work_raises_nothing() {
     let end = now_seconds();
     poll_until(WAIT_TIMEOUT, "a complete database", || ok_if(mesh.earliest_watermark() > Some(end), end));
     assert_eq!(
-        mesh.sent.iter().find(|(name, time)| mesh.sink.ledger().arrival_count(name, *time) == 0),
+        mesh.sent
+            .iter()
+            .find(|(name, time)| mesh.sink.ledger().arrival_count(name, *time) == 0),
         None
     );
-    assert_eq!(mesh.prometheus.query("max_over_time(ALERTS{alertstate='firing'}[2h])"), [Value::Null; 0]);
+    assert_eq!(
+        mesh.prometheus
+            .query("max_over_time(ALERTS{alertstate='firing'}[2h])"),
+        [Value::Null; 0]
+    );
     println!("{} metrics arrived", mesh.sent.len());
 }

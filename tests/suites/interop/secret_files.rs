@@ -39,7 +39,10 @@ fn a_bom_in_a_pem_file_does_no_harm() {
     let [ca, cert, key] =
         [("ca", &tls.ca), ("cert", &identity.cert), ("key", &identity.key)].map(|(name, path)| {
             let notepad_text = format!("\u{feff}{}", fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
-            edge.scratch().write(&format!("notepad.{name}"), &notepad_text).display().to_string()
+            edge.scratch()
+                .write(&format!("notepad.{name}"), &notepad_text)
+                .display()
+                .to_string()
         });
 
     let to = edge.stomp_address().to_string();

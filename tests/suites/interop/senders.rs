@@ -112,7 +112,8 @@ fn senders_of_stomp() {
     let log = UnixDatagram::unbound().unwrap();
     poll_until(WAIT_TIMEOUT, "syslog-ng", || log.connect(scratch.path().join("log.sock")));
     // The second line has no colon, so it would break a frame if it were a header.
-    log.send(format!("<13>metric: backup.files 7 {}\nbackup.seconds 42", now_seconds()).as_bytes()).unwrap();
+    log.send(format!("<13>metric: backup.files 7 {}\nbackup.seconds 42", now_seconds()).as_bytes())
+        .unwrap();
     fixture.wait_for_value("backup.files", 7.0, || ());
     fixture.wait_for_value("backup.seconds", 42.0, || ());
 
@@ -122,7 +123,15 @@ fn senders_of_stomp() {
 
 /// Sends what Telegraf's `outputs.stomp` sends, byte for byte. The first metric has no number, so its body is empty.
 fn send_like_telegraf(fixture: &AgentWithCarbon, recipe: &str) {
-    let value = |key: &str| recipe.split_once(&format!("{key} = \"")).unwrap().1.split('"').next().unwrap();
+    let value = |key: &str| {
+        recipe
+            .split_once(&format!("{key} = \""))
+            .unwrap()
+            .1
+            .split('"')
+            .next()
+            .unwrap()
+    };
     assert_eq!(value("data_format"), "graphite");
 
     let mut connection = TcpStream::connect(value("host")).unwrap();

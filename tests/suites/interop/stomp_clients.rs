@@ -68,8 +68,9 @@ fn lines_arrive_once_and_intact(client: ThirdPartyClient) {
     let link = |kind: BrokerKind| format!("{{ to: {kind}, queue: {queue} }}");
     let forward = format!("[{}]", BROKERS.map(link).join(", "));
     let edge = RunningAgent::start(scratch, &brokers.each_ref().map(entry).concat(), &forward);
-    let consumers =
-        brokers.each_ref().map(|broker| BrokerConsumer::new(client, broker, &queue, edge.scratch()));
+    let consumers = brokers
+        .each_ref()
+        .map(|broker| BrokerConsumer::new(client, broker, &queue, edge.scratch()));
 
     let points = TestPoints::new(&format!("interop.{}", client.name()), 50, POINTS);
     let timestamp = now_seconds();
@@ -80,7 +81,10 @@ fn lines_arrive_once_and_intact(client: ThirdPartyClient) {
         consumer.assert_delivered_once(&points, timestamp);
     }
     edge.wait_for_empty_backlog();
-    let accepted = edge.agent.metrics().get("packetboat_accepted_metrics_total{input=\"stomp\"}");
+    let accepted = edge
+        .agent
+        .metrics()
+        .get("packetboat_accepted_metrics_total{input=\"stomp\"}");
     assert_eq!(accepted, Some((POINTS + 1) as f64));
 }
 
@@ -94,7 +98,10 @@ impl BrokerConsumer {
     fn new(client: ThirdPartyClient, broker: &BrokerServer, queue: &str, scratch: &ScratchDir) -> Self {
         let sink = MockGraphite::standalone();
         let name = broker.kind().to_string();
-        Self { consumer: client.consume(&name, broker.address(), queue, sink.address(), scratch), sink }
+        Self {
+            consumer: client.consume(&name, broker.address(), queue, sink.address(), scratch),
+            sink,
+        }
     }
 
     fn assert_delivered_once(mut self, points: &TestPoints, timestamp: i64) {

@@ -37,7 +37,10 @@ fn the_manual_names_what_the_tests_run() {
 fn documented_versions() -> BTreeMap<String, Vec<MajorMinorVersion>> {
     let mut versions = BTreeMap::new();
     for page in PAGES {
-        let section = page.split("\n## ").find(|section| section.starts_with("Tested with\n")).unwrap();
+        let section = page
+            .split("\n## ")
+            .find(|section| section.starts_with("Tested with\n"))
+            .unwrap();
 
         // The first row is the header.
         for row in section.lines().filter(|line| line.starts_with("| ")).skip(1) {
@@ -54,7 +57,10 @@ fn installed_versions() -> BTreeMap<String, Vec<MajorMinorVersion>> {
         vec![parse_version(&package_version("graphite-carbon"))],
     )]);
     let mut add = |program: &str, text: &str| {
-        versions.entry(program.to_owned()).or_default().push(parse_version(text));
+        versions
+            .entry(program.to_owned())
+            .or_default()
+            .push(parse_version(text));
     };
 
     for kind in broker::BrokerKind::all() {
@@ -82,6 +88,8 @@ fn installed_versions() -> BTreeMap<String, Vec<MajorMinorVersion>> {
 }
 
 fn parse_version(text: &str) -> MajorMinorVersion {
-    let mut numbers = text.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap());
+    let mut numbers = text
+        .split(|c: char| !c.is_ascii_digit())
+        .map(|number| number.parse().unwrap());
     (numbers.next().unwrap(), numbers.next().unwrap())
 }

@@ -106,19 +106,26 @@ fn every_shipped_topology_fits_the_json_schema() {
 
     let validate = |files: &[PathBuf]| {
         let mut check = Command::new(python_path());
-        check.args(["-m", "check_jsonschema", "--schemafile"]).arg(&schema).args(files);
+        check
+            .args(["-m", "check_jsonschema", "--schemafile"])
+            .arg(&schema)
+            .args(files);
         let output = check.output().expect("tests/run installs check-jsonschema");
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
 
-    let examples = fs::read_dir(root.join("topology/examples")).unwrap().map(|entry| entry.unwrap().path());
+    let examples = fs::read_dir(root.join("topology/examples"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = examples.collect();
     // A `#` that is not followed by a space starts an example.
     let with_examples: String = shipped
         .lines()
         .map(|line| {
             let (indent, rest) = line.split_at(line.len() - line.trim_start().len());
-            let example = rest.strip_prefix('#').filter(|example| example.starts_with(|char| char != ' '));
+            let example = rest
+                .strip_prefix('#')
+                .filter(|example| example.starts_with(|char| char != ' '));
             format!("{indent}{}\n", example.unwrap_or(rest))
         })
         .collect();

@@ -60,18 +60,31 @@ impl<'a> WatermarkChecker<'a> {
         let mesh = run_packetboat(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
         let mesh: Value = serde_json::from_slice(&mesh.stdout).unwrap();
 
-        let site =
-            mesh["overview"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "site").unwrap();
-        let consumers = mesh["nodes"].as_object().unwrap().values().filter(|node| node["kind"] == "consumer");
+        let site = mesh["overview"]["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|node| node["name"] == "site")
+            .unwrap();
+        let consumers = mesh["nodes"]
+            .as_object()
+            .unwrap()
+            .values()
+            .filter(|node| node["kind"] == "consumer");
         let until = site["complete"][0]["until_ms"].as_i64();
-        let latest = consumers.filter_map(|node| node["complete"][0]["until_ms"].as_i64()).chain(until).max();
+        let latest = consumers
+            .filter_map(|node| node["complete"][0]["until_ms"].as_i64())
+            .chain(until)
+            .max();
 
         // Without a watermark, only the initial entry with no points is due.
         let is_due = |time: i64| time == 0 || latest.is_some_and(|watermark| time < watermark);
         let (_, due) = self.accepted.iter().rfind(|(time, _)| is_due(*time)).unwrap();
         let is_missing = |number: &usize| {
             let point = self.points.point(*number);
-            self.sinks.iter().all(|sink| sink.ledger().arrival_count(&point.name, point.timestamp) == 0)
+            self.sinks
+                .iter()
+                .all(|sink| sink.ledger().arrival_count(&point.name, point.timestamp) == 0)
         };
         assert_eq!((0..*due).find(is_missing), None, "complete until {latest:?}");
         until
@@ -170,8 +183,13 @@ fn the_watermark_holds_through_rabbitmq_and_two_consumers() {
     poll_until(WAIT_TIMEOUT, "an audit that proves the way through the broker", || {
         let audit =
             String::from_utf8(run_packetboat(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
-        let line = audit.lines().find_map(|line| line.strip_prefix("site -> eu: ")).unwrap_or_default();
-        let counts = line.strip_suffix(" accepted").and_then(|line| line.split_once(" batches confirmed: "));
+        let line = audit
+            .lines()
+            .find_map(|line| line.strip_prefix("site -> eu: "))
+            .unwrap_or_default();
+        let counts = line
+            .strip_suffix(" accepted")
+            .and_then(|line| line.split_once(" batches confirmed: "));
         ok_if(counts.is_some_and(|(confirmed, accepted)| confirmed == accepted), audit.clone())
     });
 }
@@ -190,13 +208,20 @@ fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
     );
     let edge = ["collect: site", "forward: { name: hubs, to: [first, second] }"];
     let keys: [&[&str]; 4] = [&[], &edge, &[&ring], &[&ring]];
-    let entries = fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.topology_entry(&scratch, keys));
+    let entries = fixtures
+        .iter()
+        .zip(keys)
+        .map(|(fixture, keys)| fixture.topology_entry(&scratch, keys));
     let topology = scratch.write(
         "topology.yaml",
         &format!("mesh: test\nself_metrics: off\nagents:\n{}", entries.collect::<String>()),
     );
 
-    let mut nodes: Vec<_> = fixtures.iter().rev().map(|fixture| fixture.start(&topology, &scratch)).collect();
+    let mut nodes: Vec<_> = fixtures
+        .iter()
+        .rev()
+        .map(|fixture| fixture.start(&topology, &scratch))
+        .collect();
     let mut site = WatermarkChecker::new(fixtures[0].graphite_address(), &topology, &sinks);
     site.wait_for_catch_up();
 
@@ -241,7 +266,9 @@ fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
         let outages = run_packetboat(&["outages", "--url", &fixtures[3].http_address().to_string()]);
         let outages = String::from_utf8(outages.stdout).unwrap();
         ok_if(
-            outages.lines().any(|line| line.starts_with("site ") && !line.contains("not yet")),
+            outages
+                .lines()
+                .any(|line| line.starts_with("site ") && !line.contains("not yet")),
             outages.clone(),
         )
     });

@@ -28,7 +28,9 @@ fn on_a_full_disk_good_lines_are_delivered_and_bad_ones_wait_for_free_space() {
         session
             .write_frame("SEND", &[("destination", &group.queue), ("packetboat-wire", "1")], b"not of a node")
             .unwrap();
-        session.send(&group.queue, points.lines(half..last).as_bytes()).unwrap();
+        session
+            .send(&group.queue, points.lines(half..last).as_bytes())
+            .unwrap();
 
         let consumer = &mut group.consumers[0];
         let delivered_lines = || consumer.sink.ledger().distinct_count();

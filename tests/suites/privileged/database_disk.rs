@@ -51,8 +51,9 @@ fn a_full_disk_of_a_database_loses_nothing() {
 
             // With this many series, Prometheus writes a truncated WAL record.
             let series_count = if is_prometheus { 2000 } else { 10 };
-            let mut names: Vec<String> =
-                (0..series_count).map(|number| format!("of_second_{time}_and_number_{number}")).collect();
+            let mut names: Vec<String> = (0..series_count)
+                .map(|number| format!("of_second_{time}_and_number_{number}"))
+                .collect();
             names.push("always".to_owned());
 
             let text: String = names.iter().map(|name| format!("{name} 1 {time}\n")).collect();
@@ -77,7 +78,9 @@ fn a_full_disk_of_a_database_loses_nothing() {
         } else {
             // VictoriaMetrics stops ingesting in time only if it has enough space to flush its in-memory samples.
             let filler = File::create(disk.path().join("filler")).unwrap();
-            (&filler).write_all(&vec![0; usize::try_from(disk.free_bytes()).unwrap() - 8_000_000]).unwrap();
+            (&filler)
+                .write_all(&vec![0; usize::try_from(disk.free_bytes()).unwrap() - 8_000_000])
+                .unwrap();
         }
         poll_until(WAIT_TIMEOUT, "the link to wait", || {
             send_more();

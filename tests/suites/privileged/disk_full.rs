@@ -98,7 +98,9 @@ fn check_sender_without_receipts(lines_per_write: usize) {
     let mut sent_lines = 0;
     let mut connection = TcpStream::connect(fixture.graphite_address()).unwrap();
     let mut send = || {
-        connection.write_all(points.lines(sent_lines..sent_lines + lines_per_write).as_bytes()).unwrap();
+        connection
+            .write_all(points.lines(sent_lines..sent_lines + lines_per_write).as_bytes())
+            .unwrap();
         sent_lines += lines_per_write;
     };
 
@@ -181,7 +183,9 @@ fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
     disk.fill();
     disk.shrink_filler(4 << 20);
     let mut command = ChildProcess::command(binary_path());
-    command.args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"]).arg(disk.path().join("spool"));
+    command
+        .args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"])
+        .arg(disk.path().join("spool"));
     let log = fixture.scratch().path().join("move.log");
     let _moving = ChildProcess::spawn("spool move", &mut command, &log);
     let wait_for_output = |text: &str| {
@@ -218,7 +222,10 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
     assert!(agent.terminate(WAIT_TIMEOUT).success());
 
-    let database = std::fs::File::options().write(true).open(disk.path().join("spool/spool.db")).unwrap();
+    let database = std::fs::File::options()
+        .write(true)
+        .open(disk.path().join("spool/spool.db"))
+        .unwrap();
     database.write_all_at(&[0xa5; 4096], 0).unwrap();
     drop(database);
 
@@ -348,8 +355,11 @@ fn change_link_and_reload(
     let plain = "name: sink,";
     let changed = "max_age: 7d, name: sink,";
     assert!(text.contains(plain), "{text}");
-    let text =
-        if text.contains(changed) { text.replace(changed, plain) } else { text.replace(plain, changed) };
+    let text = if text.contains(changed) {
+        text.replace(changed, plain)
+    } else {
+        text.replace(plain, changed)
+    };
     fixture.scratch().write("topology.yaml", &text);
 
     agent.signal(Signal::HUP);
@@ -405,7 +415,9 @@ fn a_reload_that_cannot_write_waits_for_free_space() {
     let mut agent = start_agent_with_backlog(&fixture, &spool_settings(&disk), &points);
 
     let reader = rusqlite::Connection::open(disk.path().join("spool/spool.db")).unwrap();
-    reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0")
+        .unwrap();
     fill_disk_until_detected(&agent, &fixture, &disk);
 
     poll_until(WAIT_TIMEOUT, WAITS, || {
@@ -475,9 +487,17 @@ fn an_agent_accepts_metrics_again_once_the_requested_space_is_free() {
     fill_disk_until_detected(&agent, &fixture, &disk);
 
     let status = agent.status();
-    let mib = status["spool"]["disk_lacks_bytes"].as_u64().unwrap().div_ceil(1 << 20);
+    let mib = status["spool"]["disk_lacks_bytes"]
+        .as_u64()
+        .unwrap()
+        .div_ceil(1 << 20);
     assert!((1..=17).contains(&mib), "{mib} MiB");
-    assert!(status["problems"].to_string().contains(&format!("free up {mib}.0 MiB to resume")), "{status}");
+    assert!(
+        status["problems"]
+            .to_string()
+            .contains(&format!("free up {mib}.0 MiB to resume")),
+        "{status}"
+    );
 
     disk.shrink_filler(mib << 20);
     agent.wait_until_ready();
@@ -669,11 +689,23 @@ fn assert_confirmed_lines_arrived(
 ) {
     fixture.wait_for_empty_backlog(agent);
 
-    let comparison = fixture.sink.ledger().compare(&load.points, 0..load.next_line.load(Ordering::SeqCst));
-    let confirmed_lines: HashSet<usize> =
-        load.confirmed_ranges.lock().unwrap().iter().cloned().flatten().collect();
-    let lost_lines: Vec<&usize> =
-        comparison.missing.iter().filter(|number| confirmed_lines.contains(number)).collect();
+    let comparison = fixture
+        .sink
+        .ledger()
+        .compare(&load.points, 0..load.next_line.load(Ordering::SeqCst));
+    let confirmed_lines: HashSet<usize> = load
+        .confirmed_ranges
+        .lock()
+        .unwrap()
+        .iter()
+        .cloned()
+        .flatten()
+        .collect();
+    let lost_lines: Vec<&usize> = comparison
+        .missing
+        .iter()
+        .filter(|number| confirmed_lines.contains(number))
+        .collect();
     assert_eq!(lost_lines, [&0; 0], "no receipted line is lost");
     assert_eq!(comparison.altered, [0; 0]);
     assert_eq!((comparison.unexpected, fixture.sink.ledger().malformed_lines()), (0, Vec::new()));

@@ -119,7 +119,9 @@ impl FirewalledSite {
     }
 
     fn send_points(&self, points: &TestPoints, numbers: std::ops::Range<usize>) {
-        self.host.run_inside(|| send_plaintext(PLAINTEXT_ADDRESS, points, numbers)).unwrap();
+        self.host
+            .run_inside(|| send_plaintext(PLAINTEXT_ADDRESS, points, numbers))
+            .unwrap();
     }
 
     fn link_up(&self, link: &str) -> f64 {
@@ -147,7 +149,8 @@ impl FirewalledSite {
 
     fn can_reach(&self, other: &Self, port: u16) -> bool {
         let address = other.host.socket_address(port);
-        self.host.run_inside(|| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+        self.host
+            .run_inside(|| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
     }
 }
 
@@ -237,7 +240,12 @@ fn assert_survives_black_hole(
 
     unaffected_site.send_points(&unaffected_points, unaffected_points.all());
     poll_until(WAIT_TIMEOUT, "the agents that are not affected", || {
-        let missing = mesh.sink.ledger().compare(&unaffected_points, unaffected_points.all()).missing.len();
+        let missing = mesh
+            .sink
+            .ledger()
+            .compare(&unaffected_points, unaffected_points.all())
+            .missing
+            .len();
         ok_if(missing == 0, missing)
     });
 

@@ -68,8 +68,10 @@ impl IncidentMesh {
         let dir = scratch.path().display();
         let tls = format!("tls: {{ cert: {dir}/hub.pem, key: {dir}/hub.key }}");
 
-        let dmz_entry =
-            deployment.agent_entry("dmz").spool_dir(&disk.path().join("dmz")).spool_limits("max_size: 1GiB");
+        let dmz_entry = deployment
+            .agent_entry("dmz")
+            .spool_dir(&disk.path().join("dmz"))
+            .spool_limits("max_size: 1GiB");
         let builder = deployment
             .topology()
             .with_self_metrics()
@@ -133,8 +135,11 @@ impl IncidentMesh {
 
             let page = self.status(node);
             let alerts = self.alerts();
-            let problem_lines: Vec<&str> =
-                page.lines().skip_while(|line| !line.contains(problem)).take(2).collect();
+            let problem_lines: Vec<&str> = page
+                .lines()
+                .skip_while(|line| !line.contains(problem))
+                .take(2)
+                .collect();
             let has_remedy = problem_lines.iter().any(|line| line.contains(remedy));
             if has_remedy && alerts.contains(&expected_alert) {
                 Ok(problem_lines.join("\n"))
@@ -226,7 +231,8 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
     );
     mesh.carbon_proxy.throttle(u64::MAX);
 
-    mesh.broker.rabbitmqctl(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
+    mesh.broker
+        .rabbitmqctl(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
     mesh.deployment.scratch().write("edge.passcode", "the old one");
     mesh.broker_proxy.restore();
     mesh.broker_proxy.reset_all();
@@ -252,8 +258,9 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
 
     // With two new links, neither takes over the backlog automatically.
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
-    let topology =
-        mesh.topology.replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
+    let topology = mesh
+        .topology
+        .replace("forward: { to: far, max_size: 16MiB, when_full: drop_oldest }", renamed);
     mesh.deployment.scratch().write("topology.yaml", &topology);
     mesh.edge.signal(Signal::HUP);
     mesh.wait_for_diagnosis(

@@ -114,11 +114,16 @@ agents:
     }
 
     fn metric(&self, edge: &PacketboatProcess, name: &str) -> f64 {
-        self.edge_host.run_inside(|| edge.metrics()).sum(name).unwrap_or_default()
+        self.edge_host
+            .run_inside(|| edge.metrics())
+            .sum(name)
+            .unwrap_or_default()
     }
 
     fn produce(&self, points: &TestPoints) {
-        self.edge_host.run_inside(|| send_plaintext(loopback_address(2003), points, points.all())).unwrap();
+        self.edge_host
+            .run_inside(|| send_plaintext(loopback_address(2003), points, points.all()))
+            .unwrap();
     }
 
     /// Sends some metrics over each link, and waits for their receipts.
@@ -132,12 +137,20 @@ agents:
             let backlogs = self.edge_host.run_inside(|| LINKS.map(|link| edge.backlog(link)));
             ok_if(backlogs == [0; 4], format!("backlogs of {backlogs:?}"))
         });
-        assert_eq!(self.graphites[0].ledger().compare(&points[0], points[0].all()).missing, [0; 0]);
+        assert_eq!(
+            self.graphites[0]
+                .ledger()
+                .compare(&points[0], points[0].all())
+                .missing,
+            [0; 0]
+        );
     }
 
     /// Starts the second nameserver of the edge.
     fn start_nameserver(&self) -> ChildProcess {
-        let hosts = self.scratch.write("hosts", &format!("{} far.test\n", self.remote_host.ip()));
+        let hosts = self
+            .scratch
+            .write("hosts", &format!("{} far.test\n", self.remote_host.ip()));
         let mut command = ChildProcess::command("dnsmasq");
         command.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/test/"]);
         command.arg(format!("--addn-hosts={}", hosts.display()));
@@ -148,7 +161,10 @@ agents:
 #[test]
 fn links_outlive_their_nameservers_and_follow_a_name_that_moves() {
     with_sites(|sites| {
-        let dead_nameserver = sites.edge_host.run_inside(|| UdpSocket::bind(loopback_address(53))).unwrap();
+        let dead_nameserver = sites
+            .edge_host
+            .run_inside(|| UdpSocket::bind(loopback_address(53)))
+            .unwrap();
         let mut nameserver = sites.start_nameserver();
         let (edge, _hub) = sites.start("far.test");
         drop(dead_nameserver);
@@ -163,8 +179,10 @@ fn links_outlive_their_nameservers_and_follow_a_name_that_moves() {
                 .edge_host
                 .run_inside(|| Command::new("ss").args(["-tn", "state", "established"]).output());
             let connections = String::from_utf8(output.unwrap().stdout).unwrap();
-            let have_all_moved =
-                sites.ports().iter().all(|port| connections.contains(&format!("{new_address}:{port}")));
+            let have_all_moved = sites
+                .ports()
+                .iter()
+                .all(|port| connections.contains(&format!("{new_address}:{port}")));
             ok_if(have_all_moved, connections)
         });
 

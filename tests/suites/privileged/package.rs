@@ -50,7 +50,10 @@ async fn the_package_installs_runs_as_its_user_and_purges() -> Result<()> {
 
 /// Checks that the unit is valid and hardened, and that its command exists.
 fn verify_unit(unit: &Path) -> Result<()> {
-    let verify = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(unit).output()?;
+    let verify = Command::new("systemd-analyze")
+        .args(["verify", "--man=no"])
+        .arg(unit)
+        .output()?;
     let stderr = String::from_utf8_lossy(&verify.stderr);
     // systemd-analyze also reports problems of other units in this system.
     let is_valid = verify.status.success() && !stderr.contains("packetboat");
@@ -65,7 +68,10 @@ fn verify_unit(unit: &Path) -> Result<()> {
 /// Validates the shipped topology, both unchanged and with all examples enabled.
 fn check_topology(installation: &PackageInstallation) -> Result<()> {
     let shipped_topology = installation.read_file(TOPOLOGY_PATH)?;
-    let examples: String = shipped_topology.lines().map(|line| uncomment_example(line) + "\n").collect();
+    let examples: String = shipped_topology
+        .lines()
+        .map(|line| uncomment_example(line) + "\n")
+        .collect();
     ensure!(examples.contains("\nconsumers:"), "the examples have no consumer");
 
     let schema = shipped_topology
@@ -99,10 +105,14 @@ fn uncomment_example(line: &str) -> String {
 async fn run_until_ready(installation: &PackageInstallation) -> Result<()> {
     let topology = installation.read_file(TOPOLOGY_PATH)?;
     let line = topology.lines().find_map(|line| line.trim().strip_prefix("http: "));
-    let http =
-        line.and_then(|rest| rest.split_whitespace().next()).context("no http in the shipped topology")?;
-    let mut agent =
-        if installation.is_started_by_systemd() { None } else { Some(start_unit_command(installation)?) };
+    let http = line
+        .and_then(|rest| rest.split_whitespace().next())
+        .context("no http in the shipped topology")?;
+    let mut agent = if installation.is_started_by_systemd() {
+        None
+    } else {
+        Some(start_unit_command(installation)?)
+    };
 
     let check_result = check_ready_with_link_down(http, agent.as_mut()).await;
     // Always stop the agent, because a user with a running process cannot be purged.
@@ -114,7 +124,9 @@ async fn run_until_ready(installation: &PackageInstallation) -> Result<()> {
 }
 
 async fn check_ready_with_link_down(http: &str, agent: Option<&mut Child>) -> Result<()> {
-    timeout(READY_TIMEOUT, wait_until_ready(http, agent)).await.context("not ready in time")??;
+    timeout(READY_TIMEOUT, wait_until_ready(http, agent))
+        .await
+        .context("not ready in time")??;
 
     let metrics = http_get(http, "/metrics")?;
     let is_down = metrics.lines().any(|line| line == r#"packetboat_link_up{to="eu"} 0"#);
@@ -127,7 +139,9 @@ async fn terminate_agent(mut agent: Child) -> Result<()> {
     let pid = agent.id().context("the agent has ended")?;
     run_command(Command::new("sh").args(["-c", &format!("kill -TERM {pid}")]))?;
 
-    let status = timeout(READY_TIMEOUT, agent.wait()).await.context("SIGTERM did not end it")??;
+    let status = timeout(READY_TIMEOUT, agent.wait())
+        .await
+        .context("SIGTERM did not end it")??;
     ensure!(status.success(), "{status} after SIGTERM");
     Ok(())
 }
@@ -151,8 +165,12 @@ async fn wait_until_ready(http: &str, mut agent: Option<&mut Child>) -> Result<(
 fn start_unit_command(installation: &PackageInstallation) -> Result<Child> {
     let unit = installation.read_file(UNIT_PATHS[0])?;
     let setting = |key: &str| {
-        let value = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        value.map(|value| value.replace("%i", "edge")).with_context(|| format!("the unit has no {key}"))
+        let value = unit
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        value
+            .map(|value| value.replace("%i", "edge"))
+            .with_context(|| format!("the unit has no {key}"))
     };
     let user = setting("User")?;
     let group = setting("Group")?;
@@ -162,7 +180,9 @@ fn start_unit_command(installation: &PackageInstallation) -> Result<Child> {
         PackageInstallation::Installed(_) => {
             let mode = setting("StateDirectoryMode")?;
             run_command(
-                Command::new("install").args(["-d", "-o", &user, "-g", &group, "-m", &mode]).arg(state_dir),
+                Command::new("install")
+                    .args(["-d", "-o", &user, "-g", &group, "-m", &mode])
+                    .arg(state_dir),
             )?;
             format!(
                 "setpriv --reuid={user} --regid={group} --init-groups --no-new-privs --bounding-set=-all "
@@ -187,13 +207,22 @@ fn upgrade_keeps_the_topology(package: &Path, scratch: &Path) -> Result<()> {
     run_command(Command::new("dpkg-deb").arg("-R").arg(package).arg(&tree))?;
     edit_file(&tree.join("etc/packetboat/topology.yaml"), |text| text + "# shipped later\n")?;
     edit_file(&tree.join("DEBIAN/control"), |text| text.replacen("\nVersion: ", "\nVersion: 9+", 1))?;
-    run_command(Command::new("dpkg-deb").args(["-Znone", "-b"]).arg(&tree).arg(&newer_package))?;
+    run_command(
+        Command::new("dpkg-deb")
+            .args(["-Znone", "-b"])
+            .arg(&tree)
+            .arg(&newer_package),
+    )?;
 
     edit_file(Path::new(TOPOLOGY_PATH), |text| text + "# the operator's\n")?;
     let edited_topology = fs::read_to_string(TOPOLOGY_PATH)?;
 
     // This matches the default choice at apt's prompt, which keeps the file.
-    run_command(Command::new("dpkg").args(["--force-confdef", "-i"]).arg(&newer_package))?;
+    run_command(
+        Command::new("dpkg")
+            .args(["--force-confdef", "-i"])
+            .arg(&newer_package),
+    )?;
 
     let version = run_command(Command::new("dpkg-query").args(["-W", "-f=${Version}", "packetboat"]))?;
     ensure!(version.starts_with("9+"), "the newer package is not installed, but {version}");

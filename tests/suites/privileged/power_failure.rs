@@ -60,11 +60,15 @@ fn cut_power_under_load(site: &mut FaultyDiskSite, round: usize, random: &mut Rn
     // Some power cuts happen during startup, which creates the spool or recovers its log. The rest happen under load.
     let cuts_during_startup = round.is_multiple_of(5);
     if cuts_during_startup {
-        site.disk.image.cut_power_after(random.u64(..20), forget, random.u64(..));
+        site.disk
+            .image
+            .cut_power_after(random.u64(..20), forget, random.u64(..));
     }
     let mut agent = site.start_agent();
     if !cuts_during_startup {
-        site.disk.image.cut_power_after(random.u64(..60), forget, random.u64(..));
+        site.disk
+            .image
+            .cut_power_after(random.u64(..60), forget, random.u64(..));
     }
 
     site.send(LINES_PER_CHECKPOINT / 2);
@@ -99,7 +103,9 @@ fn no_receipted_line_is_missing_after_power_cuts_while_compacting() {
                 site.next_hop.link.restore();
             }
 
-            site.disk.image.cut_power_after(random.u64(1..6), forget, random.u64(..));
+            site.disk
+                .image
+                .cut_power_after(random.u64(1..6), forget, random.u64(..));
             poll_until(WAIT_TIMEOUT, "the power cut", || ok_if(!site.disk.image.has_power(), "power"));
             agent.kill();
             site.disk.remount();
@@ -186,7 +192,9 @@ fn assert_no_loss_after_failed_writes(
             assert!(site.send(random.usize(100..300)));
 
             if let PageCacheLoss::PowerCut = ending {
-                site.disk.image.cut_power(random.choice(WRITE_LOSS_MODES).unwrap(), random.u64(..));
+                site.disk
+                    .image
+                    .cut_power(random.choice(WRITE_LOSS_MODES).unwrap(), random.u64(..));
             }
             agent.kill();
             drop(reader);
@@ -294,7 +302,11 @@ impl NextHopAgent {
         fs::write(&topology, fs::read_to_string(&topology).unwrap().replace("  edge:", "  next:")).unwrap();
         let agent =
             PacketboatProcess::start_agent("next", &topology, fixture.http_address(), fixture.scratch());
-        Self { link: FaultProxy::new(fixture.stomp_address()), agent, fixture }
+        Self {
+            link: FaultProxy::new(fixture.stomp_address()),
+            agent,
+            fixture,
+        }
     }
 }
 
@@ -334,7 +346,9 @@ impl FaultyDiskSite {
 
     fn spawn_agent(&self) -> PacketboatProcess {
         let spool = format!("dir: {}, {SPOOL_LIMITS}", self.spool_dir().display());
-        let topology = self.fixture.write_topology_with_link(&spool, &format!("name: {LINK}, to: next"));
+        let topology = self
+            .fixture
+            .write_topology_with_link(&spool, &format!("name: {LINK}, to: next"));
         let brokers =
             format!("brokers: {{ next: {{ urls: [\"stomp://{}\"] }} }}\n", self.next_hop.link.address());
         fs::write(&topology, fs::read_to_string(&topology).unwrap() + &brokers).unwrap();
@@ -362,7 +376,9 @@ impl FaultyDiskSite {
     fn open_spool_reader(&self) -> Connection {
         let database = self.spool_dir().join("spool.db");
         let reader = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
-        reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
+        reader
+            .execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0")
+            .unwrap();
         reader
     }
 
@@ -389,8 +405,11 @@ impl FaultyDiskSite {
         let comparison = poll_until(WAIT_TIMEOUT, "every receipted line", || {
             let has_sent_all = self.next_hop.agent.backlog(LINK) == 0;
             let comparison = ledger.compare(&self.points, 0..self.sent_lines);
-            let lost =
-                comparison.missing.iter().filter(|number| self.acknowledged_lines.contains(number)).count();
+            let lost = comparison
+                .missing
+                .iter()
+                .filter(|number| self.acknowledged_lines.contains(number))
+                .count();
             assert!(
                 lost == 0 || !has_sent_all,
                 "{lost} of {} receipted lines are lost",

@@ -77,14 +77,23 @@ impl QuickStartTutorial {
         let lines = |text: &str| -> BTreeSet<String> {
             let first_words = text.lines().filter_map(|line| line.split_whitespace().next());
             // While a link is down, there is a warning instead of `OK`.
-            first_words.filter(|first| !["OK", "WARNING"].contains(first)).map(str::to_owned).collect()
+            first_words
+                .filter(|first| !["OK", "WARNING"].contains(first))
+                .map(str::to_owned)
+                .collect()
         };
 
         poll_until(WAIT_TIMEOUT, "the status of the page", || {
             let (output, documented_output) = self.run("packetboat status");
-            let link = output.lines().find(|line| line.starts_with("graphite ")).unwrap_or_default();
+            let link = output
+                .lines()
+                .find(|line| line.starts_with("graphite "))
+                .unwrap_or_default();
             let states = ["up", "down"];
-            let mut words = link.split_whitespace().skip_while(|word| !states.contains(word)).skip(2);
+            let mut words = link
+                .split_whitespace()
+                .skip_while(|word| !states.contains(word))
+                .skip(2);
             ok_if(words.next() == Some(count) && lines(&documented_output).is_subset(&lines(&output)), output)
         });
     }
@@ -92,10 +101,15 @@ impl QuickStartTutorial {
     /// Waits until the status shows the documented problem and link state.
     fn wait_for_outage_status(&self) {
         let outage_prefixes = |text: &str| -> Vec<String> {
-            let lines =
-                text.lines().filter(|line| line.starts_with("WARNING") || line.starts_with("graphite "));
-            let text_before_time =
-                |line: &str| line.split(|char: char| char.is_ascii_digit()).next().unwrap().to_owned();
+            let lines = text
+                .lines()
+                .filter(|line| line.starts_with("WARNING") || line.starts_with("graphite "));
+            let text_before_time = |line: &str| {
+                line.split(|char: char| char.is_ascii_digit())
+                    .next()
+                    .unwrap()
+                    .to_owned()
+            };
             lines.map(text_before_time).collect()
         };
 
@@ -115,7 +129,9 @@ fn the_first_steps_work_as_the_page_says() {
         let tutorial = QuickStartTutorial { page, scratch: ScratchDir::new("first-steps") };
         let topology = tutorial.page.first_code_block("yaml");
         let scratch_dir = tutorial.scratch.path().display().to_string();
-        tutorial.scratch.write("first.yaml", &topology.replace("/tmp/packetboat", &scratch_dir));
+        tutorial
+            .scratch
+            .write("first.yaml", &topology.replace("/tmp/packetboat", &scratch_dir));
 
         let (output, documented_output) = tutorial.run("packetboat topology check");
         assert_eq!(output, documented_output);

@@ -56,8 +56,9 @@ fn wait_until_healthy(deployment: &ReferenceHosts<'_>) {
     poll_until("a healthy deployment", || {
         let check = deployment.run_status_check();
         let alerts = deployment.alerts();
-        let recent_watermarks =
-            deployment.query_prometheus("packetboat_complete_until_timestamp_seconds > time() - 60").len();
+        let recent_watermarks = deployment
+            .query_prometheus("packetboat_complete_until_timestamp_seconds > time() - 60")
+            .len();
 
         let is_healthy = check.starts_with("PACKETBOAT OK") && alerts.is_empty() && recent_watermarks == 6;
         ok_if(is_healthy, format!("{check} {alerts:?}"))
@@ -73,8 +74,10 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             DeploymentFault::Kill(host) => drop(deployment.main_processes.remove(host)),
         }
 
-        let running_agents: Vec<_> =
-            AGENTS.into_iter().filter(|agent| deployment.main_processes.contains_key(agent)).collect();
+        let running_agents: Vec<_> = AGENTS
+            .into_iter()
+            .filter(|agent| deployment.main_processes.contains_key(agent))
+            .collect();
         for agent in &running_agents {
             deployment.send(agent, &format!("{agent}.fault{number}"));
         }
@@ -99,7 +102,10 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             ok_if(is_reported && alerts.contains(alert), check)
         });
 
-        if let Some(site) = words.strip_prefix("site ").and_then(|rest| rest.strip_suffix(": stalled")) {
+        if let Some(site) = words
+            .strip_prefix("site ")
+            .and_then(|rest| rest.strip_suffix(": stalled"))
+        {
             assert_eq!(deployment.mesh_page_severity(site), "critical");
             assert!(deployment.run_status_check().contains("waiting=U"));
             assert_eq!(
@@ -168,8 +174,12 @@ fn every_dead_process_shows_in_the_eu() {
         &deployment,
         &["WARNING", "agent dmz: its spool was replaced", "dmz, spool: the disk has only"],
     );
-    deployment.site("consumer-2").wait_for_output("packetboat outages", "its spool was replaced");
-    deployment.site("consumer-2").wait_for_output("packetboat audit || true", "dmz: UNVERIFIED");
+    deployment
+        .site("consumer-2")
+        .wait_for_output("packetboat outages", "its spool was replaced");
+    deployment
+        .site("consumer-2")
+        .wait_for_output("packetboat audit || true", "dmz: UNVERIFIED");
     poll_until("the alert", || {
         ok_if(deployment.alerts().contains("DataUnverified dmz"), deployment.run_status_check())
     });
@@ -184,7 +194,9 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
 
     // Release 0.2.0 does not know this key.
     for node in NODES {
-        deployment.site(node).run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");
+        deployment
+            .site(node)
+            .run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");
     }
     for node in ["sa", "consumer-2"] {
         deployment.downgrade(node, &released);
@@ -200,7 +212,14 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
         for name in NODES {
             deployment.main_processes.get_mut(name).unwrap().signal(Signal::HUP);
         }
-        assert!(deployment.main_processes.remove(node).unwrap().terminate(WAIT_TIMEOUT).success());
+        assert!(
+            deployment
+                .main_processes
+                .remove(node)
+                .unwrap()
+                .terminate(WAIT_TIMEOUT)
+                .success()
+        );
         deployment.start(node);
 
         let restarted_at = Instant::now();
@@ -216,8 +235,9 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     }
 
     // The broker gets a certificate that expires tomorrow.
-    let certificates =
-        deployment.script("3. Create certificates and passcodes", 0).replace("-days 365 ", "-days 1 ");
+    let certificates = deployment
+        .script("3. Create certificates and passcodes", 0)
+        .replace("-days 365 ", "-days 1 ");
     let script = certificates.replace("$new -days 3650", ": ") + "cp mq.pem mq.key /etc/rabbitmq/";
     deployment.site("mq").run(&script);
     deployment.main_processes.remove("mq");

@@ -56,17 +56,24 @@ impl<'a> ReferenceHosts<'a> {
             page,
             whisper,
         };
-        deployment.site("us").run(&deployment.script("3. Create certificates and passcodes", 0));
+        deployment
+            .site("us")
+            .run(&deployment.script("3. Create certificates and passcodes", 0));
         deployment.install_broker();
         deployment.install_graphite();
         for name in NODES {
-            deployment
-                .site(name)
-                .run(&deployment.script("5. Start the nodes", 0).replace("node=us", &format!("node={name}")));
+            deployment.site(name).run(
+                &deployment
+                    .script("5. Start the nodes", 0)
+                    .replace("node=us", &format!("node={name}")),
+            );
         }
 
-        let traffic =
-            AGENTS.map(|name| deployment.site(name).start("traffic", &TRAFFIC_SCRIPT.replace("NAME", name)));
+        let traffic = AGENTS.map(|name| {
+            deployment
+                .site(name)
+                .start("traffic", &TRAFFIC_SCRIPT.replace("NAME", name))
+        });
         deployment.helpers.extend(traffic);
         deployment
     }
@@ -90,7 +97,8 @@ impl<'a> ReferenceHosts<'a> {
             recommended_settings() + "USER =\nLOG_DIR = /var/lib/graphite\nLINE_RECEIVER_INTERFACE = 0.0.0.0";
         for setting in settings.lines() {
             let key = setting.split(' ').next().unwrap();
-            self.site("graphite").run(&format!("sed -i 's|^{key} .*|{setting}|' /etc/carbon/carbon.conf"));
+            self.site("graphite")
+                .run(&format!("sed -i 's|^{key} .*|{setting}|' /etc/carbon/carbon.conf"));
         }
 
         self.site("graphite").run("mkdir -p /var/lib/graphite/whisper");
@@ -103,7 +111,8 @@ impl<'a> ReferenceHosts<'a> {
             &self.page.first_code_block("yaml prometheus.yml"),
             "15s",
         ));
-        self.site("graphite").wait_for_output("promtool query instant http://127.0.0.1:9090 1", "1");
+        self.site("graphite")
+            .wait_for_output("promtool query instant http://127.0.0.1:9090 1", "1");
     }
 
     /// A block of commands from the page.
@@ -117,7 +126,8 @@ impl<'a> ReferenceHosts<'a> {
 
     /// Replaces a node's binary. The change takes effect at the next start.
     pub(crate) fn downgrade(&self, name: &str, binary: &Path) {
-        self.site(name).run(&format!("mount --bind {} /var/lib/bin/packetboat", binary.display()));
+        self.site(name)
+            .run(&format!("mount --bind {} /var/lib/bin/packetboat", binary.display()));
     }
 
     /// Starts the main program of a host.
@@ -147,7 +157,8 @@ impl<'a> ReferenceHosts<'a> {
     /// Drops all packets between one host and some `others`.
     pub(crate) fn cut_links(&self, name: &str, others: &[&str]) {
         for other in others {
-            self.network.blackhole(&self.hosts[host_index(name)], &self.hosts[host_index(other)]);
+            self.network
+                .blackhole(&self.hosts[host_index(name)], &self.hosts[host_index(other)]);
         }
     }
 
@@ -157,7 +168,8 @@ impl<'a> ReferenceHosts<'a> {
 
     /// Sends a `metric` to an agent.
     pub(crate) fn send(&self, agent: &str, metric: &str) {
-        self.site(agent).run(&format!("echo {metric} 1 >/dev/tcp/127.0.0.1/2003"));
+        self.site(agent)
+            .run(&format!("echo {metric} 1 >/dev/tcp/127.0.0.1/2003"));
     }
 
     pub(crate) fn wait_for_metric(&self, metric: &str) {
@@ -166,7 +178,10 @@ impl<'a> ReferenceHosts<'a> {
 
     /// The output of `status --check -t` on `consumer-1`.
     pub(crate) fn run_status_check(&self) -> String {
-        let output = self.site("consumer-1").shell_command(&self.script("7. Rehearse an outage", 0)).output();
+        let output = self
+            .site("consumer-1")
+            .shell_command(&self.script("7. Rehearse an outage", 0))
+            .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 
@@ -192,24 +207,35 @@ impl<'a> ReferenceHosts<'a> {
     pub(crate) fn panel_value(&self, title: &str) -> Option<f64> {
         let dashboard = std::fs::read(format!("{REPOSITORY_ROOT}/deploy/grafana/mesh.json")).unwrap();
         let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
-        let panel =
-            dashboard["panels"].as_array().unwrap().iter().find(|panel| panel["title"] == title).unwrap();
+        let panel = dashboard["panels"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|panel| panel["title"] == title)
+            .unwrap();
 
-        let query =
-            panel["targets"][0]["expr"].as_str().unwrap().replace("$job", ".+").replace("$instance", ".+");
+        let query = panel["targets"][0]["expr"]
+            .as_str()
+            .unwrap()
+            .replace("$job", ".+")
+            .replace("$instance", ".+");
         let results = self.query_prometheus(&query);
         let series = results.first()?;
         Some(series["value"][1].as_str().unwrap().parse().unwrap())
     }
 
     pub(crate) fn query_prometheus(&self, query: &str) -> Vec<Value> {
-        self.get_json("graphite", "9090/api/v1/query", query)["data"]["result"].as_array().unwrap().clone()
+        self.get_json("graphite", "9090/api/v1/query", query)["data"]["result"]
+            .as_array()
+            .unwrap()
+            .clone()
     }
 
     fn get_json(&self, host: &str, port_and_path: &str, query: &str) -> Value {
         self.hosts[host_index(host)].run_inside(|| {
-            let response =
-                ureq::get(format!("http://127.0.0.1:{port_and_path}")).query("query", query).call();
+            let response = ureq::get(format!("http://127.0.0.1:{port_and_path}"))
+                .query("query", query)
+                .call();
             serde_json::from_reader(response.unwrap().body_mut().as_reader()).unwrap()
         })
     }

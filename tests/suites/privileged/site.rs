@@ -58,7 +58,10 @@ impl<'a> ScriptedSite<'a> {
         hosts: &[VirtualHost; N],
         scratch: &'a ScratchDir,
     ) -> [Self; N] {
-        let lines = names.iter().zip(hosts).map(|(name, host)| format!("{} {name}.example.net\n", host.ip()));
+        let lines = names
+            .iter()
+            .zip(hosts)
+            .map(|(name, host)| format!("{} {name}.example.net\n", host.ip()));
         let hosts_file: String = lines.collect();
         std::array::from_fn(|index| Self::install(names[index], &hosts[index], &hosts_file, scratch))
     }
@@ -73,7 +76,11 @@ impl<'a> ScriptedSite<'a> {
             "-c",
             &format!("{SCRIPT_PREAMBLE}{INSTALL_SCRIPT}"),
         ]);
-        command.arg(scratch.path()).arg(name).arg(binary_path()).arg(hosts_file);
+        command
+            .arg(scratch.path())
+            .arg(name)
+            .arg(binary_path())
+            .arg(hosts_file);
 
         let keeper = ChildProcess::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
         poll_until(WAIT_TIMEOUT, name, || ok_if(keeper.log().contains("installed"), keeper.log()));
@@ -84,7 +91,9 @@ impl<'a> ScriptedSite<'a> {
         let mut command = ChildProcess::command("nsenter");
         command.envs(tests::servers::broker::ERLANG_ENVIRONMENT);
         command.args(["--mount", "--net", "--target", &self.namespace_process.pid().to_string()]);
-        command.args(["bash", "-c", &format!("{SCRIPT_PREAMBLE}{script}")]).arg(self.scratch.path());
+        command
+            .args(["bash", "-c", &format!("{SCRIPT_PREAMBLE}{script}")])
+            .arg(self.scratch.path());
         command
     }
 

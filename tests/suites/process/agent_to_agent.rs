@@ -58,7 +58,11 @@ fn a_consumer_drains_an_agent() {
     });
 
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 0);
-    assert_eq!(eu.metrics().get("packetboat_link_up{to=\"subscribers:/queue/graphite\"}"), Some(1.0));
+    assert_eq!(
+        eu.metrics()
+            .get("packetboat_link_up{to=\"subscribers:/queue/graphite\"}"),
+        Some(1.0)
+    );
 
     assert!(consumer.terminate(TEST_TIMEOUT).success());
     assert!(eu.terminate(TEST_TIMEOUT).success());
@@ -87,7 +91,9 @@ fn queues_are_separate() {
         ("/queue/graphite", "dmz.a 1 1700000000\nus.a 2 1700000000\ndmz.b 3 1700000000"),
         ("/queue/billing", "bill.a 1 1700000000"),
     ] {
-        client.write_frame("SEND", &[("destination", queue), ("receipt", queue)], body.as_bytes()).unwrap();
+        client
+            .write_frame("SEND", &[("destination", queue), ("receipt", queue)], body.as_bytes())
+            .unwrap();
         assert_eq!(client.read_receipt().unwrap(), queue);
     }
 

@@ -81,7 +81,15 @@ impl AuditedMesh {
 
         let ports = vec![stomp, edge_http, hub_http, core_http];
         let [_, topology, _] = files;
-        Self { agents, links, inputs: [edge, hub], topology, scratch, _sink: sink, _ports: ports }
+        Self {
+            agents,
+            links,
+            inputs: [edge, hub],
+            topology,
+            scratch,
+            _sink: sink,
+            _ports: ports,
+        }
     }
 
     /// Kills an agent or cuts a link after a random number of bytes, then restores it.
@@ -119,7 +127,9 @@ impl AuditedMesh {
     /// Returns whether the audit succeeded, and its output.
     fn run_audit(topology: &Path) -> (bool, String) {
         let audit = run_packetboat(&["audit", "-t", topology.to_str().unwrap()]);
-        let text = [audit.stdout, audit.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
+        let text = [audit.stdout, audit.stderr]
+            .map(|text| String::from_utf8(text).unwrap())
+            .concat();
         (audit.status.success(), text)
     }
 }
@@ -192,7 +202,9 @@ impl AuditedMesh {
         let export = String::from_utf8(export.stdout).unwrap();
         let last_line = export.lines().next_back().unwrap();
         let fields: Vec<&str> = last_line.split(['\t', ':']).collect();
-        let [_, epoch, seq, ..] = fields[..] else { panic!("{last_line}") };
+        let [_, epoch, seq, ..] = fields[..] else {
+            panic!("{last_line}")
+        };
 
         let spool = Connection::open(dir.join("spool.db")).unwrap();
         // A nearly empty spool stores the body inline in the batch row.

@@ -43,8 +43,11 @@ fn fresh_metrics_do_not_wait_for_the_backlog() {
     send_plaintext(fixture.graphite_address(), &points, BACKLOG_POINTS..BACKLOG_POINTS + FRESH_POINTS)
         .unwrap();
     poll_until(TEST_TIMEOUT, "the fresh metrics", || {
-        let missing =
-            upstream.ledger().compare(&points, BACKLOG_POINTS..BACKLOG_POINTS + FRESH_POINTS).missing.len();
+        let missing = upstream
+            .ledger()
+            .compare(&points, BACKLOG_POINTS..BACKLOG_POINTS + FRESH_POINTS)
+            .missing
+            .len();
         ok_if(missing == 0, missing)
     });
     let remaining_backlog = agent.backlog("eu");

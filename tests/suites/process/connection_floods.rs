@@ -24,7 +24,9 @@ fn start_with_descriptor_limits(fixture: &AgentFixture, limits: &str) -> Packetb
 fn an_agent_raises_its_descriptor_limit_to_the_hard_limit() {
     let fixture = AgentFixture::new("soft-limit");
     assert_eq!(
-        start_with_descriptor_limits(&fixture, "256:2048").metrics().get("process_max_fds"),
+        start_with_descriptor_limits(&fixture, "256:2048")
+            .metrics()
+            .get("process_max_fds"),
         Some(2048.0)
     );
 }
@@ -37,11 +39,19 @@ fn idle_clients_leave_descriptors_for_links_http_and_producers() {
     let fixture = AgentFixture::new("crowd");
     fixture.sink.proxy().go_offline();
     let agent = start_with_descriptor_limits(&fixture, "1024:1024");
-    assert!(agent.log().contains("the file descriptor limit is too low for all inputs"), "{}", agent.log());
+    assert!(
+        agent
+            .log()
+            .contains("the file descriptor limit is too low for all inputs"),
+        "{}",
+        agent.log()
+    );
 
     let ports = [fixture.graphite_address(), fixture.stomp_address(), fixture.http_address()];
-    let _idle_connections: Vec<_> =
-        ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();
+    let _idle_connections: Vec<_> = ports
+        .iter()
+        .flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port)))
+        .collect();
 
     fixture.sink.proxy().restore();
     for number in 0..35 {

@@ -93,7 +93,11 @@ fn kill_under_load(
     kill_threshold: usize,
 ) -> ConfirmedPoints {
     let progress = AtomicUsize::new(0);
-    let load = StompLoadGenerator { destination: QUEUE.to_owned(), lines_per_send: 10, window: 100 };
+    let load = StompLoadGenerator {
+        destination: QUEUE.to_owned(),
+        lines_per_send: 10,
+        window: 100,
+    };
 
     std::thread::scope(|scope| {
         let producer = scope
@@ -120,8 +124,11 @@ fn assert_acknowledged_points_arrived(
     acknowledged_points: &HashSet<usize>,
 ) {
     let comparison = sink.ledger().compare(points, points.all());
-    let lost_points: Vec<&usize> =
-        comparison.missing.iter().filter(|number| acknowledged_points.contains(number)).collect();
+    let lost_points: Vec<&usize> = comparison
+        .missing
+        .iter()
+        .filter(|number| acknowledged_points.contains(number))
+        .collect();
     assert_eq!(lost_points, [&0; 0], "no receipted line is lost");
     assert_eq!(comparison.altered, [0; 0]);
     assert_eq!((comparison.unexpected, sink.ledger().malformed_lines()), (0, Vec::new()));

@@ -31,15 +31,26 @@ impl DiagnosedAgent {
         let sink = MockGraphite::standalone();
 
         let forward = forward_to_graphite("sink", sink.address());
-        let topology = deployment.topology().with_self_metrics().agent("edge", &[&forward, settings]).write();
+        let topology = deployment
+            .topology()
+            .with_self_metrics()
+            .agent("edge", &[&forward, settings])
+            .write();
 
-        Self { agent: deployment.start_agent("edge", &topology), sink, topology, deployment }
+        Self {
+            agent: deployment.start_agent("edge", &topology),
+            sink,
+            topology,
+            deployment,
+        }
     }
 
     /// Sends one line for each name, and waits for the receipt.
     fn send_metrics(&self, names: impl IntoIterator<Item = impl AsRef<str>>) {
-        let lines: String =
-            names.into_iter().map(|name| format!("{} 4711.25 1797490920\n", name.as_ref())).collect();
+        let lines: String = names
+            .into_iter()
+            .map(|name| format!("{} 4711.25 1797490920\n", name.as_ref()))
+            .collect();
 
         let mut stream = TcpStream::connect(self.deployment.node("edge").graphite_address()).unwrap();
         stream.write_all(lines.as_bytes()).unwrap();
@@ -74,7 +85,11 @@ fn a_tap_shows_the_lines_after_the_rules_and_takes_nothing_away() {
     site.send_metrics(["db.load", "web.secret", "old.load"]);
     poll_until(TEST_TIMEOUT, "the line", || ok_if(web_tap.log().lines().count() > 1, web_tap.log()));
     wait_for_empty_backlog(&site.agent, "sink");
-    assert!(["db.load", "web.load"].iter().all(|name| site.sink.ledger().has_metric(name)));
+    assert!(
+        ["db.load", "web.load"]
+            .iter()
+            .all(|name| site.sink.ledger().has_metric(name))
+    );
 
     assert!(site.agent.terminate(TEST_TIMEOUT).success());
     assert_eq!(
@@ -83,7 +98,11 @@ fn a_tap_shows_the_lines_after_the_rules_and_takes_nothing_away() {
     );
 
     let metric_lines = |tap: &ChildProcess| -> Vec<String> {
-        tap.log().lines().filter(|line| line.contains('\t')).map(str::to_owned).collect()
+        tap.log()
+            .lines()
+            .filter(|line| line.contains('\t'))
+            .map(str::to_owned)
+            .collect()
     };
     assert_eq!(metric_lines(&web_tap), ["127.0.0.1\tgraphite\tweb.load 4711.25 1797490920"]);
     assert_eq!(metric_lines(&unmatched_tap), [""; 0]);
@@ -146,13 +165,22 @@ fn a_limit_rejects_only_new_series_also_after_a_kill() {
 
     let dir = site.deployment.path("edge");
     poll_until(TEST_TIMEOUT, "the file", || {
-        ok_if(dir.join("series.bin").metadata().is_ok_and(|metadata| metadata.len() > 900), "short")
+        ok_if(
+            dir.join("series.bin")
+                .metadata()
+                .is_ok_and(|metadata| metadata.len() > 900),
+            "short",
+        )
     });
     site.agent.kill();
     site.agent.restart();
     site.agent.wait_until_ready();
 
-    site.send_metrics((0..100).map(|number| format!("a.{number}")).chain(["b.new".to_owned()]));
+    site.send_metrics(
+        (0..100)
+            .map(|number| format!("a.{number}"))
+            .chain(["b.new".to_owned()]),
+    );
     assert_eq!(site.agent.metrics().get(rejected_counter), Some(1.0));
     wait_for_empty_backlog(&site.agent, "sink");
     assert!(
@@ -248,10 +276,18 @@ fn a_support_bundle_has_no_secret_and_no_value() {
 
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(
-            parts.iter().chain(&["passcode_hash: (hidden)", "kernel"]).all(|part| text.contains(part)),
+            parts
+                .iter()
+                .chain(&["passcode_hash: (hidden)", "kernel"])
+                .all(|part| text.contains(part)),
             "{text}"
         );
-        assert!(["argon2", "hunter2", "4711.25"].iter().all(|secret| !text.contains(secret)), "{text}");
+        assert!(
+            ["argon2", "hunter2", "4711.25"]
+                .iter()
+                .all(|secret| !text.contains(secret)),
+            "{text}"
+        );
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
         site.agent.kill();

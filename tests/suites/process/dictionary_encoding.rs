@@ -45,7 +45,9 @@ impl ProxiedAgentPair {
     fn start(settings: [&[&str]; 2], link: &'static str, direction: TrafficDirection) -> Self {
         let scratch = ScratchDir::new("series_code");
         let fixtures = ["edge", "hub"].map(NodeFixture::new);
-        let entries = [0, 1].map(|agent| fixtures[agent].topology_entry(&scratch, settings[agent])).concat();
+        let entries = [0, 1]
+            .map(|agent| fixtures[agent].topology_entry(&scratch, settings[agent]))
+            .concat();
         let topology = format!("mesh: test\nself_metrics: off\nagents:\n{entries}");
 
         // `hub` is the server if `edge` forwards to it. Only the client's topology has the proxy address.
@@ -53,7 +55,11 @@ impl ProxiedAgentPair {
         let server_address = fixtures[server_index].stomp_address();
         let proxy = FaultProxy::new(server_address);
         let [edge, hub] = [0, 1].map(|agent| {
-            let address = if agent == server_index { server_address } else { proxy.address() };
+            let address = if agent == server_index {
+                server_address
+            } else {
+                proxy.address()
+            };
             let text = topology.replace(&server_address.to_string(), &address.to_string());
             fixtures[agent].start(&scratch.write(&format!("{agent}.yaml"), &text), &scratch)
         });
@@ -158,7 +164,8 @@ fn a_link_that_is_cut_within_a_frame_begins_a_new_table() {
     for mut pair in ProxiedAgentPair::start_forwarding_and_collecting() {
         let mut rounds = 0..;
         for _ in 0..4 {
-            pair.proxy.disconnect_after_bytes(pair.direction, random.u64(1000..12_000));
+            pair.proxy
+                .disconnect_after_bytes(pair.direction, random.u64(1000..12_000));
             poll_until(TEST_TIMEOUT, "the cut", || {
                 pair.send_host_reports(20, rounds.next().unwrap());
                 ok_if(pair.proxy.is_disconnected(), pair.proxy.forwarded_bytes(pair.direction))

@@ -35,10 +35,15 @@ impl OperatedAgents {
         let post = TestPort::reserve();
 
         let entry = deployment.agent_entry("a").listen("post", post.address());
-        let template =
-            deployment.topology().custom_agent(&entry, settings[0]).agent("b", settings[1]).to_yaml();
+        let template = deployment
+            .topology()
+            .custom_agent(&entry, settings[0])
+            .agent("b", settings[1])
+            .to_yaml();
         let link = forward_to_graphite("graphite", sink.address());
-        let topology = deployment.scratch().write("topology.yaml", &template.replace("GRAPHITE", &link));
+        let topology = deployment
+            .scratch()
+            .write("topology.yaml", &template.replace("GRAPHITE", &link));
 
         Self { post_port: post, topology, sink, deployment }
     }
@@ -120,7 +125,11 @@ fn a_drain_rejects_new_metrics_and_ends_once_graphite_has_all_others() {
     assert_eq!(mesh.count_missing_points(&points, receipts.into_inner()), 0);
 
     let successor = TcpListener::bind(mesh.deployment.node("a").graphite_address()).unwrap();
-    assert!(mesh.run_command("drain --cancel").unwrap_err().contains("cannot cancel the drain"));
+    assert!(
+        mesh.run_command("drain --cancel")
+            .unwrap_err()
+            .contains("cannot cancel the drain")
+    );
 
     drop(successor);
     assert_eq!(mesh.run_command("drain --cancel").unwrap(), "agent a is accepting metrics again\n");
@@ -139,12 +148,17 @@ fn a_drained_agent_still_serves_its_collector() {
     send_plaintext(mesh.deployment.node("a").graphite_address(), &points, points.all()).unwrap();
 
     mesh.run_command("drain --timeout 0s").unwrap_err();
-    let error =
-        StompConnection::connect(mesh.deployment.node("a").stomp_address(), &[]).map(drop).unwrap_err();
+    let error = StompConnection::connect(mesh.deployment.node("a").stomp_address(), &[])
+        .map(drop)
+        .unwrap_err();
     assert!(error.to_string().contains("is being drained"), "{error}");
 
     let b = mesh.start_agent("b");
-    assert!(mesh.run_command("drain").unwrap_err().contains("pass --node with one of a, b"));
+    assert!(
+        mesh.run_command("drain")
+            .unwrap_err()
+            .contains("pass --node with one of a, b")
+    );
     mesh.run_command("drain --node a").unwrap();
     wait_for_empty_backlog(&b, "graphite");
     assert_eq!(mesh.count_missing_points(&points, points.count()), 0);
@@ -191,11 +205,19 @@ fn the_agent_before_a_drained_one_keeps_its_metrics_and_knows_why() {
 #[test]
 fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
     let mesh = OperatedAgents::new([&["GRAPHITE"], &[]]);
-    assert!(mesh.run_command("pause graphite").unwrap_err().contains("is running on this host"));
+    assert!(
+        mesh.run_command("pause graphite")
+            .unwrap_err()
+            .contains("is running on this host")
+    );
 
     let mut agent = mesh.start_agent("a");
     let points = TestPoints::new("paused", 10, 1000);
-    assert!(mesh.run_command("pause eu").unwrap_err().contains("has no link `eu`; it has graphite"));
+    assert!(
+        mesh.run_command("pause eu")
+            .unwrap_err()
+            .contains("has no link `eu`; it has graphite")
+    );
 
     let mut producer = StompConnection::connect(mesh.deployment.node("a").stomp_address(), &[]).unwrap();
     mesh.run_command("pause graphite").unwrap();
@@ -239,7 +261,9 @@ fn a_pause_under_load_leaves_the_other_link_and_the_counters_alone() {
             let mesh = &mesh;
             let command = scope.spawn(move || mesh.run_command(&format!("{action} copy --node a")).unwrap());
             for start in (first..first + 1000).step_by(20) {
-                producer.send(QUEUE, points.lines(start..start + 20).as_bytes()).unwrap();
+                producer
+                    .send(QUEUE, points.lines(start..start + 20).as_bytes())
+                    .unwrap();
             }
             command.join().unwrap();
             assert_eq!(link(1)["state"] == "paused", action == "pause");
@@ -284,8 +308,17 @@ fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
         if subscribes {
             producer.subscribe(QUEUE, 10).unwrap();
         }
-        producer.write_frame("SEND", &[("destination", QUEUE)], b"a 1\nb 1\n").unwrap();
-        assert!(producer.read_frame().unwrap().header("message").unwrap().contains("is being drained"));
+        producer
+            .write_frame("SEND", &[("destination", QUEUE)], b"a 1\nb 1\n")
+            .unwrap();
+        assert!(
+            producer
+                .read_frame()
+                .unwrap()
+                .header("message")
+                .unwrap()
+                .contains("is being drained")
+        );
 
         let output = mesh.run_command("drain").unwrap_err();
         assert!(output.contains("metrics were lost: 2 (sent without a receipt during a drain)"), "{output}");

@@ -17,7 +17,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run_emit(to: SocketAddr, arguments: &[&str], input: Stdio) -> Output {
     let to = to.to_string();
-    Command::new(binary_path()).args(["emit", "--to", &to]).args(arguments).stdin(input).output().unwrap()
+    Command::new(binary_path())
+        .args(["emit", "--to", &to])
+        .args(arguments)
+        .stdin(input)
+        .output()
+        .unwrap()
 }
 
 fn trimmed_text(bytes: &[u8]) -> &str {
@@ -51,8 +56,9 @@ fn emit_sends_a_metric_under_the_host_name() {
     let node = rustix::system::uname();
     let host = node.nodename().to_str().unwrap().replace('.', "_");
     for name in [format!("{host}.load.one"), "plain".to_owned(), "web.a.load".to_owned()] {
-        let times: u64 =
-            (before..=after).map(|timestamp| sink.ledger().arrival_count(&name, timestamp)).sum();
+        let times: u64 = (before..=after)
+            .map(|timestamp| sink.ledger().arrival_count(&name, timestamp))
+            .sum();
         assert_eq!(times, 1, "{name}");
     }
 }

@@ -30,7 +30,9 @@ fn a_sink_finds_missing_duplicate_altered_unexpected_and_bad_lines() {
 
     let mut client = TcpStream::connect(sink.address()).unwrap();
     let altered = points.lines(95..96).replace(" 95 ", " 96 ");
-    client.write_all(format!("{altered}stranger 1 1700000000\nbad\nbegun 1 17").as_bytes()).unwrap();
+    client
+        .write_all(format!("{altered}stranger 1 1700000000\nbad\nbegun 1 17").as_bytes())
+        .unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     assert_eq!(client.read(&mut [0; 1]).unwrap(), 0, "a sink answers a half-close by FIN");
 
@@ -218,7 +220,10 @@ fn a_slow_proxy_delays_each_way() {
     link.set_delay(one_way);
     let points = TestPoints::new("instruments.delay", 1, 10);
 
-    let started_at = std::fs::metadata(ScratchDir::new("delay").path()).unwrap().modified().unwrap();
+    let started_at = std::fs::metadata(ScratchDir::new("delay").path())
+        .unwrap()
+        .modified()
+        .unwrap();
     send_plaintext(link.address(), &points, points.all()).unwrap();
 
     assert!(started_at.elapsed().unwrap() >= one_way, "the delay had no effect");
@@ -237,7 +242,10 @@ fn a_throttled_proxy_keeps_to_its_rate() {
     let mut receiver = listener.accept().unwrap().0;
     let reader = std::thread::spawn(move || receiver.read_to_end(&mut Vec::new()).unwrap());
 
-    let started_at = std::fs::metadata(ScratchDir::new("narrow").path()).unwrap().modified().unwrap();
+    let started_at = std::fs::metadata(ScratchDir::new("narrow").path())
+        .unwrap()
+        .modified()
+        .unwrap();
     sender.write_all(&vec![0; BYTES]).unwrap();
     sender.shutdown(Shutdown::Write).unwrap();
     assert_eq!(reader.join().unwrap(), BYTES);

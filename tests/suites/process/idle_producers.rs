@@ -123,7 +123,10 @@ async fn assert_idle_memory_below<S: AsyncRead + AsyncWrite + Unpin>(
 
     for number in [0, count / 2, count - 1] {
         let session = &mut sessions[number];
-        session.write_all(b"SEND\ndestination:/queue/graphite\nreceipt:2\n\na 1 1700000000\0").await.unwrap();
+        session
+            .write_all(b"SEND\ndestination:/queue/graphite\nreceipt:2\n\na 1 1700000000\0")
+            .await
+            .unwrap();
         session.flush().await.unwrap();
         assert_ne!(session.read(&mut [0; 100]).await.unwrap(), 0, "the session is still open");
     }
@@ -143,7 +146,11 @@ fn start_agent(scratch: &ScratchDir, listen: &str, http: &TestPort, tls_setting:
 }
 
 fn block_on(script: impl Future<Output = ()>) {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(script);
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(script);
 }
 
 #[test]
@@ -165,8 +172,12 @@ fn ten_thousand_idle_producers_over_tls_use_little_memory() {
     let stomp = TestPort::reserve();
     let http = TestPort::reserve();
     let ca = TestCertificateAuthority::new("our ca");
-    let server = ca.issue(CertificateSpec::for_hosts(&["127.0.0.1"])).write_files(scratch.path(), "server");
-    let client = ca.issue(CertificateSpec::for_hosts(&["web-1.test"])).write_files(scratch.path(), "client");
+    let server = ca
+        .issue(CertificateSpec::for_hosts(&["127.0.0.1"]))
+        .write_files(scratch.path(), "server");
+    let client = ca
+        .issue(CertificateSpec::for_hosts(&["web-1.test"]))
+        .write_files(scratch.path(), "client");
     let ca = ca.write_file(scratch.path(), "ca");
     let tls = format!(
         "    tls: {{ cert: {}, key: {}, client_ca: {} }}\n",
@@ -181,7 +192,12 @@ fn ten_thousand_idle_producers_over_tls_use_little_memory() {
         let files = TlsClientCredentials::load(&TlsClientSettings { ca: Some(ca), identity: Some(client) })
             .await
             .unwrap();
-        let open = async || files.connect(connect(stomp.address()).await, "127.0.0.1").await.unwrap();
+        let open = async || {
+            files
+                .connect(connect(stomp.address()).await, "127.0.0.1")
+                .await
+                .unwrap()
+        };
         assert_idle_memory_below(&agent, sessions, 500 * MIB, open).await;
     });
 }

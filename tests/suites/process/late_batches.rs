@@ -37,8 +37,9 @@ impl SenderAndHub {
         let sender = entry("sender")
             .listen("stomp", deployment.node("sender").stomp_address())
             .listen("http", deployment.node("sender").http_address());
-        let hub =
-            entry("hub").listen("stomp", hub_stomp).listen("http", deployment.node("hub").http_address());
+        let hub = entry("hub")
+            .listen("stomp", hub_stomp)
+            .listen("http", deployment.node("hub").http_address());
         let nowhere = entry("nowhere").listen("stomp", "127.0.0.1:2");
 
         let forward = [
@@ -65,7 +66,9 @@ impl SenderAndHub {
             session.write_frame("BEGIN", &[transaction], b"").unwrap();
             for (queue, name) in [(queue, "a"), ("/queue/graphite", "rest")] {
                 let line = format!("{name}.{queue}.{number} 1 1700000000");
-                session.write_frame("SEND", &[("destination", queue), transaction], line.as_bytes()).unwrap();
+                session
+                    .write_frame("SEND", &[("destination", queue), transaction], line.as_bytes())
+                    .unwrap();
             }
             session.write_frame("COMMIT", &[transaction], b"").unwrap();
         }
@@ -97,7 +100,8 @@ fn thousands_of_late_batches_are_accepted_once() {
     wait_for_backlog(&sender, "late", BATCHES_PER_QUEUE);
     assert!(sender.terminate(TEST_TIMEOUT).success());
 
-    mesh.link.stall_after_bytes(TrafficDirection::Down, BROKEN_AFTER_BYTES);
+    mesh.link
+        .stall_after_bytes(TrafficDirection::Down, BROKEN_AFTER_BYTES);
     let sender = start_sender(&mesh.write_topology("after.yaml", &proxy_address, "hub"));
     poll_until(TEST_TIMEOUT, "receipts that do not arrive", || {
         ok_if(mesh.link.is_stalled(), mesh.link.bytes_down())
@@ -112,6 +116,9 @@ fn thousands_of_late_batches_are_accepted_once() {
 
     let dir = mesh.deployment.path("hub");
     let export = run_packetboat(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout;
-    let lines: HashSet<&[u8]> = export.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).collect();
+    let lines: HashSet<&[u8]> = export
+        .split(|&byte| byte == b'\n')
+        .filter(|line| !line.is_empty())
+        .collect();
     assert_eq!(lines.len(), 2 * BATCHES_PER_QUEUE);
 }

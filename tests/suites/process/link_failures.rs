@@ -27,7 +27,10 @@ const MAX_FAILURE_LOG_LINES: usize = 4;
 
 /// An agent whose link leads to these addresses, in failover order.
 fn start_agent(fixture: &AgentFixture, addresses: &[SocketAddr], login: &str) -> PacketboatProcess {
-    let urls: Vec<String> = addresses.iter().map(|address| format!("\"stomp://{address}\"")).collect();
+    let urls: Vec<String> = addresses
+        .iter()
+        .map(|address| format!("\"stomp://{address}\""))
+        .collect();
     let topology =
         fixture.write_topology_with_link(&format!("dir: {}", fixture.spool_dir().display()), "to: eu");
     let text = std::fs::read_to_string(&topology).unwrap();
@@ -51,8 +54,10 @@ fn link_status(agent: &PacketboatProcess) -> serde_json::Value {
 fn wait_for_link_state(agent: &PacketboatProcess, state: &str, reason: &str) {
     poll_until(TEST_TIMEOUT, &format!("the link to be {state}, by {reason}"), || {
         let link = link_status(agent);
-        let has_reason =
-            reason.is_empty() || link["last_error"].as_str().is_some_and(|error| error.contains(reason));
+        let has_reason = reason.is_empty()
+            || link["last_error"]
+                .as_str()
+                .is_some_and(|error| error.contains(reason));
         ok_if(link["state"] == state && has_reason, link)
     });
 }
@@ -207,7 +212,9 @@ fn a_rejected_batch_backs_off_and_the_others_are_delivered() {
     let gauge = format!("packetboat_resting_batches{{to=\"{LINK}\"}}");
     let mut sent_count = 1;
     poll_until(TEST_TIMEOUT, "the poison to rest", || {
-        session.send(QUEUE, points.lines(sent_count..sent_count + 1).as_bytes()).unwrap();
+        session
+            .send(QUEUE, points.lines(sent_count..sent_count + 1).as_bytes())
+            .unwrap();
         sent_count += 1;
         let batches_in_backoff = agent.metrics().get(&gauge);
         ok_if(
@@ -216,7 +223,9 @@ fn a_rejected_batch_backs_off_and_the_others_are_delivered() {
         )
     });
 
-    session.send(QUEUE, points.lines(sent_count..sent_count + 100).as_bytes()).unwrap();
+    session
+        .send(QUEUE, points.lines(sent_count..sent_count + 100).as_bytes())
+        .unwrap();
     wait_for_lines(&upstream, sent_count + 100);
     poll_until(TEST_TIMEOUT, "only the poison in the backlog", || {
         let counters = agent.link_status(LINK);
@@ -245,7 +254,11 @@ fn assert_reconnects_back_off(upstream: &MockStompUpstream) {
 fn an_upstream_that_rejects_everything_is_shown_as_refused_and_nothing_is_set_aside() {
     let fixture = AgentFixture::new("refused");
     let upstream = MockStompUpstream::new(|frame| {
-        if frame.command == "SEND" { ScriptedAction::Error("no") } else { ScriptedAction::Accept }
+        if frame.command == "SEND" {
+            ScriptedAction::Error("no")
+        } else {
+            ScriptedAction::Accept
+        }
     });
     let mut agent = start_agent(&fixture, &[upstream.address()], "");
 
@@ -275,7 +288,11 @@ fn an_upstream_that_always_closes_is_reconnected_with_growing_delays() {
         ("closes-before", |_| ScriptedAction::Close),
         ("closes-after", |_| ScriptedAction::AcceptAndClose),
         ("closes-at-send", |frame| {
-            if frame.command == "SEND" { ScriptedAction::Close } else { ScriptedAction::Accept }
+            if frame.command == "SEND" {
+                ScriptedAction::Close
+            } else {
+                ScriptedAction::Accept
+            }
         }),
     ];
 
@@ -443,9 +460,13 @@ fn a_batch_that_a_broker_rejects_does_not_stop_those_that_shared_its_message() {
         ["poison 1 1700000000\n".to_owned()].into_iter().chain(lines),
     );
 
-    upstream.set_script(
-        |frame| if is_poison(frame) { ScriptedAction::Error("bad") } else { ScriptedAction::Accept },
-    );
+    upstream.set_script(|frame| {
+        if is_poison(frame) {
+            ScriptedAction::Error("bad")
+        } else {
+            ScriptedAction::Accept
+        }
+    });
     edge.agent.restart();
     wait_for_lines(&upstream, 11);
     assert_received_without_invalid_lines(&upstream, &points);

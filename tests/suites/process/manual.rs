@@ -25,7 +25,11 @@ fn expand_topology_fragment(fragment: &str) -> String {
     }
 
     let mut text = "mesh: manual\n".to_owned();
-    if !has_key("brokers:") && ["to: eu", "from: eu"].iter().any(|reference| fragment.contains(reference)) {
+    if !has_key("brokers:")
+        && ["to: eu", "from: eu"]
+            .iter()
+            .any(|reference| fragment.contains(reference))
+    {
         text += "brokers: { eu: { urls: [stomp://mq.eu.example.net] } }\n";
     }
 
@@ -99,15 +103,22 @@ fn every_documented_command_parses() {
     let mut errors = String::new();
     let mut count = 0;
     for page in ManualPage::all() {
-        let block_commands: Vec<_> =
-            shell_scripts(&page).iter().flat_map(|script| parse_shell_script(script)).collect();
+        let block_commands: Vec<_> = shell_scripts(&page)
+            .iter()
+            .flat_map(|script| parse_shell_script(script))
+            .collect();
         // Prose mentions commands without their required arguments, so append `--help`.
         let with_help = |text: String| parse_shell_script(&(text + " --help")).swap_remove(0);
-        let inline_commands =
-            page.inline_code().into_iter().filter(|text| text.starts_with("packetboat ")).map(with_help);
+        let inline_commands = page
+            .inline_code()
+            .into_iter()
+            .filter(|text| text.starts_with("packetboat "))
+            .map(with_help);
 
         for words in block_commands.into_iter().chain(inline_commands) {
-            let Some(call) = extract_packetboat_command(&words) else { continue };
+            let Some(call) = extract_packetboat_command(&words) else {
+                continue;
+            };
             count += 1;
             if let Err(error) = agent::cli::check_arguments(call) {
                 errors += &format!("{}: {}\n{error}\n", page.path.display(), call.join(" "));
@@ -146,7 +157,11 @@ fn every_link_leads_to_a_page_and_a_heading() {
         for link in page.links() {
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let folder = page.path.parent().unwrap();
-            let target = if file.is_empty() { page.path.clone() } else { folder.join(file) };
+            let target = if file.is_empty() {
+                page.path.clone()
+            } else {
+                folder.join(file)
+            };
             let is_valid =
                 target.exists() && (anchor.is_empty() || ManualPage::read(target).anchors().contains(anchor));
             if !is_valid {
@@ -160,11 +175,14 @@ fn every_link_leads_to_a_page_and_a_heading() {
 
 #[test]
 fn the_readme_lists_every_page() {
-    let readme_links =
-        ManualPage::read(Path::new(REPOSITORY_ROOT).join("README.md")).section("Manual").links();
+    let readme_links = ManualPage::read(Path::new(REPOSITORY_ROOT).join("README.md"))
+        .section("Manual")
+        .links();
     let name = |page: ManualPage| format!("docs/{}", page.path.file_name().unwrap().display());
-    let missing: Vec<String> =
-        ManualPage::read_dir("docs").map(name).filter(|page| !readme_links.contains(page)).collect();
+    let missing: Vec<String> = ManualPage::read_dir("docs")
+        .map(name)
+        .filter(|page| !readme_links.contains(page))
+        .collect();
     assert_eq!(missing, [""; 0]);
 }
 
@@ -197,9 +215,15 @@ fn the_package_has_every_page_that_a_text_names() {
     let output = search.current_dir(REPOSITORY_ROOT).output().unwrap();
     let paths = String::from_utf8(output.stdout).unwrap();
 
-    let pages: BTreeSet<&str> = paths.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
-    let missing: Vec<&str> =
-        pages.iter().copied().filter(|page| !Path::new(REPOSITORY_ROOT).join(page).exists()).collect();
+    let pages: BTreeSet<&str> = paths
+        .lines()
+        .filter_map(|path| path.strip_prefix(INSTALLED))
+        .collect();
+    let missing: Vec<&str> = pages
+        .iter()
+        .copied()
+        .filter(|page| !Path::new(REPOSITORY_ROOT).join(page).exists())
+        .collect();
     // `cargo deb` generates this file from CHANGELOG.md.
     assert_eq!(missing, ["changelog.gz"]);
 }
@@ -246,7 +270,10 @@ fn the_sum_of_the_limits_fits_into_the_unit() {
     let page = include_str!("../../../docs/limits.md");
     let unit = include_str!("../../../deploy/systemd/packetboat@.service");
 
-    let section = page.split("\n## ").find(|section| section.starts_with("Worst-case memory")).unwrap();
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with("Worst-case memory"))
+        .unwrap();
     let parse_mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
     let mut limits_mib: Vec<u32> = section.lines().filter_map(parse_mib).collect();
     let total_mib = limits_mib.pop().unwrap();
@@ -254,8 +281,10 @@ fn the_sum_of_the_limits_fits_into_the_unit() {
 
     let setting = |key: &str| unit.lines().find(|line| line.starts_with(key)).unwrap();
     assert!(page.contains(setting("MemoryMax=")) && page.contains(setting("LimitNOFILE=")));
-    let max_gib: u32 =
-        setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
+    let max_gib: u32 = setting("MemoryMax=")
+        .trim_matches(|char: char| !char.is_ascii_digit())
+        .parse()
+        .unwrap();
     assert!(total_mib <= max_gib * 1024);
 }
 

@@ -33,7 +33,10 @@ fn send_lines(address: SocketAddr, lines: impl Iterator<Item = String>) {
 }
 
 fn rejected_metric_count(agent: &PacketboatProcess) -> f64 {
-    agent.metrics().sum("packetboat_rejected_metrics_total").unwrap_or(0.0)
+    agent
+        .metrics()
+        .sum("packetboat_rejected_metrics_total")
+        .unwrap_or(0.0)
 }
 
 #[test]

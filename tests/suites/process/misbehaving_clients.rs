@@ -121,7 +121,9 @@ fn silent_connections_do_not_block_health_probes() {
 
     let (fixture, topology) = fixture_with_topology("silent");
     let agent = fixture.start_agent(&topology);
-    let _silent: Vec<TcpStream> = (0..1100).map(|_| connect_and_write(fixture.http_address(), b"")).collect();
+    let _silent: Vec<TcpStream> = (0..1100)
+        .map(|_| connect_and_write(fixture.http_address(), b""))
+        .collect();
 
     assert_eq!(agent.http_get("/healthz").unwrap(), (200, "alive\n".to_owned()));
     assert!(agent.metrics().sum("packetboat_backlog_metrics").is_some());
@@ -146,14 +148,19 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
         .map(|&port| connect_and_write(port, b""))
         .collect();
     poll_until(TEST_TIMEOUT, "the agent to run out of file descriptors", || {
-        let count = std::fs::read_dir(format!("/proc/{}/fd", agent.pid())).unwrap().count();
+        let count = std::fs::read_dir(format!("/proc/{}/fd", agent.pid()))
+            .unwrap()
+            .count();
         ok_if(count >= 64, count)
     });
     sleep_in_real_time(Duration::from_secs(3));
 
     assert!(agent.is_running());
     let log = agent.log();
-    let failure_count = log.lines().filter(|line| line.contains("accept failed, retrying")).count();
+    let failure_count = log
+        .lines()
+        .filter(|line| line.contains("accept failed, retrying"))
+        .count();
     assert!(
         (1..=2).contains(&failure_count),
         "each listener logs the failure once, not at each attempt: {log}"

@@ -35,7 +35,11 @@ fn wait_for_problem(agent: &PacketboatProcess, subject: &str, text: &str) -> Val
 fn wait_for_outage(agent: &PacketboatProcess, state: &str, field: &str) -> Value {
     poll_until(TEST_TIMEOUT, &format!("an outage, {state}, with {field}"), || {
         let latest = agent.status()["outages"][0].clone();
-        if latest["state"] == state && latest[field].is_i64() { Ok(latest) } else { Err(latest) }
+        if latest["state"] == state && latest[field].is_i64() {
+            Ok(latest)
+        } else {
+            Err(latest)
+        }
     })
 }
 
@@ -53,7 +57,13 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
 
     let subject = format!("link {LINK}");
     let link_problem = wait_for_problem(&agent, &subject, "down for ");
-    assert!(link_problem["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{link_problem}");
+    assert!(
+        link_problem["text"]
+            .as_str()
+            .unwrap()
+            .ends_with("; 900 metrics waiting"),
+        "{link_problem}"
+    );
     let remedy = link_problem["remedy"].as_str().unwrap();
     assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{link_problem}");
 
@@ -78,7 +88,10 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     assert!(agent.terminate(TEST_TIMEOUT).success());
     let output = run_packetboat(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
     let output = String::from_utf8(output.stdout).unwrap();
-    let row = output.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{output}"));
+    let row = output
+        .lines()
+        .find(|line| line.starts_with(LINK))
+        .unwrap_or_else(|| panic!("{output}"));
     assert!(row.contains(" 900 ") && row.contains("down"), "{output}");
     assert!(output.contains("Packetboat dropped no metrics"), "{output}");
 }
@@ -112,14 +125,23 @@ fn clients_that_send_garbage_are_named() {
     let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
     let mut agent = fixture.start_agent(&topology);
 
-    TcpStream::connect(fixture.graphite_address()).unwrap().write_all(b"this is not a metric\n").unwrap();
+    TcpStream::connect(fixture.graphite_address())
+        .unwrap()
+        .write_all(b"this is not a metric\n")
+        .unwrap();
     let client_problem = wait_for_problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
     assert!(
-        client_problem["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
+        client_problem["remedy"]
+            .as_str()
+            .unwrap()
+            .contains("packetboat spool dead-letters --dir "),
         "{client_problem}"
     );
 
-    TcpStream::connect(fixture.stomp_address()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
+    TcpStream::connect(fixture.stomp_address())
+        .unwrap()
+        .write_all(b"GET / HTTP/1.1\r\n\r\n\0")
+        .unwrap();
     wait_for_problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
     assert!(agent.terminate(TEST_TIMEOUT).success());
 }

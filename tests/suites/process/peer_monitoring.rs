@@ -47,7 +47,9 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
 
     let mut collector = eu.start(&topology, &scratch);
     wait_for_peer_backlog(&collector, "a backlog at the neighbour", |lines| lines > 0);
-    let gauge = collector.metrics().get("packetboat_node_backlog_metrics{node=\"dmz\"}");
+    let gauge = collector
+        .metrics()
+        .get("packetboat_node_backlog_metrics{node=\"dmz\"}");
     assert!(gauge.is_some_and(|lines| lines > 0.0), "{gauge:?}");
 
     for name in ["carbon.packetboat.dmz.accepted", "carbon.packetboat.eu.links.sink.delivered"] {
@@ -70,7 +72,9 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     assert!(mesh_status.contains("agent dmz is dead: connection refused"), "{mesh_status}");
 
     let last_seen_ms = peer_status(&collector)["last_seen_ms"].as_i64().unwrap();
-    let gauge = collector.metrics().get("packetboat_node_last_seen_timestamp_seconds{node=\"dmz\"}");
+    let gauge = collector
+        .metrics()
+        .get("packetboat_node_last_seen_timestamp_seconds{node=\"dmz\"}");
     assert_eq!(gauge.map(|seconds| (seconds * 1000.0).round()), Some(last_seen_ms as f64));
     assert!(collector.terminate(TEST_TIMEOUT).success());
 }

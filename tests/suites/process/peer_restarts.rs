@@ -69,9 +69,12 @@ impl HubWithPeers {
         let deployment = Deployment::new("long-life", &["real", "hub", "core"]);
         let sink = MockGraphite::standalone();
 
-        let hub_entry = deployment.agent_entry("hub").spool_limits("max_size: 16MiB, when_full: refuse");
-        let core_entry =
-            deployment.agent_entry("core").spool_limits("max_size: 16MiB, when_full: drop_oldest");
+        let hub_entry = deployment
+            .agent_entry("hub")
+            .spool_limits("max_size: 16MiB, when_full: refuse");
+        let core_entry = deployment
+            .agent_entry("core")
+            .spool_limits("max_size: 16MiB, when_full: drop_oldest");
         let mut builder = deployment
             .topology()
             .agent("real", &["forward: { to: hub }"])
@@ -97,7 +100,15 @@ impl HubWithPeers {
             simulated_peers.push(SimulatedPeer { name, session });
         }
 
-        Self { real_peer: real, hub, core, simulated_peers, topology, sink, deployment }
+        Self {
+            real_peer: real,
+            hub,
+            core,
+            simulated_peers,
+            topology,
+            sink,
+            deployment,
+        }
     }
 
     /// Restarts each peer and sends one point from it.

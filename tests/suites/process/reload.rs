@@ -61,7 +61,11 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
         // Each round changes the links, the order and number of the queues, and the limits.
         let is_even_round = round.is_multiple_of(2);
         let rate = 1_000_000 + round;
-        let queues = if is_even_round { "[/queue/other]" } else { "[/queue/another, /queue/other]" };
+        let queues = if is_even_round {
+            "[/queue/other]"
+        } else {
+            "[/queue/another, /queue/other]"
+        };
         let limits = format!("limits: {{ lines_per_second: {rate} }}");
         let edge_link = format!("forward: {{ to: hub, fresh_first: {is_even_round} }}");
         let hub_link = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
@@ -318,19 +322,29 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
 
     let stomp = fixture.stomp_address().to_string();
     let new_port = TestPort::reserve();
-    let text = text.replace(&stomp, &new_port.address().to_string()).replace("/spool }", "/other }");
-    fixture.scratch().write("topology.yaml", &text.replace("name: sink", "name: renamed"));
+    let text = text
+        .replace(&stomp, &new_port.address().to_string())
+        .replace("/spool }", "/other }");
+    fixture
+        .scratch()
+        .write("topology.yaml", &text.replace("name: sink", "name: renamed"));
 
     reload(&mut agent, "some changes need a restart");
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
     wait_for_stale_gauge(&agent, true);
-    StompConnection::connect(fixture.stomp_address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    StompConnection::connect(fixture.stomp_address(), &[])
+        .unwrap()
+        .send(QUEUE, b"a 1 1700000000")
+        .unwrap();
 
     assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
     agent.restart();
     agent.wait_until_ready();
     wait_for_stale_gauge(&agent, false);
-    StompConnection::connect(new_port.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    StompConnection::connect(new_port.address(), &[])
+        .unwrap()
+        .send(QUEUE, b"a 1 1700000000")
+        .unwrap();
     assert!(fixture.scratch().path().join("other").exists());
 }
 

@@ -35,7 +35,9 @@ fn send_and_count_per_sink<const N: usize>(
 ) -> [usize; N] {
     let points = send_new_series(agent, prefix);
     poll_until(TEST_TIMEOUT, "all lines", || {
-        let shares = sinks.each_ref().map(|sink| sink.ledger().confirmed_points(&points, points.all()).len());
+        let shares = sinks
+            .each_ref()
+            .map(|sink| sink.ledger().confirmed_points(&points, points.all()).len());
         ok_if(shares.iter().sum::<usize>() >= points.count(), format!("{shares:?}")).map(|()| shares)
     })
 }
@@ -135,7 +137,13 @@ fn with_kernel_receipts_a_hung_graphite_is_the_last_resort_until_the_link_reconn
     let (agent, sinks) = start_agent_with_sinks::<2>("confirm: kernel, fresh_first: false");
     let link = || {
         let status = agent.process.status();
-        status["links"].as_array().unwrap().iter().find(|entry| entry["name"] == "g").unwrap().clone()
+        status["links"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|entry| entry["name"] == "g")
+            .unwrap()
+            .clone()
     };
 
     sinks[0].proxy().stall();
@@ -172,7 +180,12 @@ fn each_name_has_its_graphite_and_the_next_one_stands_in() {
     for name in (0..10).map(|number| TestPoints::new("web", 300, 900).point(number).name) {
         let route = run_packetboat(&["topology", "route", &name, "-t", topology.to_str().unwrap()]).stdout;
         let sink = sinks.iter().find(|sink| sink.ledger().has_metric(&name)).unwrap();
-        assert!(String::from_utf8(route).unwrap().contains(&format!("to  {} or", sink.address())), "{name}");
+        assert!(
+            String::from_utf8(route)
+                .unwrap()
+                .contains(&format!("to  {} or", sink.address())),
+            "{name}"
+        );
     }
 
     sinks[1].proxy().go_offline();
@@ -186,7 +199,9 @@ fn a_line_port_can_leave_udp_to_another_program() {
     let scratch = ScratchDir::new("no-udp");
     let ports = NodeFixture::new("edge");
     let _other = UdpSocket::bind(ports.graphite_address()).unwrap();
-    let entry = ports.topology_entry(&scratch, &[]).replace("listen: {", "listen: { udp: false,");
+    let entry = ports
+        .topology_entry(&scratch, &[])
+        .replace("listen: {", "listen: { udp: false,");
     let _agent =
         ports.start(&scratch.write("topology.yaml", &format!("mesh: m\nagents:\n{entry}")), &scratch);
 
@@ -197,7 +212,10 @@ fn a_line_port_can_leave_udp_to_another_program() {
 fn cleaning_fixes_names_that_are_not_valid_text() {
     let agent = AllInputsAgent::start(ScratchDir::new("clean"), &["rules: [{ clean: '**' }]"]);
     let lines = b"caf\xe9/x 1 1700000000\na\x01b 2 1700000000\n#c 3 1700000000\n";
-    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(lines, agent.ports().graphite_address()).unwrap();
+    UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .send_to(lines, agent.ports().graphite_address())
+        .unwrap();
 
     poll_until(TEST_TIMEOUT, "two lines", || {
         ok_if(agent.stored_lines() == "caf__x 1 1700000000\na_b 2 1700000000\n", agent.stored_lines())

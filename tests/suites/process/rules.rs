@@ -47,7 +47,13 @@ impl NodeChainWithRules {
 
         let nodes = [edge_agent, hub_agent, consumer];
         let producer = StompConnection::connect(edge.stomp_address(), &[]).unwrap();
-        Self { nodes, producer, sink, topology, _fixtures: ([edge, hub], http, scratch) }
+        Self {
+            nodes,
+            producer,
+            sink,
+            topology,
+            _fixtures: ([edge, hub], http, scratch),
+        }
     }
 }
 
@@ -112,5 +118,9 @@ fn a_line_that_a_rename_breaks_is_a_dead_letter_or_else_a_loss() {
 
 fn dropped_by_rules(node: &PacketboatProcess) -> f64 {
     let rules = node.status()["rules"].as_array().cloned().unwrap_or_default();
-    rules.iter().filter(|rule| rule["action"] == "drop").filter_map(|rule| rule["metrics"].as_f64()).sum()
+    rules
+        .iter()
+        .filter(|rule| rule["action"] == "drop")
+        .filter_map(|rule| rule["metrics"].as_f64())
+        .sum()
 }

@@ -33,7 +33,11 @@ fn an_agent_that_stops_under_load_keeps_every_acknowledged_line() {
     let points = TestPoints::new("stop", 500, POINT_COUNT);
     let stomp_points = 0..POINT_COUNT / 2;
     let plaintext_points = POINT_COUNT / 2..POINT_COUNT;
-    let load = StompLoadGenerator { destination: QUEUE.to_owned(), lines_per_send: 2, window: 100 };
+    let load = StompLoadGenerator {
+        destination: QUEUE.to_owned(),
+        lines_per_send: 2,
+        window: 100,
+    };
     let progress = AtomicUsize::new(0);
 
     let (stomp_receipts, plaintext_confirmations) = std::thread::scope(|scope| {
@@ -49,7 +53,11 @@ fn an_agent_that_stops_under_load_keeps_every_acknowledged_line() {
         (stomp.join().unwrap(), plaintext.join().unwrap())
     });
 
-    let error = stomp_receipts.error.as_ref().map(ToString::to_string).unwrap_or_default();
+    let error = stomp_receipts
+        .error
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     assert!(error.contains("ERROR") && error.contains("stopping"), "{error}");
     let acknowledged_points: HashSet<usize> =
         stomp_receipts.numbers().chain(plaintext_confirmations).collect();
@@ -146,9 +154,13 @@ fn an_unfinished_http_request_does_not_delay_a_stop() {
     let mut agent = fixture.start_agent(&write_topology(&fixture));
 
     let mut unfinished_client = TcpStream::connect(fixture.http_address()).unwrap();
-    unfinished_client.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\n").unwrap();
+    unfinished_client
+        .write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\n")
+        .unwrap();
     let mut idle_client = TcpStream::connect(fixture.http_address()).unwrap();
-    idle_client.write_all(b"GET /healthz HTTP/1.1\r\nhost: h\r\n\r\n").unwrap();
+    idle_client
+        .write_all(b"GET /healthz HTTP/1.1\r\nhost: h\r\n\r\n")
+        .unwrap();
     assert_ne!(idle_client.read(&mut [0; 100]).unwrap(), 0);
 
     assert_eq!(agent.terminate(Duration::from_secs(20)).code(), Some(0));
@@ -222,7 +234,11 @@ fn assert_delivered_and_stop(
     fixture.wait_for_empty_backlog(agent);
 
     let comparison = fixture.sink.ledger().compare(points, points.all());
-    let lost_count = comparison.missing.iter().filter(|number| acknowledged_points.contains(number)).count();
+    let lost_count = comparison
+        .missing
+        .iter()
+        .filter(|number| acknowledged_points.contains(number))
+        .count();
     assert_eq!(lost_count, 0, "acknowledged points were lost");
     assert_eq!(comparison.altered.len(), 0);
     assert_eq!(comparison.unexpected, 0);

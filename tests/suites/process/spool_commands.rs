@@ -25,7 +25,11 @@ struct SpoolCommandFixture {
 
 impl SpoolCommandFixture {
     fn new() -> Self {
-        Self { scratch: ScratchDir::new("control"), graphite: TestPort::reserve(), http: TestPort::reserve() }
+        Self {
+            scratch: ScratchDir::new("control"),
+            graphite: TestPort::reserve(),
+            http: TestPort::reserve(),
+        }
     }
 
     /// The spool directory. Its path exceeds the length limit of a Unix socket address.
@@ -75,8 +79,15 @@ fn an_orphaned_backlog_is_moved_by_the_command_that_the_status_names() {
         |agent: &PacketboatProcess| agent.metrics().get("packetboat_orphaned_metrics{to=\"old\"}");
     assert_eq!(orphaned_lines(&agent), Some(POINT_COUNT as f64));
 
-    let remedy = agent.link_status("old")["remedy"].as_str().unwrap().replace("--to LINK", "--to new");
-    assert!(agent.log().contains("a backlog is orphaned because its link is no longer in the topology"));
+    let remedy = agent.link_status("old")["remedy"]
+        .as_str()
+        .unwrap()
+        .replace("--to LINK", "--to new");
+    assert!(
+        agent
+            .log()
+            .contains("a backlog is orphaned because its link is no longer in the topology")
+    );
     let remedy: Vec<&str> = remedy.split(' ').skip(1).collect();
 
     let dry_run = [&remedy[..], &["--dry-run"]].concat();
@@ -107,12 +118,17 @@ fn batches_are_discarded_whether_the_agent_runs_or_not() {
     let points = TestPoints::new("discarded", 100, POINT_COUNT);
     let forward = "{ name: down, to: \"graphite://127.0.0.1:1\" }";
     let mut agent = fixture.start_agent(forward);
-    let discarded_lines =
-        |agent: &PacketboatProcess| agent.link_status("down")["dropped_discarded"]["lines"].as_u64().unwrap();
+    let discarded_lines = |agent: &PacketboatProcess| {
+        agent.link_status("down")["dropped_discarded"]["lines"]
+            .as_u64()
+            .unwrap()
+    };
 
     send_plaintext(fixture.graphite.address(), &points, 0..POINT_COUNT / 2).unwrap();
     assert_eq!(
-        run_spool_command(&fixture.spool_dir(), "export --link down --waiting").lines().count(),
+        run_spool_command(&fixture.spool_dir(), "export --link down --waiting")
+            .lines()
+            .count(),
         POINT_COUNT / 2
     );
     assert_eq!(run_spool_command(&fixture.spool_dir(), "export --resting --set-aside"), "");
@@ -153,7 +169,10 @@ fn nothing_leaves_after_it_was_discarded() {
     assert!(run_spool_command(&edge.spool_dir(), "discard --waiting").ends_with("done: 20,000 metrics\n"));
     subscriber.ack(&first_message).unwrap();
 
-    StompConnection::connect(edge.stomp_address(), &[]).unwrap().send(QUEUE, b"after 1 1700000000").unwrap();
+    StompConnection::connect(edge.stomp_address(), &[])
+        .unwrap()
+        .send(QUEUE, b"after 1 1700000000")
+        .unwrap();
     assert_eq!(subscriber.read_message().unwrap().body_text(), "after 1 1700000000");
     let discarded_lines = &edge.agent.link_status(SUBSCRIBER_LINK)["dropped_discarded"]["lines"];
     assert_eq!(*discarded_lines, POINT_COUNT - first_message.body_text().lines().count());
@@ -174,8 +193,9 @@ fn no_expired_batch_leaves_after_a_start() {
         "UPDATE batch SET accepted_first_ms = 1, accepted_last_ms = 1, timestamp_max = 1 WHERE id > 1";
     let database = rusqlite::Connection::open(fixture.spool_dir().join("spool.db")).unwrap();
     database.execute(backdate_sql, []).unwrap();
-    let unexpired_lines: usize =
-        database.query_row("SELECT lines FROM batch WHERE id = 1", [], |row| row.get(0)).unwrap();
+    let unexpired_lines: usize = database
+        .query_row("SELECT lines FROM batch WHERE id = 1", [], |row| row.get(0))
+        .unwrap();
     drop(database);
 
     let agent =

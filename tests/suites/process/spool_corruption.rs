@@ -113,8 +113,9 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
             (SELECT count(*), sum(lines), sum(stored_bytes) FROM batch WHERE id <> 2) WHERE reason = 'backlog';";
     let database = rusqlite::Connection::open(fixture.spool_dir().join("spool.db")).unwrap();
     database.execute_batch(damage).unwrap();
-    let lost_lines: usize =
-        database.query_row("SELECT sum(lines) FROM batch WHERE id IN (2, 4)", [], |row| row.get(0)).unwrap();
+    let lost_lines: usize = database
+        .query_row("SELECT sum(lines) FROM batch WHERE id IN (2, 4)", [], |row| row.get(0))
+        .unwrap();
     drop(database);
 
     fixture.sink.proxy().restore();
@@ -243,7 +244,10 @@ fn fill_uncompacted(fixture: &AgentFixture, agent: &mut PacketboatProcess, point
 
 /// Overwrites these pages of the spool's file, counted from zero.
 fn corrupt_pages(fixture: &AgentFixture, pages: std::ops::Range<u64>) {
-    let file = fs::File::options().write(true).open(fixture.spool_dir().join("spool.db")).unwrap();
+    let file = fs::File::options()
+        .write(true)
+        .open(fixture.spool_dir().join("spool.db"))
+        .unwrap();
     assert!(file.metadata().unwrap().len() > pages.end * PAGE_BYTES, "the file has fewer pages");
     for page in pages {
         file.write_all_at(&[0xa5; 4096], page * PAGE_BYTES).unwrap();
@@ -261,14 +265,19 @@ fn assert_recovered_and_stop(fixture: &AgentFixture, agent: &mut PacketboatProce
 
     let log = agent.log();
     let name = corrupt_files[0].display().to_string();
-    let line = log.lines().find(|line| line.contains("was corrupt")).unwrap_or_else(|| panic!("{log}"));
+    let line = log
+        .lines()
+        .find(|line| line.contains("was corrupt"))
+        .unwrap_or_else(|| panic!("{log}"));
     assert!(line.contains("ERROR") && line.contains(&name) && line.contains("lines="), "{line}");
     assert!(agent.terminate(TEST_TIMEOUT).success());
 }
 
 /// The spool files that were set aside, without their write-ahead logs.
 fn list_set_aside_files(fixture: &AgentFixture) -> Vec<PathBuf> {
-    let files = fs::read_dir(fixture.spool_dir()).unwrap().map(|file| file.unwrap().path());
+    let files = fs::read_dir(fixture.spool_dir())
+        .unwrap()
+        .map(|file| file.unwrap().path());
     let is_aside = |file: &PathBuf| {
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
         name.starts_with("spool.db.corrupt-") && !name.ends_with("-wal") && !name.ends_with("-shm")

@@ -70,7 +70,11 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
     assert!(agent.terminate(TEST_TIMEOUT).success());
     let outages = run_for_stdout(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
     assert!(outages.contains("spool full and the sender did not wait, as with UDP"), "{outages}");
-    assert!(agent.log().contains("spool full and the sender did not wait, as with UDP"));
+    assert!(
+        agent
+            .log()
+            .contains("spool full and the sender did not wait, as with UDP")
+    );
 }
 
 /// The agent does not read the SEND, but sends two heartbeats per second. A full run lasts longer than the timeout for
@@ -93,7 +97,8 @@ fn assert_stomp_backpressure(session: &mut StompConnection) {
 /// UDP has no backpressure, so the agent counts the metrics as lost.
 fn assert_udp_loss_is_counted(fixture: &AgentFixture, agent: &PacketboatProcess) {
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    udp.send_to(b"lost.udp 1 1700000000\nlost.udp 2 1700000001\n", fixture.graphite_address()).unwrap();
+    udp.send_to(b"lost.udp 1 1700000000\nlost.udp 2 1700000001\n", fixture.graphite_address())
+        .unwrap();
 
     let loss_counter = "packetboat_dropped_metrics_total{reason=\"spool_full\",to=\"\"}";
     poll_until(TEST_TIMEOUT, "two lines counted as lost", || {
@@ -136,7 +141,14 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
 
     poll_until(TEST_TIMEOUT, "the end of the outage", || {
         let outages = agent.status()["outages"].clone();
-        ok_if(outages.as_array().unwrap().iter().all(|outage| outage["drained_ms"].is_i64()), outages)
+        ok_if(
+            outages
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|outage| outage["drained_ms"].is_i64()),
+            outages,
+        )
     });
 
     let outages = run_for_stdout(&["outages", "--url", &fixture.http_address().to_string()]);
@@ -146,7 +158,8 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     let expected_text = format!("lost_so_far=\"{}\"", format_thousands(dropped_lines));
     let log = agent.log();
     assert!(
-        log.lines().any(|line| line.contains("metrics were lost") && line.contains(&expected_text)),
+        log.lines()
+            .any(|line| line.contains("metrics were lost") && line.contains(&expected_text)),
         "{log}"
     );
 }
@@ -167,7 +180,9 @@ fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
             &spool_settings(&fixture, "refuse").replace(MAX_SIZE, "32MiB"),
             "LINKS",
         );
-        let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
+        let text = std::fs::read_to_string(topology)
+            .unwrap()
+            .replace("{ LINKS }", &links);
         fixture.scratch().write("topology.yaml", &text)
     };
     let points = TestPoints::incompressible("starved", 5 * FULL_SPOOL_LINES / 2);
@@ -207,8 +222,10 @@ fn format_thousands(lines: usize) -> String {
 /// Checks that the loss is the first problem in the status, where it cannot be overlooked.
 fn assert_status_shows_loss(fixture: &AgentFixture, agent: &PacketboatProcess, dropped_lines: usize) {
     let status = run_for_stdout(&["status", "--url", &fixture.http_address().to_string()]);
-    let first_problem =
-        status.lines().find(|line| !line.is_empty() && !line.starts_with("agent edge")).unwrap();
+    let first_problem = status
+        .lines()
+        .find(|line| !line.is_empty() && !line.starts_with("agent edge"))
+        .unwrap();
     let expected_text =
         format!("CRITICAL  link {LINK}: lost {} metrics from ", format_thousands(dropped_lines));
     assert!(first_problem.starts_with(&expected_text), "{status}");
@@ -231,7 +248,9 @@ fn a_reader_of_the_spool_file_causes_rejections_and_no_drops() {
 
     let reader = rusqlite::Connection::open(fixture.spool_dir().join("spool.db")).unwrap();
     reader.execute_batch("BEGIN").unwrap();
-    reader.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    reader
+        .query_row("SELECT count(*) FROM batch", [], |_| Ok(()))
+        .unwrap();
 
     std::thread::scope(|scope| {
         let producer = scope.spawn(|| send_plaintext(fixture.graphite_address(), &points, points.all()));
@@ -259,7 +278,12 @@ fn a_reader_of_the_spool_file_causes_rejections_and_no_drops() {
 fn check_counters_and_count_dropped(agent: &PacketboatProcess) -> usize {
     let status = agent.status();
     let lines = |counters: &serde_json::Value| counters["lines"].as_u64().unwrap();
-    let link = status["spool"]["links"].as_array().unwrap().iter().find(|link| link["name"] == LINK).unwrap();
+    let link = status["spool"]["links"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|link| link["name"] == LINK)
+        .unwrap();
     let accepted = lines(&status["spool"]["accepted"]);
     let delivered = lines(&link["delivered"]);
     let dropped = lines(&link["dropped_spool_limit"]);

@@ -100,7 +100,9 @@ fn a_file_that_is_no_spool_is_left_unchanged() {
     let topology = fixture.write_topology(&spool_dir_setting(&fixture.spool_dir()));
     fs::create_dir(&spool).unwrap();
     let foreign_database = rusqlite::Connection::open(spool.join("spool.db")).unwrap();
-    foreign_database.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE photos (id INTEGER)").unwrap();
+    foreign_database
+        .execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE photos (id INTEGER)")
+        .unwrap();
     drop(foreign_database);
 
     for content in [fs::read(spool.join("spool.db")).unwrap(), b"a letter to my aunt".to_vec(), vec![0; 8192]]
@@ -120,7 +122,12 @@ fn a_spool_of_a_newer_release_is_left_unchanged() {
 
     let path = fixture.spool_dir().join("spool.db");
     // Offset 60 holds `user_version` in the file format of SQLite.
-    fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .write_all_at(&[0, 0, 0, 99], 60)
+        .unwrap();
     let original_content = fs::read(&path).unwrap();
 
     let error = expect_startup_failure(&fixture, &topology, EXIT_FAILURE);

@@ -114,7 +114,11 @@ impl ConformanceClient {
     fn expect_metric(&mut self, name: &str) -> String {
         let message = self.expect_frame("MESSAGE");
         assert_eq!(message.body_text(), metric_line(name));
-        message.header("ack").or(message.header("message-id")).unwrap().to_owned()
+        message
+            .header("ack")
+            .or(message.header("message-id"))
+            .unwrap()
+            .to_owned()
     }
 }
 

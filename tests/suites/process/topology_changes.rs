@@ -49,14 +49,23 @@ impl AgentChain {
         let ports = std::array::from_fn(|_| AgentPorts::reserve());
         let link = FaultProxy::new(ports[HUB_INDEX].stomp.address());
         link.disconnect_after(CUT_AFTER_BYTES);
-        Self { ports, link, sink: MockGraphite::standalone(), scratch: ScratchDir::new(name) }
+        Self {
+            ports,
+            link,
+            sink: MockGraphite::standalone(),
+            scratch: ScratchDir::new(name),
+        }
     }
 
     /// Writes a topology with these agents: their name, their index in `ports`, and further settings.
     fn write_topology(&self, file: &str, hub_stomp: SocketAddr, agents: &[(&str, usize, &str)]) -> PathBuf {
         let agent = |(name, index, settings): &(&str, usize, &str)| {
             let AgentPorts { stomp, graphite, http } = &self.ports[*index];
-            let stomp = if *index == HUB_INDEX { hub_stomp } else { stomp.address() };
+            let stomp = if *index == HUB_INDEX {
+                hub_stomp
+            } else {
+                stomp.address()
+            };
             format!(
                 "  {name}:\n    listen: {{ stomp: \"{stomp}\", graphite: \"{}\", http: \"{}\" }}\n    \
                  spool: {{ dir: {}/{index} }}\n    {settings}\n",
@@ -67,7 +76,8 @@ impl AgentChain {
         };
 
         let agents: String = agents.iter().map(agent).collect();
-        self.scratch.write(file, &format!("mesh: test\nself_metrics: off\nagents:\n{agents}"))
+        self.scratch
+            .write(file, &format!("mesh: test\nself_metrics: off\nagents:\n{agents}"))
     }
 
     /// Writes the topology of the hub itself.

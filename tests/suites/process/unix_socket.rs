@@ -62,7 +62,10 @@ fn no_line_with_an_ok_is_missing_after_kill_9_or_a_stop() {
     let mut agent = fixture.start_agent(&topology);
     let signals = [Signal::KILL, Signal::TERM, Signal::KILL];
     let points = TestPoints::new("unix", 500, signals.len() * CLIENTS * POINTS_PER_CLIENT);
-    let mut shares = points.all().step_by(POINTS_PER_CLIENT).map(|start| start..start + POINTS_PER_CLIENT);
+    let mut shares = points
+        .all()
+        .step_by(POINTS_PER_CLIENT)
+        .map(|start| start..start + POINTS_PER_CLIENT);
 
     let mut confirmed_points = HashSet::new();
     for signal in signals {
@@ -105,7 +108,9 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     let mut client = UnixStream::connect(&socket).unwrap();
     client.write_all(b"a 1 1700000000\n").unwrap();
     poll_until(TEST_TIMEOUT, "the line", || {
-        let accepted = agent.metrics().get("packetboat_accepted_metrics_total{input=\"unix\"}");
+        let accepted = agent
+            .metrics()
+            .get("packetboat_accepted_metrics_total{input=\"unix\"}");
         ok_if(accepted == Some(1.0), format!("{accepted:?}"))
     });
     assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));

@@ -70,7 +70,11 @@ impl BlockDevice {
                 });
             }
             ["fail", kind @ ("batches" | "pages"), writes] => {
-                let matches_block = if kind == "batches" { has_batch } else { is_page_with_batch };
+                let matches_block = if kind == "batches" {
+                    has_batch
+                } else {
+                    is_page_with_batch
+                };
                 self.write_fault = Some(InjectedWriteFault {
                     matches_block,
                     remaining_writes: writes.parse()?,

@@ -41,7 +41,11 @@ pub(crate) struct FuseMount {
 impl FuseMount {
     /// Mounts a file of this length over `file`.
     pub(crate) fn new(file: &str, bytes: usize) -> anyhow::Result<Self> {
-        let kernel = File::options().read(true).write(true).open("/dev/fuse").context("/dev/fuse")?;
+        let kernel = File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/fuse")
+            .context("/dev/fuse")?;
 
         let options = format!("fd=0,rootmode={REGULAR_FILE_MODE:o},user_id=0,group_id=0");
         let mut mount = Command::new("mount");
@@ -120,7 +124,9 @@ impl FuseMount {
         let inode = 1;
         let link_count = 1;
 
-        let u64_fields = [0, 0, inode, self.file_bytes as u64, 0, 0, 0, 0].map(u64::to_ne_bytes).concat();
+        let u64_fields = [0, 0, inode, self.file_bytes as u64, 0, 0, 0, 0]
+            .map(u64::to_ne_bytes)
+            .concat();
         let u32_fields = encode_u32s(&[0, 0, 0, REGULAR_FILE_MODE, link_count, 0, 0, 0, 0, 0]);
         [u64_fields, u32_fields].concat()
     }

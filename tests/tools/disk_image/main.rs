@@ -21,7 +21,9 @@ use parking_lot::Mutex;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [file, bytes, socket] = &arguments[..] else { bail!("usage: disk_image FILE BYTES SOCKET") };
+    let [file, bytes, socket] = &arguments[..] else {
+        bail!("usage: disk_image FILE BYTES SOCKET")
+    };
     let bytes = bytes.parse().context("BYTES is a number")?;
 
     let blocks = Arc::new(Mutex::new(BlockDevice::default()));
@@ -42,8 +44,10 @@ fn serve_commands(listener: &UnixListener, blocks: &Mutex<BlockDevice>) -> anyho
         let mut command = String::new();
         connection.read_to_string(&mut command)?;
 
-        let response =
-            blocks.lock().execute_command(&command).unwrap_or_else(|error| format!("{command}: {error}"));
+        let response = blocks
+            .lock()
+            .execute_command(&command)
+            .unwrap_or_else(|error| format!("{command}: {error}"));
         // A client that was only probing the socket has already disconnected.
         drop(connection.write_all(response.as_bytes()));
     }

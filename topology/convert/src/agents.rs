@@ -17,7 +17,10 @@ pub(super) fn assign_agents(
     name: &str,
 ) -> Vec<(String, RelayModel)> {
     relays.retain(|relay| relay.steps.iter().any(|step| !step.targets().is_empty()));
-    let sockets = relays.iter().flat_map(|relay| &relay.listeners).filter_map(RelayListener::socket_address);
+    let sockets = relays
+        .iter()
+        .flat_map(|relay| &relay.listeners)
+        .filter_map(RelayListener::socket_address);
     draft.used_ports.extend(sockets.map(|socket| socket.port()));
 
     let mut agents = Vec::new();
@@ -77,7 +80,10 @@ fn merge_listeners(draft: &mut ConversionDraft, relay: &mut RelayModel) {
         (!listener.address.starts_with("[::]:"), !listener.address.starts_with("0.0.0.0:"))
     });
     for candidate in candidates {
-        if !listeners.iter().any(|listener| listeners_overlap(listener, &candidate)) {
+        if !listeners
+            .iter()
+            .any(|listener| listeners_overlap(listener, &candidate))
+        {
             listeners.push(candidate);
         }
     }
@@ -116,9 +122,13 @@ fn resolve_port_conflicts(
     }
 
     for listener in &mut relay.listeners {
-        let Some(mut socket) = listener.socket_address() else { continue };
-        let is_in_use =
-            local_destinations.iter().chain(&*bound_sockets).any(|other| sockets_overlap(socket, *other));
+        let Some(mut socket) = listener.socket_address() else {
+            continue;
+        };
+        let is_in_use = local_destinations
+            .iter()
+            .chain(&*bound_sockets)
+            .any(|other| sockets_overlap(socket, *other));
         if is_in_use {
             socket.set_port(draft.reserve_free_port(socket.port()));
             draft.note_untranslated(
@@ -139,7 +149,10 @@ fn resolve_port_conflicts(
 fn group_listeners_by_agent(listeners: &[RelayListener]) -> Vec<Vec<RelayListener>> {
     let mut groups = vec![Vec::<RelayListener>::new()];
     for listener in listeners {
-        match groups.iter_mut().find(|group| group.iter().all(|other| other.key != listener.key)) {
+        match groups
+            .iter_mut()
+            .find(|group| group.iter().all(|other| other.key != listener.key))
+        {
             Some(group) => group.push(listener.clone()),
             None => groups.push(vec![listener.clone()]),
         }
@@ -162,8 +175,11 @@ pub(super) fn format_topology(
 
     text += "agents:\n";
     for (index, (name, relay)) in agents.iter().enumerate() {
-        let spool_dir =
-            if index == 0 { options.spool_dir.to_owned() } else { options.spool_dir.with_file_name(name) };
+        let spool_dir = if index == 0 {
+            options.spool_dir.to_owned()
+        } else {
+            options.spool_dir.with_file_name(name)
+        };
         text += &format!("  {}:\n{}", quote_yaml(name), format_listeners(relay, FIRST_HTTP_PORT + index));
         text += &format!("    spool:\n      dir: {}\n", quote_yaml(&spool_dir.to_string_lossy()));
         text += &routing::format_rules_and_links(relay);
@@ -176,7 +192,11 @@ fn format_listeners(relay: &RelayModel, http_port: usize) -> String {
     let listeners = &relay.listeners;
     let mut text = String::new();
 
-    if listeners.iter().filter_map(RelayListener::socket_address).any(|socket| !socket.ip().is_loopback()) {
+    if listeners
+        .iter()
+        .filter_map(RelayListener::socket_address)
+        .any(|socket| !socket.ip().is_loopback())
+    {
         text += "    # As with the relay, any host that can reach these ports may send metrics.\n    open: true\n";
     }
     for keys in listeners.iter().filter_map(|listener| listener.tls_keys.as_ref()) {
@@ -186,7 +206,12 @@ fn format_listeners(relay: &RelayModel, http_port: usize) -> String {
     text += "    listen:\n";
     for listener in listeners {
         text += &format!("      {}: {}\n", listener.key, quote_yaml(&listener.address));
-        let has_udp = |socket| relay.udp_addresses.iter().any(|(_, other)| sockets_overlap(socket, *other));
+        let has_udp = |socket| {
+            relay
+                .udp_addresses
+                .iter()
+                .any(|(_, other)| sockets_overlap(socket, *other))
+        };
         if listener.key == "graphite" && !listener.socket_address().is_some_and(has_udp) {
             text += "      udp: false\n";
         }

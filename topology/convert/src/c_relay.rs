@@ -64,9 +64,17 @@ pub(super) fn read_config(
         .iter()
         .map(|(location, words)| (location, words.iter().map(String::as_str).collect()))
         .collect();
-    let relay =
-        RelayModel { program: Some(InstalledRelay::CRelay(file.to_owned())), ..RelayModel::default() };
-    let mut reader = CRelayReader { draft, host, clusters: HashMap::new(), targets: HashMap::new(), relay };
+    let relay = RelayModel {
+        program: Some(InstalledRelay::CRelay(file.to_owned())),
+        ..RelayModel::default()
+    };
+    let mut reader = CRelayReader {
+        draft,
+        host,
+        clusters: HashMap::new(),
+        targets: HashMap::new(),
+        relay,
+    };
 
     let mut actions = Vec::new();
     let mut listen_statements = Vec::new();
@@ -76,7 +84,9 @@ pub(super) fn read_config(
             [] => {}
             ["cluster", name, kind, ref words @ ..] => {
                 let name = unquote(name);
-                let previous = reader.clusters.insert(name, CRelayCluster { location, name, kind, words });
+                let previous = reader
+                    .clusters
+                    .insert(name, CRelayCluster { location, name, kind, words });
                 if previous.is_some() {
                     return Err(format!("{location}: duplicate cluster name `{}`", escape_for_message(name)));
                 }
@@ -104,12 +114,15 @@ pub(super) fn read_config(
     }
     remove_dead_actions(&mut actions);
 
-    if let Some((location, _)) =
-        actions.iter().find(|(_, action)| matches!(action, CRelayAction::Aggregate(_)))
+    if let Some((location, _)) = actions
+        .iter()
+        .find(|(_, action)| matches!(action, CRelayAction::Aggregate(_)))
     {
         // The relay stays, and keeps its ports.
         for (_, words) in &listen_statements {
-            let ports = words.iter().filter_map(|word| word.rsplit(':').next()?.parse::<u16>().ok());
+            let ports = words
+                .iter()
+                .filter_map(|word| word.rsplit(':').next()?.parse::<u16>().ok());
             reader.draft.used_ports.extend(ports);
         }
         return Ok(reader.build_relays_behind_aggregator(location, &actions));
@@ -140,7 +153,11 @@ fn remove_dead_actions(actions: &mut Vec<(&ConfigLocation, CRelayAction<'_>)>) {
 
 impl CRelayRoute<'_> {
     fn stops_all_metrics(&self) -> bool {
-        self.stops && self.expressions.iter().any(|word| matches!(unquote(word), "*" | ".*" | "^.*" | "^.*$"))
+        self.stops
+            && self
+                .expressions
+                .iter()
+                .any(|word| matches!(unquote(word), "*" | ".*" | "^.*" | "^.*$"))
     }
 }
 
@@ -163,7 +180,9 @@ impl<'s> CRelayReader<'s> {
         words: &[&str],
     ) -> Result<CRelayRoute<'s>, String> {
         let mut route = CRelayRoute::default();
-        let Some(start) = words.windows(2).position(|pair| matches!(pair, ["send" | "statistics", "to"]))
+        let Some(start) = words
+            .windows(2)
+            .position(|pair| matches!(pair, ["send" | "statistics", "to"]))
         else {
             return Ok(route);
         };
@@ -191,8 +210,10 @@ impl<'s> CRelayReader<'s> {
         location: &ConfigLocation,
         words: &'s [&'s str],
     ) -> Result<CRelayRoute<'s>, String> {
-        let expression_count =
-            words.iter().take_while(|word| !["validate", "route", "send"].contains(word)).count();
+        let expression_count = words
+            .iter()
+            .take_while(|word| !["validate", "route", "send"].contains(word))
+            .count();
         let (expressions, mut rest) = words.split_at(expression_count);
         let mut route = CRelayRoute { expressions, ..self.parse_destinations(location, rest)? };
 
@@ -216,7 +237,8 @@ impl<'s> CRelayReader<'s> {
         file_start: &ConfigLocation,
         actions: &[(&ConfigLocation, CRelayAction<'s>)],
     ) {
-        self.relay.add_rename_step(self.draft, file_start, "clean: \"**\"".to_owned());
+        self.relay
+            .add_rename_step(self.draft, file_start, "clean: \"**\"".to_owned());
         self.draft.note_for_review(
             file_start,
             "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those \
@@ -322,7 +344,9 @@ impl<'s> CRelayReader<'s> {
         let Some(expression) = self.draft.translate_regex(location, source, RegexDialect::Posix) else {
             return true;
         };
-        let Ok(regex) = Regex::new(&expression.text) else { return true };
+        let Ok(regex) = Regex::new(&expression.text) else {
+            return true;
+        };
 
         let rejected_values: Vec<_> = SAMPLE_VALUES
             .into_iter()
@@ -366,8 +390,9 @@ impl<'s> CRelayReader<'s> {
             );
         }
 
-        let expression =
-            self.draft.translate_longest_match_regex(location, if old == "*" { "^" } else { old })?;
+        let expression = self
+            .draft
+            .translate_longest_match_regex(location, if old == "*" { "^" } else { old })?;
         let template = translate_replacement(new, &expression);
         Some(format!(
             "rename: {}, to: {}",
@@ -384,7 +409,11 @@ impl<'s> CRelayReader<'s> {
         );
 
         let mut targets = Vec::new();
-        for cluster in route.clusters.iter().filter(|cluster| cluster.unsupported_output().is_none()) {
+        for cluster in route
+            .clusters
+            .iter()
+            .filter(|cluster| cluster.unsupported_output().is_none())
+        {
             targets.extend(self.translate_cluster(cluster, None));
         }
         self.relay.self_metrics_targets = targets;
@@ -466,7 +495,9 @@ impl<'s> CRelayReader<'s> {
 
     fn translate_listen_clause(&mut self, location: &ConfigLocation, words: &[&str]) {
         let Self { draft, relay, .. } = self;
-        if let Some(word) = words.iter().find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
+        if let Some(word) = words
+            .iter()
+            .find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
         {
             draft.note_untranslated(
                 location,
@@ -481,7 +512,9 @@ impl<'s> CRelayReader<'s> {
         let tls = translate_tls_settings(draft, location, words);
         let first_new_listener = relay.listeners.len();
         for window in words.windows(3) {
-            let &[address, "proto", protocol] = window else { continue };
+            let &[address, "proto", protocol] = window else {
+                continue;
+            };
             let (host, port) = match split_destination(unquote(address)) {
                 (port, "", _) if port.parse::<u16>().is_ok() => ("", port),
                 (host, "", _) => (host, "2003"),
@@ -490,7 +523,9 @@ impl<'s> CRelayReader<'s> {
 
             match (protocol, &tls) {
                 ("unix", None) => {
-                    relay.listeners.push(RelayListener::new(location, "unix", absolute_path(address)))
+                    relay
+                        .listeners
+                        .push(RelayListener::new(location, "unix", absolute_path(address)))
                 }
                 ("unix", Some(_)) => draft.note_untranslated(
                     location,
@@ -519,7 +554,9 @@ struct ClusterUse<'s> {
 fn used_clusters<'s>(actions: &[(&ConfigLocation, CRelayAction<'s>)]) -> Vec<ClusterUse<'s>> {
     let mut uses = Vec::new();
     for (_, action) in actions {
-        let (CRelayAction::Match(route) | CRelayAction::Aggregate(route)) = action else { continue };
+        let (CRelayAction::Match(route) | CRelayAction::Aggregate(route)) = action else {
+            continue;
+        };
         for &cluster in &route.clusters {
             uses.push(ClusterUse {
                 cluster,
@@ -559,7 +596,10 @@ fn translate_tls_settings(
 }
 
 fn absolute_path(word: &str) -> String {
-    path::absolute(unquote(word)).unwrap_or_default().display().to_string()
+    path::absolute(unquote(word))
+        .unwrap_or_default()
+        .display()
+        .to_string()
 }
 
 /// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` interprets them. A backreference that

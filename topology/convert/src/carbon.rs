@@ -46,7 +46,9 @@ pub(super) fn read_config(
         .any(|section| section.get("PATTERN").is_some() || section.get("DEFAULT").is_some());
     let mut reader = CarbonConfigReader { draft, host, file, is_rules_file, daemons: Vec::new() };
     let settings = if is_rules_file {
-        reader.read_sections(&file.with_file_name("carbon.conf"))?.unwrap_or_default()
+        reader
+            .read_sections(&file.with_file_name("carbon.conf"))?
+            .unwrap_or_default()
     } else {
         file_sections
     };
@@ -74,8 +76,11 @@ pub(super) fn read_config(
     }
 
     // An aggregator that writes to a replaced relay already has an agent behind it.
-    aggregators
-        .retain(|aggregator| !replaced_relays.iter().any(|relay| sends_to_local_daemon(aggregator, relay)));
+    aggregators.retain(|aggregator| {
+        !replaced_relays
+            .iter()
+            .any(|relay| sends_to_local_daemon(aggregator, relay))
+    });
     let replaces_all_relays = !all_relays.is_empty() && replaced_relays.len() == all_relays.len();
     if replaces_all_relays {
         for aggregator in aggregators.drain(..) {
@@ -163,7 +168,9 @@ impl CarbonConfigReader<'_> {
     }
 
     fn read_sections(&self, file: &Path) -> Result<Option<Vec<IniSection>>, String> {
-        self.read_optional_file(file)?.map(|text| parse_ini_sections(file, &text)).transpose()
+        self.read_optional_file(file)?
+            .map(|text| parse_ini_sections(file, &text))
+            .transpose()
     }
 
     /// Whether the file `name` contains more than comments and section headers. An unreadable file is assumed to.
@@ -197,7 +204,9 @@ impl CarbonConfigReader<'_> {
         }
 
         let sends_to_aggregator = method.contains("aggregated")
-            || aggregators.iter().any(|aggregator| sends_to_local_daemon(relay, aggregator));
+            || aggregators
+                .iter()
+                .any(|aggregator| sends_to_local_daemon(relay, aggregator));
         if sends_to_aggregator {
             self.draft.note_for_review(
                 &relay.location,
@@ -234,8 +243,11 @@ impl CarbonConfigReader<'_> {
     fn translate_standalone_rules(&mut self) -> Result<RelayModel, String> {
         let mut relay = RelayModel::default();
         let location = ConfigLocation::new(self.file, 1);
-        let empty_settings =
-            IniSection { name: String::new(), location: location.clone(), settings: Vec::new() };
+        let empty_settings = IniSection {
+            name: String::new(),
+            location: location.clone(),
+            settings: Vec::new(),
+        };
         self.translate_rules(&mut relay, &empty_settings, self.file)?;
 
         let plaintext_port = self.draft.reserve_free_port(STOCK_RELAY_PORT);
@@ -255,10 +267,16 @@ impl CarbonConfigReader<'_> {
     fn translate_relay(&mut self, settings: &IniSection, is_only_relay: bool) -> Result<RelayModel, String> {
         let rules_file = self.choose_rules_file(settings, is_only_relay);
         let instance = instance_name(settings).to_owned();
-        let file =
-            if self.is_rules_file { self.file.with_file_name("carbon.conf") } else { self.file.to_owned() };
-        let program =
-            Some(InstalledRelay::Carbon { file, instance: instance.clone(), rules_file: rules_file.clone() });
+        let file = if self.is_rules_file {
+            self.file.with_file_name("carbon.conf")
+        } else {
+            self.file.to_owned()
+        };
+        let program = Some(InstalledRelay::Carbon {
+            file,
+            instance: instance.clone(),
+            rules_file: rules_file.clone(),
+        });
         let mut relay = RelayModel { instance, program, ..RelayModel::default() };
 
         let mut receivers = vec![("graphite", "LINE"), ("pickle", "PICKLE")];
@@ -473,18 +491,36 @@ impl CarbonConfigReader<'_> {
         }
 
         // Instances at the same address are one server, which needs no ring.
-        if shards.len() > 1 && shards.iter().all(|shard| shard_address(shard) == shard_address(&shards[0])) {
-            return self.draft.add_graphite_target(location, "graphite", &shards[0], 1).into_iter().collect();
+        if shards.len() > 1
+            && shards
+                .iter()
+                .all(|shard| shard_address(shard) == shard_address(&shards[0]))
+        {
+            return self
+                .draft
+                .add_graphite_target(location, "graphite", &shards[0], 1)
+                .into_iter()
+                .collect();
         }
 
         let is_diverse = settings.get_bool("DIVERSE_REPLICAS").unwrap_or(true);
         let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).0).collect();
         // carbon uses fewer replicas if there are too few destinations.
-        let max_replicas =
-            settings.value_or("REPLICATION_FACTOR", "1").parse().unwrap_or(0).min(shards.len());
-        let replicas = if is_diverse { max_replicas.min(hosts.len()) } else { max_replicas };
+        let max_replicas = settings
+            .value_or("REPLICATION_FACTOR", "1")
+            .parse()
+            .unwrap_or(0)
+            .min(shards.len());
+        let replicas = if is_diverse {
+            max_replicas.min(hosts.len())
+        } else {
+            max_replicas
+        };
 
-        let hash = settings.get("ROUTER_HASH_TYPE").map(|(hash, _)| hash).filter(|hash| !hash.is_empty());
+        let hash = settings
+            .get("ROUTER_HASH_TYPE")
+            .map(|(hash, _)| hash)
+            .filter(|hash| !hash.is_empty());
         if hash.is_none() && replicas < shards.len() {
             let depends_on_default_diversity =
                 max_replicas > 1 && hosts.len() < shards.len() && settings.get("DIVERSE_REPLICAS").is_none();
@@ -506,7 +542,10 @@ impl CarbonConfigReader<'_> {
             "hash: {}, replicas: {replicas}, diverse_replicas: {is_diverse}",
             quote_yaml(hash.unwrap_or("carbon_ch"))
         );
-        self.draft.add_ring_target(location, "graphite", &shards, &keys).into_iter().collect()
+        self.draft
+            .add_ring_target(location, "graphite", &shards, &keys)
+            .into_iter()
+            .collect()
     }
 
     /// Translates relay-rules.conf. The default rule applies last, regardless of its position in the file.
@@ -528,14 +567,19 @@ impl CarbonConfigReader<'_> {
             ));
         };
 
-        for rule in rules.iter().filter(|rule| rule.get("PATTERN").is_some()).chain([default_rule]) {
+        for rule in rules
+            .iter()
+            .filter(|rule| rule.get("PATTERN").is_some())
+            .chain([default_rule])
+        {
             if relay.ends_with_catch_all() {
                 break;
             }
 
             let (expression, location) = rule.get_or("PATTERN", "");
             if let Some(condition) =
-                self.draft.translate_condition(location, expression, RegexDialect::PythonIgnoreCase)
+                self.draft
+                    .translate_condition(location, expression, RegexDialect::PythonIgnoreCase)
             {
                 let targets = self.translate_rule_destinations(settings, rule);
                 let stops = !rule.is_enabled("CONTINUE");

@@ -86,12 +86,20 @@ impl ConditionPattern {
 
         let prefix = if is_start_anchored { first_literal } else { "" };
         let suffix = if is_end_anchored { last_literal } else { "" };
-        Self { text, prefix: prefix.to_ascii_lowercase().into(), suffix: suffix.to_ascii_lowercase().into() }
+        Self {
+            text,
+            prefix: prefix.to_ascii_lowercase().into(),
+            suffix: suffix.to_ascii_lowercase().into(),
+        }
     }
 
     /// Returns the pattern for all names with the lower-case literal `prefix`.
     pub(super) fn from_prefix(prefix: &str) -> Self {
-        Self { text: format!("{prefix}{MATCH_ALL}"), prefix: prefix.into(), suffix: Vec::new() }
+        Self {
+            text: format!("{prefix}{MATCH_ALL}"),
+            prefix: prefix.into(),
+            suffix: Vec::new(),
+        }
     }
 
     /// Whether every name is known to begin with `prefix`, ignoring case.
@@ -112,7 +120,9 @@ impl ConditionPattern {
         if self == other {
             return true;
         }
-        let Some(prefix) = self.text.strip_suffix(MATCH_ALL) else { return false };
+        let Some(prefix) = self.text.strip_suffix(MATCH_ALL) else {
+            return false;
+        };
 
         // Only a regex pattern contains a space, after its keyword.
         let is_literal_prefix = !prefix.contains(['*', ' ']);
@@ -130,7 +140,9 @@ pub(super) fn format_regex_pattern(expression: &str, includes_tags: bool) -> Str
 fn is_safe_in_glob(literal: &str) -> bool {
     !literal.is_empty()
         && !literal.ends_with("_.")
-        && literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
+        && literal
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
 }
 
 fn flatten_concatenation<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
@@ -148,7 +160,9 @@ fn flatten_concatenation<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
 
 /// Returns the minimum length of an unbounded wildcard: 0 for `.*`, 1 for `.+`.
 fn wildcard_min_len(part: &Hir) -> Option<u32> {
-    let HirKind::Repetition(repetition) = part.kind() else { return None };
+    let HirKind::Repetition(repetition) = part.kind() else {
+        return None;
+    };
 
     let is_wildcard = repetition.max.is_none() && *repetition.sub == Hir::dot(Dot::AnyCharExceptLF);
     if is_wildcard { Some(repetition.min) } else { None }
@@ -205,7 +219,9 @@ impl NameCondition {
 
     /// Whether a name may satisfy both conditions.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
-        self.required.iter().all(|ours| other.required.iter().all(|theirs| ours.may_overlap(theirs)))
+        self.required
+            .iter()
+            .all(|ours| other.required.iter().all(|theirs| ours.may_overlap(theirs)))
     }
 
     /// Returns the conjunction of both conditions, or `None` if it is unsatisfiable.
@@ -225,7 +241,13 @@ impl NameCondition {
 
         // An exclusion matters only if it may overlap every required pattern.
         let mut exclusions = self.excluded.clone();
-        exclusions.extend(other.excluded.iter().filter(|theirs| !self.excluded.contains(theirs)).cloned());
+        exclusions.extend(
+            other
+                .excluded
+                .iter()
+                .filter(|theirs| !self.excluded.contains(theirs))
+                .cloned(),
+        );
         exclusions.retain(|exclusion| requirements.iter().all(|pattern| pattern.may_overlap(exclusion)));
 
         for exclusion in &exclusions {
@@ -251,11 +273,20 @@ pub(super) fn subtract_condition(
         negations.push(NameCondition::from(pattern.clone()));
     }
 
-    let (overlaps, mut difference): (Vec<_>, Vec<_>) =
-        alternatives.into_iter().partition(|alternative| alternative.may_overlap(other));
+    let (overlaps, mut difference): (Vec<_>, Vec<_>) = alternatives
+        .into_iter()
+        .partition(|alternative| alternative.may_overlap(other));
     for alternative in overlaps {
-        difference.extend(negations.iter().filter_map(|negation| alternative.intersect(negation)));
+        difference.extend(
+            negations
+                .iter()
+                .filter_map(|negation| alternative.intersect(negation)),
+        );
     }
 
-    if difference.len() <= MAX_ALTERNATIVES { Some(difference) } else { None }
+    if difference.len() <= MAX_ALTERNATIVES {
+        Some(difference)
+    } else {
+        None
+    }
 }

@@ -61,8 +61,9 @@ impl ConversionDraft {
         source: &str,
         dialect: RegexDialect,
     ) -> Option<TranslatedRegex> {
-        let depends_on_library =
-            ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|syntax| source.contains(syntax));
+        let depends_on_library = ["\\d", "\\D", "[\\w", "*?", "+?"]
+            .iter()
+            .any(|syntax| source.contains(syntax));
         if dialect == RegexDialect::Posix && depends_on_library && !has_perl_syntax(source) {
             self.note_for_review(
                 location,
@@ -196,8 +197,11 @@ fn split_negative_lookahead(source: &str) -> Option<(String, String)> {
 
 /// Splits `source` into characters, escapes and character classes, each translated to the topology's syntax.
 fn tokenize_regex(source: &str, dialect: RegexDialect) -> Vec<String> {
-    let dialect =
-        if dialect == RegexDialect::Posix && has_perl_syntax(source) { RegexDialect::Go } else { dialect };
+    let dialect = if dialect == RegexDialect::Posix && has_perl_syntax(source) {
+        RegexDialect::Go
+    } else {
+        dialect
+    };
 
     let mut tokens: Vec<String> = Vec::new();
     let mut rest = source;
@@ -234,7 +238,9 @@ fn escape_literal_char(char: char) -> String {
 fn parse_escape(rest: &mut &str, dialect: RegexDialect) -> String {
     use RegexDialect::{Go, Posix};
 
-    let Some(char) = consume_char(rest) else { return "\\".to_owned() };
+    let Some(char) = consume_char(rest) else {
+        return "\\".to_owned();
+    };
     match (char, dialect) {
         ('w', Posix | Go) => "[0-9A-Za-z_]".to_owned(),
         ('W', Posix | Go) => "[^0-9A-Za-z_]".to_owned(),
@@ -263,7 +269,11 @@ fn parse_escape(rest: &mut &str, dialect: RegexDialect) -> String {
 /// Parses the repetition count after a `{`, if there is one.
 fn parse_repetition_count(rest: &mut &str, dialect: RegexDialect) -> Option<String> {
     let (bounds, tail) = rest.split_once('}')?;
-    let implied_min = if bounds.starts_with(',') && dialect != RegexDialect::Go { "0" } else { "" };
+    let implied_min = if bounds.starts_with(',') && dialect != RegexDialect::Go {
+        "0"
+    } else {
+        ""
+    };
     let bounds = format!("{implied_min}{bounds}");
 
     let (min, max) = bounds.split_once(',').unwrap_or((&bounds, ""));
@@ -333,7 +343,11 @@ fn sort_alternatives_longest_first(tokens: &[String]) -> String {
             alternatives.sort_by_key(|alternative| Reverse(alternative.len()));
         }
 
-        text += &alternatives.iter().map(|alternative| alternative.concat()).collect::<Vec<_>>().join("|");
+        text += &alternatives
+            .iter()
+            .map(|alternative| alternative.concat())
+            .collect::<Vec<_>>()
+            .join("|");
         text += parenthesis;
         is_group_start = parenthesis == "(";
     }
@@ -381,10 +395,16 @@ impl AnchoredDfa {
         // Clearing the cache would invalidate the state IDs that the caller stores.
         let config = DFA::config().match_kind(kind).minimum_cache_clear_count(Some(0));
         let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let dfa = DFA::builder().configure(config).syntax(syntax).build(expression).ok()?;
+        let dfa = DFA::builder()
+            .configure(config)
+            .syntax(syntax)
+            .build(expression)
+            .ok()?;
 
         let mut cache = dfa.create_cache();
-        let start_state = dfa.start_state(&mut cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
+        let start_state = dfa
+            .start_state(&mut cache, &start::Config::new().anchored(Anchored::Yes))
+            .ok()?;
         Some(Self { dfa, cache, start_state })
     }
 

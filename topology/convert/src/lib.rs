@@ -80,7 +80,11 @@ pub struct ConversionNote {
 
 impl fmt::Display for ConversionNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.is_untranslated { "not translated" } else { "check" };
+        let kind = if self.is_untranslated {
+            "not translated"
+        } else {
+            "check"
+        };
         write!(f, "{}: {kind}: {}", self.location, self.text.replace(is_invisible, " "))
     }
 }
@@ -128,7 +132,9 @@ pub fn convert_relay_config(
     host: &dyn RelayHost,
     options: ConversionOptions<'_>,
 ) -> Result<RelayConversion, String> {
-    let text = host.read_file(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
+    let text = host
+        .read_file(file)
+        .map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
 
     let mut draft = ConversionDraft::default();
@@ -173,9 +179,13 @@ fn read_relays(
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
         .collect();
-    let first_word = lines.first().and_then(|line| line.split([' ', '\t', ';', '"', '#']).next());
+    let first_word = lines
+        .first()
+        .and_then(|line| line.split([' ', '\t', ';', '"', '#']).next());
     let any_line_starts_with = |prefixes: &[&str]| {
-        lines.iter().any(|line| prefixes.iter().any(|prefix| line.to_lowercase().starts_with(prefix)))
+        lines
+            .iter()
+            .any(|line| prefixes.iter().any(|prefix| line.to_lowercase().starts_with(prefix)))
     };
 
     if first_word.is_some_and(|word| c_relay::STATEMENT_KEYWORDS.contains(&word)) {
@@ -193,7 +203,9 @@ fn read_relays(
 
 /// Validates the `yaml` that was generated from `file`.
 fn validate_topology(file: &Path, yaml: &str) -> Result<(), String> {
-    let Err(errors) = Topology::parse(yaml) else { return Ok(()) };
+    let Err(errors) = Topology::parse(yaml) else {
+        return Ok(());
+    };
 
     let mut reasons = String::new();
     for error in errors.errors() {
@@ -259,7 +271,9 @@ impl ConversionDraft {
 
 /// Quotes `text` as needed for every YAML parser to read it as this string.
 fn quote_yaml(text: &str) -> String {
-    let is_boolean = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
+    let is_boolean = ["y", "n", "yes", "no", "on", "off"]
+        .iter()
+        .any(|word| word.eq_ignore_ascii_case(text));
     if is_boolean || (text.contains('\\') && !text.contains(is_invisible)) {
         return format!("'{}'", text.replace('\'', "''"));
     }

@@ -63,7 +63,9 @@ pub(super) fn read_config(
 
 /// Expands variables as the relay does: `${HOST}` becomes the host name, and other variables lose one pair of braces.
 fn expand_variables(draft: &mut ConversionDraft, file: &Path, text: &str, host: &dyn RelayHost) -> String {
-    let full_name = host.read_file(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
+    let full_name = host
+        .read_file(Path::new("/proc/sys/kernel/hostname"))
+        .unwrap_or_default();
     let host_name = full_name.trim().split('.').next().unwrap_or_default();
 
     let mut result = String::new();
@@ -78,7 +80,9 @@ fn expand_variables(draft: &mut ConversionDraft, file: &Path, text: &str, host: 
             }
 
             result.extend([host_name, rest]);
-            let is_irrelevant = ["#", "instance"].iter().any(|prefix| line.trim_start().starts_with(prefix));
+            let is_irrelevant = ["#", "instance"]
+                .iter()
+                .any(|prefix| line.trim_start().starts_with(prefix));
             if !is_irrelevant {
                 draft.note_for_review(
                     &ConfigLocation::new(file, number),
@@ -98,7 +102,9 @@ fn split_variable(text: &str) -> (&str, &str) {
         return (name, rest);
     }
 
-    let end = text.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(text.len());
+    let end = text
+        .find(|char: char| !char.is_alphanumeric() && char != '_')
+        .unwrap_or(text.len());
     text.split_at(end)
 }
 
@@ -110,7 +116,11 @@ fn build_relay_behind_aggregator(
 ) -> RelayModel {
     let mut routing_stage = RelayModel::default();
     let mut route_keys = Vec::new();
-    for entry in table.routes.iter().filter(|entry| SUPPORTED_ROUTE_TYPES.contains(&entry.get("type"))) {
+    for entry in table
+        .routes
+        .iter()
+        .filter(|entry| SUPPORTED_ROUTE_TYPES.contains(&entry.get("type")))
+    {
         translate_route(draft, &mut routing_stage, entry);
         route_keys.push(format!("`{}`", escape_for_message(entry.get("key"))));
     }
@@ -209,7 +219,9 @@ fn translate_conditions(draft: &mut ConversionDraft, entry: &NgTableEntry) -> Ve
         let Some(condition) = condition else { return Vec::new() };
 
         if key.starts_with("not") {
-            let Some(difference) = subtract_condition(alternatives, &condition) else { return Vec::new() };
+            let Some(difference) = subtract_condition(alternatives, &condition) else {
+                return Vec::new();
+            };
             alternatives = difference;
         } else {
             alternatives = intersect_alternatives(&alternatives, &[condition]);
@@ -235,7 +247,12 @@ fn translate_regex_condition(
 ) -> Option<NameCondition> {
     let mut condition = NameCondition::from(draft.translate_pattern(location, source, RegexDialect::Go)?);
     let prefix = required_prefix(source);
-    if prefix.is_empty() || condition.required.iter().any(|pattern| pattern.requires_prefix(&prefix)) {
+    if prefix.is_empty()
+        || condition
+            .required
+            .iter()
+            .any(|pattern| pattern.requires_prefix(&prefix))
+    {
         return Some(condition);
     }
 
@@ -252,7 +269,9 @@ fn translate_regex_condition(
         .char_indices()
         .map(|(offset, char)| format!("^{}([^{char}]|$)", escape(&prefix[..offset])))
         .collect();
-    condition.excluded.push(draft.translate_pattern(location, &mismatches.join("|"), RegexDialect::Go)?);
+    condition
+        .excluded
+        .push(draft.translate_pattern(location, &mismatches.join("|"), RegexDialect::Go)?);
     Some(condition)
 }
 
@@ -411,8 +430,9 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
 
         if kind == "sendFirstMatch" {
             // Later destinations receive only the names that this destination does not match.
-            let Some(remainder) =
-                destination_conditions.iter().try_fold(route_conditions, subtract_condition)
+            let Some(remainder) = destination_conditions
+                .iter()
+                .try_fold(route_conditions, subtract_condition)
             else {
                 draft.note_routing_difference(location, TOO_MANY_COMBINATIONS_MESSAGE);
                 return;
@@ -424,9 +444,12 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
 
 /// Adds a note if it matters that the relay matches the conditions of a destination against the whole line.
 fn note_whole_line_matching(draft: &mut ConversionDraft, destination: &NgTableEntry) {
-    let has_end_anchor = ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$'));
-    let can_match_numbers =
-        CONDITION_KEYS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty());
+    let has_end_anchor = ["regex", "notregex"]
+        .iter()
+        .any(|key| destination.get(key).contains('$'));
+    let can_match_numbers = CONDITION_KEYS
+        .iter()
+        .any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty());
 
     if has_end_anchor {
         draft.note_routing_difference(

@@ -42,7 +42,12 @@ pub(super) struct RelayListener {
 
 impl RelayListener {
     pub(super) fn new(location: &ConfigLocation, key: &'static str, address: impl ToString) -> Self {
-        Self { location: location.clone(), key, address: address.to_string(), tls_keys: None }
+        Self {
+            location: location.clone(),
+            key,
+            address: address.to_string(),
+            tls_keys: None,
+        }
     }
 
     pub(super) fn socket_address(&self) -> Option<SocketAddr> {
@@ -81,7 +86,10 @@ impl RelayModel {
         key: &'static str,
     ) -> (Self, String) {
         let address = format!("127.0.0.1:{}", draft.reserve_free_port(PORT_BEHIND_AGGREGATOR));
-        let relay = Self { listeners: vec![RelayListener::new(location, key, &address)], ..Self::default() };
+        let relay = Self {
+            listeners: vec![RelayListener::new(location, key, &address)],
+            ..Self::default()
+        };
         (relay, address)
     }
 
@@ -99,7 +107,8 @@ impl RelayModel {
     ) {
         let has_effect = stops || !targets.is_empty();
         if has_effect && !self.ends_with_catch_all() {
-            self.steps.push(RelayStep::Send { location: location.clone(), condition, targets, stops });
+            self.steps
+                .push(RelayStep::Send { location: location.clone(), condition, targets, stops });
         }
     }
 
@@ -121,7 +130,8 @@ impl RelayModel {
         if let Some(agent) =
             draft.parse_trial_agent(location, "the new name", &format!("rules: [{{ {keys} }}]"))
         {
-            self.steps.push(RelayStep::Rename(location.clone(), keys, agent.rules));
+            self.steps
+                .push(RelayStep::Rename(location.clone(), keys, agent.rules));
         }
     }
 
@@ -146,7 +156,8 @@ impl RelayModel {
                 self.udp_addresses.push((location.clone(), (ip, port).into()))
             }
             (Ok(ip), Ok(port)) => {
-                self.listeners.push(RelayListener::new(location, key, SocketAddr::new(ip, port)))
+                self.listeners
+                    .push(RelayListener::new(location, key, SocketAddr::new(ip, port)))
             }
             _ => draft.note_untranslated(
                 location,
@@ -161,8 +172,10 @@ impl RelayModel {
 
     /// Adds a note for relays that also accept IPv6 on an address such as `:2003`.
     pub(super) fn note_ipv6(&self, draft: &mut ConversionDraft) {
-        let wildcard_listener =
-            self.listeners.iter().find(|listener| listener.address.starts_with("0.0.0.0:"));
+        let wildcard_listener = self
+            .listeners
+            .iter()
+            .find(|listener| listener.address.starts_with("0.0.0.0:"));
         if let Some(listener) = wildcard_listener {
             draft.note_for_review(
                 &listener.location,

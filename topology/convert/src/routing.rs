@@ -57,9 +57,16 @@ struct LinkSteps<'r> {
 
 /// Generates the `rules` and `forward` keys.
 pub(super) fn format_rules_and_links(relay: &RelayModel) -> String {
-    let agent_step_count = relay.steps.iter().take_while(|step| step.targets().is_empty()).count();
+    let agent_step_count = relay
+        .steps
+        .iter()
+        .take_while(|step| step.targets().is_empty())
+        .count();
     let (agent_steps, link_steps) = relay.steps.split_at(agent_step_count);
-    let agent_rules: Vec<_> = agent_steps.iter().filter_map(|step| rule_for_step(step, false)).collect();
+    let agent_rules: Vec<_> = agent_steps
+        .iter()
+        .filter_map(|step| rule_for_step(step, false))
+        .collect();
 
     let mut link_steps = link_steps.to_vec();
     if let Some(step) = self_metrics_step(relay, &link_steps) {
@@ -98,14 +105,19 @@ fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelaySte
 
     let mut current_targets = Vec::new();
     for step in steps {
-        let RelayStep::Send { condition, targets, .. } = step else { continue };
+        let RelayStep::Send { condition, targets, .. } = step else {
+            continue;
+        };
         let matches_all_self_metrics = self_metrics.intersect(condition).as_ref() == Some(&self_metrics);
         if matches_all_self_metrics {
             current_targets.extend(targets);
         }
     }
     if !current_targets.is_empty()
-        && relay.self_metrics_targets.iter().all(|target| current_targets.contains(&target))
+        && relay
+            .self_metrics_targets
+            .iter()
+            .all(|target| current_targets.contains(&target))
     {
         return None;
     }
@@ -116,7 +128,11 @@ fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelaySte
             RelayStep::Send { condition, .. } => condition.first_pattern().contains("carbon"),
             RelayStep::Rename(..) => false,
         });
-        carbon_steps.chain(steps).map(RelayStep::targets).find(|targets| !targets.is_empty())?.to_vec()
+        carbon_steps
+            .chain(steps)
+            .map(RelayStep::targets)
+            .find(|targets| !targets.is_empty())?
+            .to_vec()
     } else {
         relay.self_metrics_targets.clone()
     };
@@ -163,7 +179,9 @@ fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<Ge
     let mut step_links = Vec::new();
 
     for step in steps {
-        let RelayStep::Send { condition, targets, stops: true, .. } = step else { break };
+        let RelayStep::Send { condition, targets, stops: true, .. } = step else {
+            break;
+        };
         let [target] = targets.as_slice() else { break };
         if !condition.is_single_pattern() {
             break;
@@ -172,13 +190,21 @@ fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<Ge
         // Adding the pattern to an existing link gives it priority over the patterns of all later links.
         let existing_link = links.iter().rposition(|link| *link.target == **target);
         let overlaps_later_link = existing_link.is_some_and(|index| {
-            links[index + 1..].iter().flat_map(|link| &link.matches).any(|other| other.may_overlap(condition))
+            links[index + 1..]
+                .iter()
+                .flat_map(|link| &link.matches)
+                .any(|other| other.may_overlap(condition))
         });
         let link_index = match existing_link {
             Some(index) if !overlaps_later_link => index,
             Some(_) if minimize_links => break,
             _ => {
-                links.push(GeneratedLink { target, matches: Vec::new(), is_copy: false, rules: Vec::new() });
+                links.push(GeneratedLink {
+                    target,
+                    matches: Vec::new(),
+                    is_copy: false,
+                    rules: Vec::new(),
+                });
                 links.len() - 1
             }
         };
@@ -221,7 +247,10 @@ fn group_steps_by_link(steps: &[RelayStep]) -> Vec<LinkSteps<'_>> {
 
         let is_reusable = condition.required.len() <= 1;
         for target in targets {
-            match links.iter_mut().find(|link| link.is_reusable && *link.target == **target) {
+            match links
+                .iter_mut()
+                .find(|link| link.is_reusable && *link.target == **target)
+            {
                 Some(link) => {
                     link.step_indices.push(step_index);
                     link.is_reusable = is_reusable;
@@ -266,7 +295,9 @@ fn build_link_rules<'r>(steps: &'r [RelayStep], step_indices: &[usize]) -> Vec<G
     let mut exceptions: Vec<&NameCondition> = Vec::new();
     for (index, step) in steps[..end].iter().enumerate().rev() {
         let sends_to_link = step_indices.binary_search(&index).is_ok();
-        let Some(rule) = rule_for_step(step, sends_to_link) else { continue };
+        let Some(rule) = rule_for_step(step, sends_to_link) else {
+            continue;
+        };
 
         match rule {
             GeneratedRule::Rename(_) => exceptions = vec![&ALWAYS_TRUE],
@@ -288,7 +319,9 @@ fn build_link_rules<'r>(steps: &'r [RelayStep], step_indices: &[usize]) -> Vec<G
 
 /// Returns the kept conditions if `rules` only keep simple patterns and drop everything else.
 fn equivalent_match_conditions<'r>(rules: &[GeneratedRule<'r>]) -> Option<Vec<&'r NameCondition>> {
-    let [earlier_rules @ .., GeneratedRule::Drop(last_condition)] = rules else { return None };
+    let [earlier_rules @ .., GeneratedRule::Drop(last_condition)] = rules else {
+        return None;
+    };
     if !last_condition.is_always_true() {
         return None;
     }
@@ -348,7 +381,10 @@ fn can_merge_rules(one: &GeneratedRule<'_>, other: &GeneratedRule<'_>) -> bool {
 }
 
 fn format_patterns(conditions: &[&NameCondition], indent: &str) -> String {
-    let patterns: Vec<_> = conditions.iter().map(|condition| quote_yaml(condition.first_pattern())).collect();
+    let patterns: Vec<_> = conditions
+        .iter()
+        .map(|condition| quote_yaml(condition.first_pattern()))
+        .collect();
 
     if let [pattern] = patterns.as_slice() {
         pattern.clone()
@@ -362,7 +398,11 @@ fn format_patterns(conditions: &[&NameCondition], indent: &str) -> String {
 /// Derives a valid, unique name from `proposal` and adds it to `used_names`.
 pub(super) fn reserve_unique_name(proposal: &str, used_names: &mut HashSet<String>) -> String {
     let valid_chars = proposal.replace(|char: char| !char.is_ascii_alphanumeric() && char != '_', "-");
-    let mut base: String = valid_chars.trim_matches(['-', '_']).chars().take(MAX_BASE_NAME_CHARS).collect();
+    let mut base: String = valid_chars
+        .trim_matches(['-', '_'])
+        .chars()
+        .take(MAX_BASE_NAME_CHARS)
+        .collect();
     if base.is_empty() {
         base = "graphite".to_owned();
     }

@@ -34,7 +34,9 @@ impl RelayTarget {
 
     /// Returns the target's loopback endpoints.
     pub(super) fn loopback_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.databases().flat_map(Database::endpoints).filter(|endpoint| is_loopback(&endpoint.host))
+        self.databases()
+            .flat_map(Database::endpoints)
+            .filter(|endpoint| is_loopback(&endpoint.host))
     }
 
     fn databases(&self) -> impl Iterator<Item = &Database> {
@@ -55,9 +57,13 @@ impl ConversionDraft {
         }
 
         let agent = self.parse_trial_agent(location, &format!("`{}`", escape_for_message(name)), &keys)?;
-        let target =
-            Rc::new(RelayTarget { name: name.to_owned(), yaml_entries: entries, links: agent.forward });
-        self.used_ports.extend(target.loopback_endpoints().map(|endpoint| endpoint.port));
+        let target = Rc::new(RelayTarget {
+            name: name.to_owned(),
+            yaml_entries: entries,
+            links: agent.forward,
+        });
+        self.used_ports
+            .extend(target.loopback_endpoints().map(|endpoint| endpoint.port));
         self.targets.insert(keys, Rc::clone(&target));
         Some(target)
     }
@@ -71,7 +77,11 @@ impl ConversionDraft {
         shard: &str,
         member_count: usize,
     ) -> Option<Rc<RelayTarget>> {
-        let name = if member_count == 1 { name.to_owned() } else { format!("{name}-{shard}") };
+        let name = if member_count == 1 {
+            name.to_owned()
+        } else {
+            format!("{name}-{shard}")
+        };
         self.intern_target(location, &name, vec![format!("to: {}", quote_yaml(&graphite_url(shard)))])
     }
 
@@ -130,7 +140,10 @@ impl ConversionDraft {
             );
 
             let has_conflict = self.plaintext_addresses.contains_key(&plaintext_address)
-                || self.plaintext_addresses.values().any(|other| *other == pickle_address);
+                || self
+                    .plaintext_addresses
+                    .values()
+                    .any(|other| *other == pickle_address);
             if has_conflict {
                 self.note_untranslated(
                     location,
@@ -143,7 +156,10 @@ impl ConversionDraft {
             }
         }
 
-        let address = self.plaintext_addresses.entry(pickle_address).or_insert(plaintext_address);
+        let address = self
+            .plaintext_addresses
+            .entry(pickle_address)
+            .or_insert(plaintext_address);
         format!("{address}{instance}")
     }
 }
@@ -155,7 +171,11 @@ fn graphite_url(shard: &str) -> String {
 /// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
 pub(super) fn shard_address(shard: &str) -> String {
     let (host, port, _) = split_destination(shard);
-    let host = if matches!(host, "" | "0.0.0.0") { "127.0.0.1" } else { host };
+    let host = if matches!(host, "" | "0.0.0.0") {
+        "127.0.0.1"
+    } else {
+        host
+    };
     format!("{host}:{port}")
 }
 
@@ -163,7 +183,9 @@ pub(super) fn shard_address(shard: &str) -> String {
 pub(super) fn split_destination(text: &str) -> (&str, &str, &str) {
     // Skip the colons within an IPv6 address.
     let search_start = text.find(']').unwrap_or(0);
-    let Some(offset) = text[search_start..].find(':') else { return (text, "", "") };
+    let Some(offset) = text[search_start..].find(':') else {
+        return (text, "", "");
+    };
     let colon = search_start + offset;
 
     let rest = &text[colon + 1..];

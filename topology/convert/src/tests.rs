@@ -15,12 +15,18 @@ impl RelayHost for &[(&str, &str)] {
     }
 
     fn list_directory(&self, directory: &Path) -> Vec<String> {
-        let entries = self.iter().filter_map(|(name, _)| Path::new(name).strip_prefix(directory).ok());
+        let entries = self
+            .iter()
+            .filter_map(|(name, _)| Path::new(name).strip_prefix(directory).ok());
         entries.map(|name| name.display().to_string()).collect()
     }
 
     fn resolve_host(&self, name: &str) -> Vec<IpAddr> {
-        if name == "pool" { vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()] } else { Vec::new() }
+        if name == "pool" {
+            vec![[127, 0, 0, 2].into(), [127, 0, 0, 3].into()]
+        } else {
+            Vec::new()
+        }
     }
 }
 
@@ -46,13 +52,20 @@ fn assert_conversion(files: &[(&str, &str)], parts: &[&str], untranslated_lines:
     let RelayConversion { topology_yaml: text, notes, .. } = convert_files(files).unwrap();
     let text = text.unwrap();
 
-    let normalized_text = text.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
+    let normalized_text = text
+        .replace(['"', '\''], "")
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
     for part in parts {
         assert!(normalized_text.contains(part), "`{part}` is not in\n{text}");
     }
 
-    let lines: Vec<usize> =
-        notes.iter().filter(|note| note.is_untranslated).map(|note| note.location.line).collect();
+    let lines: Vec<usize> = notes
+        .iter()
+        .filter(|note| note.is_untranslated)
+        .map(|note| note.location.line)
+        .collect();
     assert_eq!(lines, untranslated_lines, "{text}");
 }
 
@@ -111,12 +124,19 @@ fn arbitrary_ng_conditions() -> impl Strategy<Value = NgConditions> {
 }
 
 fn format_ng_options(conditions: &NgConditions) -> String {
-    conditions.iter().map(|(key, value)| format!(" {key}={value}")).collect()
+    conditions
+        .iter()
+        .map(|(key, value)| format!(" {key}={value}"))
+        .collect()
 }
 
 fn satisfies_conditions(name: &str, conditions: &NgConditions) -> bool {
     conditions.iter().all(|(key, value)| {
-        let is_match = if key.ends_with("fix") { name.starts_with(value) } else { name.contains(value) };
+        let is_match = if key.ends_with("fix") {
+            name.starts_with(value)
+        } else {
+            name.contains(value)
+        };
         if key.starts_with("not") { !is_match } else { is_match }
     })
 }
@@ -236,8 +256,10 @@ fn equal_destinations_share_a_link() {
 
         let text: String = (0..600).map(route).collect();
         let links = convert_to_mesh(&text).agents.remove(0).forward;
-        let pattern_count: usize =
-            links.iter().map(|link| link.filter.patterns.len() + link.filter.rules.len()).sum();
+        let pattern_count: usize = links
+            .iter()
+            .map(|link| link.filter.patterns.len() + link.filter.rules.len())
+            .sum();
 
         // The last would need 55,000 patterns on 100 links.
         assert_eq!(links.len(), if shards == 100 { 600 } else { shards });
@@ -320,8 +342,9 @@ fn carbon_reads_its_default_instance_and_its_own_rules_file() {
 
 #[test]
 fn each_instance_of_carbon_gets_an_agent() {
-    let caches: Vec<_> =
-        (0..48).map(|number| format!("h{}:2{}04:{number}", number / 8, number % 8)).collect();
+    let caches: Vec<_> = (0..48)
+        .map(|number| format!("h{}:2{}04:{number}", number / 8, number % 8))
+        .collect();
     let caches = caches.join(", ");
     let text = format!(
         "[relay]\nPICKLE_RECEIVER_PORT = 0\n[relay:front]\nRELAY_METHOD = constant\nDESTINATIONS = 127.0.0.1:2414\n[relay:fan]\n\
@@ -444,7 +467,10 @@ fn a_tag_from_a_rewrite_is_reported_where_the_relay_reads_it() {
     let using = format!("{clusters} match (.*) route using \"\\\\1;a=b\" send to r;");
     assert_conversion(&[("f", &using)], &[], &[1]);
 
-    let report = convert_files(&[("f", &using)]).unwrap().verify(&convert_to_mesh(&using), "a.b").unwrap();
+    let report = convert_files(&[("f", &using)])
+        .unwrap()
+        .verify(&convert_to_mesh(&using), "a.b")
+        .unwrap();
     assert!(report.failure.unwrap().contains("cannot simulate f:1"));
 }
 
@@ -453,13 +479,22 @@ fn verify_reports_what_it_did_not_test() {
     let text =
         "cluster c forward g;\nrewrite ^old into web;\nmatch ^web send to c stop;\nmatch ^db send to c;";
     let conversion = convert_files(&[("f", text)]).unwrap();
-    let edited_text =
-        conversion.topology_yaml.as_ref().unwrap().replace("- { clean", "- { drop: tmp.* }\n      - { clean");
-    let verify = |names| conversion.verify(&Topology::parse(&edited_text).unwrap(), names).unwrap();
+    let edited_text = conversion
+        .topology_yaml
+        .as_ref()
+        .unwrap()
+        .replace("- { clean", "- { drop: tmp.* }\n      - { clean");
+    let verify = |names| {
+        conversion
+            .verify(&Topology::parse(&edited_text).unwrap(), names)
+            .unwrap()
+    };
 
     let VerificationReport { notes, failure, .. } = verify("./web/a.wsp");
-    let locations: Vec<_> =
-        notes.iter().filter_map(|note| Some(note.split_once(": not verified")?.0)).collect();
+    let locations: Vec<_> = notes
+        .iter()
+        .filter_map(|note| Some(note.split_once(": not verified")?.0))
+        .collect();
     assert_eq!(locations, ["f:2", "f:4", "agents.a"]);
     assert_eq!(failure, None);
 
@@ -467,14 +502,30 @@ fn verify_reports_what_it_did_not_test() {
     assert!(verify("other.a").failure.unwrap().starts_with("nothing was verified"));
 
     let other_mesh = convert_to_mesh("cluster c forward elsewhere; match ^web send to c;");
-    assert!(conversion.verify(&other_mesh, r#"["web.a"]"#).unwrap().failure.unwrap().contains("differently"));
+    assert!(
+        conversion
+            .verify(&other_mesh, r#"["web.a"]"#)
+            .unwrap()
+            .failure
+            .unwrap()
+            .contains("differently")
+    );
 }
 
 #[test]
 fn paths_that_take_only_the_default_route_verify_nothing() {
     let text = "cluster w forward w; cluster c forward g; match ^web send to w stop; match * send to c;";
-    let failure =
-        |names| convert_files(&[("f", text)]).unwrap().verify(&convert_to_mesh(text), names).unwrap().failure;
-    assert!(failure("/mnt/whisper/data/web/a.wsp").unwrap().contains("wrong directory"));
+    let failure = |names| {
+        convert_files(&[("f", text)])
+            .unwrap()
+            .verify(&convert_to_mesh(text), names)
+            .unwrap()
+            .failure
+    };
+    assert!(
+        failure("/mnt/whisper/data/web/a.wsp")
+            .unwrap()
+            .contains("wrong directory")
+    );
     assert_eq!(failure("/mnt/whisper/web/a.wsp"), None);
 }

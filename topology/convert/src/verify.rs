@@ -56,10 +56,15 @@ impl RelayConversion {
         let has_paths = input.contains(".wsp");
         let names = names::parse_name_list(input)?;
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let generated_mesh = self.topology_yaml.as_deref().and_then(|text| Topology::parse(text).ok());
+        let generated_mesh = self
+            .topology_yaml
+            .as_deref()
+            .and_then(|text| Topology::parse(text).ok());
 
         let mut report = VerificationReport::default();
-        report.notes.push(format!("read {} names, such as `{}`", names.len(), escape_for_message(names[0])));
+        report
+            .notes
+            .push(format!("read {} names, such as `{}`", names.len(), escape_for_message(names[0])));
 
         let mut is_any_routed = false;
         for (agent_name, relay) in &self.agents {
@@ -70,12 +75,16 @@ impl RelayConversion {
             if has_paths && coverage::misses_all_routes(relay, &unused_steps) {
                 report.failure.get_or_insert(WRONG_ROOT_MESSAGE.to_owned());
             }
-            report.notes.extend(coverage::describe_unused_steps(relay, unused_steps));
+            report
+                .notes
+                .extend(coverage::describe_unused_steps(relay, unused_steps));
 
             if let Some(generated_mesh) = &generated_mesh
                 && let Ok(generated_agent) = generated_mesh.agent(agent_name)
             {
-                report.notes.extend(coverage::describe_unused_edits(agent, generated_agent, &names));
+                report
+                    .notes
+                    .extend(coverage::describe_unused_edits(agent, generated_agent, &names));
             }
         }
 
@@ -114,8 +123,10 @@ impl RelayConversion {
                         .as_ref()
                         .map(|location| cannot_simulate_message(location, &reason));
                     let mut patterns = PatternCache::default();
-                    let results =
-                        chunk.iter().map(|name| simulate_relay(relay, name, &mut patterns, |_| {})).collect();
+                    let results = chunk
+                        .iter()
+                        .map(|name| simulate_relay(relay, name, &mut patterns, |_| {}))
+                        .collect();
                     (results, format!("Packetboat's simulation of the translated statements; {reason}"))
                 }
             };
@@ -129,7 +140,9 @@ impl RelayConversion {
                 } else {
                     let expected = format_destinations(&expected, name);
                     let actual = format_destinations(&actual, name);
-                    report.differences.push(format!("{name}\trelay: {expected}\t{agent_name}: {actual}"));
+                    report
+                        .differences
+                        .push(format!("{name}\trelay: {expected}\t{agent_name}: {actual}"));
                 }
             }
         }
@@ -164,12 +177,21 @@ struct PatternCache<'r>(HashMap<&'r str, Option<NamePattern>>);
 
 impl<'r> PatternCache<'r> {
     fn matches_condition(&mut self, condition: &'r NameCondition, name: &[u8]) -> bool {
-        condition.required.iter().all(|pattern| self.matches_pattern(pattern, name))
-            && !condition.excluded.iter().any(|pattern| self.matches_pattern(pattern, name))
+        condition
+            .required
+            .iter()
+            .all(|pattern| self.matches_pattern(pattern, name))
+            && !condition
+                .excluded
+                .iter()
+                .any(|pattern| self.matches_pattern(pattern, name))
     }
 
     fn matches_pattern(&mut self, pattern: &'r ConditionPattern, name: &[u8]) -> bool {
-        let matcher = self.0.entry(pattern.as_ref()).or_insert_with_key(|text| NamePattern::parse(text).ok());
+        let matcher = self
+            .0
+            .entry(pattern.as_ref())
+            .or_insert_with_key(|text| NamePattern::parse(text).ok());
         matcher.as_ref().is_some_and(|matcher| matcher.matches(name))
     }
 }
@@ -224,7 +246,11 @@ fn hashes_to_link(name: &[u8], link: &Link) -> bool {
 fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
     let mut links = Vec::new();
     for (index, link) in agent.forward.iter().enumerate() {
-        links.push(RoutableLink { link: index, filter: link.filter.clone(), ring: link.ring.clone() });
+        links.push(RoutableLink {
+            link: index,
+            filter: link.filter.clone(),
+            ring: link.ring.clone(),
+        });
     }
     let routes = RoutingTable::new(&links);
 
@@ -245,7 +271,9 @@ fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
 fn destination_on_link(link: &Link, name: &[u8]) -> (String, String) {
     let receiver = match link.upstream.database() {
         Some(Database::Graphite(graphite)) => {
-            let index = graphite.spread.preferred_endpoint_index(name, graphite.endpoints.len());
+            let index = graphite
+                .spread
+                .preferred_endpoint_index(name, graphite.endpoints.len());
             graphite.endpoints[index].to_string()
         }
         _ => link.name.clone(),
@@ -255,8 +283,11 @@ fn destination_on_link(link: &Link, name: &[u8]) -> (String, String) {
 
 /// Normalizes the receiver address for comparison.
 fn normalize_destination(receiver: &str, name: &str) -> (String, String) {
-    let mut receiver =
-        if receiver.contains(':') { shard_address(receiver).to_lowercase() } else { receiver.to_owned() };
+    let mut receiver = if receiver.contains(':') {
+        shard_address(receiver).to_lowercase()
+    } else {
+        receiver.to_owned()
+    };
     if let Ok(socket) = receiver.parse::<SocketAddr>() {
         receiver = socket.to_string();
     }

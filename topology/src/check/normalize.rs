@@ -125,7 +125,9 @@ mod tests {
             // The model lists listeners and users in file order, which `plan` reports as a reload.
             let changes = plan::plan_changes(&old, &new);
             assert!(
-                changes.iter().all(|change| change.effect == plan::ChangeEffect::Reload),
+                changes
+                    .iter()
+                    .all(|change| change.effect == plan::ChangeEffect::Reload),
                 "{path:?}: {changes:?}"
             );
         }

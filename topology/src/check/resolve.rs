@@ -31,13 +31,24 @@ pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec
         .iter()
         .map(|queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() })
         .collect();
-    let resolver =
-        DraftResolver { drafts, logins: LoginIndex::from_drafts(drafts), default_queue, all_queues };
+    let resolver = DraftResolver {
+        drafts,
+        logins: LoginIndex::from_drafts(drafts),
+        default_queue,
+        all_queues,
+    };
 
-    let mut agents: Vec<_> = drafts.agents.all.iter().map(|draft| resolver.resolve_agent(draft)).collect();
+    let mut agents: Vec<_> = drafts
+        .agents
+        .all
+        .iter()
+        .map(|draft| resolver.resolve_agent(draft))
+        .collect();
     let mut consumers = Vec::new();
     for draft in &drafts.consumers.all {
-        let Some(consumer) = resolver.resolve_consumer(draft) else { continue };
+        let Some(consumer) = resolver.resolve_consumer(draft) else {
+            continue;
+        };
         match resolver.build_ring_agent(draft, &consumer) {
             Some(agent) => agents.push(agent),
             None => consumers.push(consumer),
@@ -106,7 +117,10 @@ impl DraftResolver<'_> {
             // The sites consider a batch delivered once a collecting agent has it, so that agent must be able to replay it.
             let is_to_graphite = link.upstream.database().and_then(Database::graphite).is_some();
             link.hold = if is_to_graphite {
-                agent.collects.iter().find_map(|collect| self.default_hold(collect.from.name))
+                agent
+                    .collects
+                    .iter()
+                    .find_map(|collect| self.default_hold(collect.from.name))
             } else {
                 link.to.iter().find_map(|name| self.default_hold(name))
             };
@@ -184,7 +198,11 @@ impl DraftResolver<'_> {
             escape_for_message(remote),
             queues::format_queue_names(queues)
         );
-        let fix = if queues.len() == 1 { "remove the key" } else { "use one of these" };
+        let fix = if queues.len() == 1 {
+            "remove the key"
+        } else {
+            "use one of these"
+        };
         Err(connection.section.report_error("queue", message, fix))
     }
 
@@ -195,9 +213,13 @@ impl DraftResolver<'_> {
             return Err(source.value.report_error(message, "specify another node"));
         }
 
-        let queue = collect.queue.clone()?.unwrap_or_else(|| self.default_queue.to_owned());
+        let queue = collect
+            .queue
+            .clone()?
+            .unwrap_or_else(|| self.default_queue.to_owned());
         let upstream = self.resolve_connection(agent, &collect.connection, slice::from_ref(source))?;
-        self.logins.check_access(agent.name, source, &upstream, QueueAccess::Subscribe(&queue));
+        self.logins
+            .check_access(agent.name, source, &upstream, QueueAccess::Subscribe(&queue));
 
         Ok(CollectLink {
             name: collect.name.clone()?,
@@ -214,31 +236,58 @@ impl DraftResolver<'_> {
         let upstream = self.resolve_connection(&draft.node, &draft.connection, slice::from_ref(source));
 
         // Check the queue even if the upstream is invalid, so that both errors are reported.
-        let queue = draft.connection.section.read("queue", queues::read_destination).ok()?;
+        let queue = draft
+            .connection
+            .section
+            .read("queue", queues::read_destination)
+            .ok()?;
         let queue = queue.unwrap_or_else(|| self.default_queue.to_owned());
-        self.check_remote_accepts_queue(&draft.connection, source.name, &queue).ok()?;
+        self.check_remote_accepts_queue(&draft.connection, source.name, &queue)
+            .ok()?;
 
         let upstream = upstream.ok()?;
-        self.logins.check_access(draft.node.name, source, &upstream, QueueAccess::Subscribe(&queue));
+        self.logins
+            .check_access(draft.node.name, source, &upstream, QueueAccess::Subscribe(&queue));
 
         let model = draft.model.clone()?;
-        Some(Consumer { from: source.name.to_owned(), broker: upstream, queue, ..model })
+        Some(Consumer {
+            from: source.name.to_owned(),
+            broker: upstream,
+            queue,
+            ..model
+        })
     }
 
     /// Builds the agent that implements a consumer with a ring. `None` for other consumers.
     fn build_ring_agent(&self, draft: &ConsumerDraft<'_>, consumer: &Consumer) -> Option<Agent> {
         let (ring, spool) = draft.ring.as_ref()?;
-        let Consumer { name, host, from, broker, queue, database, rules, pacing, listen, tls, client_tls } =
-            consumer.clone();
+        let Consumer {
+            name,
+            host,
+            from,
+            broker,
+            queue,
+            database,
+            rules,
+            pacing,
+            listen,
+            tls,
+            client_tls,
+        } = consumer.clone();
 
         if !queues::is_declared_queue(self.drafts.queues, &queue) {
             let message = "is not a declared queue, but a consumer with a ring needs a backlog for it";
-            draft.connection.section.report_error("queue", message, "add it to `queues`");
+            draft
+                .connection
+                .section
+                .report_error("queue", message, "add it to `queues`");
         }
 
         // Self-metrics use the default queue.
-        let link_queues =
-            self.all_queues.iter().filter(|entry| entry.queue == self.default_queue || entry.queue == queue);
+        let link_queues = self
+            .all_queues
+            .iter()
+            .filter(|entry| entry.queue == self.default_queue || entry.queue == queue);
         let link = Link {
             name: links::DEFAULT_RING_LINK_NAME.to_owned(),
             upstream: Upstream::Database(database),
@@ -286,8 +335,11 @@ impl DraftResolver<'_> {
         let node_tls = node.client_tls()?;
         let link_tls = connection.tls.clone()?;
 
-        let upstreams =
-            collect_all_results(remotes.iter().map(|remote| self.resolve_remote(remote, node.name, host)))?;
+        let upstreams = collect_all_results(
+            remotes
+                .iter()
+                .map(|remote| self.resolve_remote(remote, node.name, host)),
+        )?;
         let mut upstream = merge_failover_upstreams(remotes, upstreams)?;
 
         if let Some(remote_tls) = upstream.tls.take() {
@@ -309,7 +361,10 @@ impl DraftResolver<'_> {
             upstream.prefer_first = prefer_first;
         }
         upstream.proxy = proxies::read_proxy(&connection.section, &upstream.endpoints)?;
-        connection.credentials.clone()?.apply_to_upstream(&mut upstream, &connection.section)?;
+        connection
+            .credentials
+            .clone()?
+            .apply_to_upstream(&mut upstream, &connection.section)?;
         Ok(upstream)
     }
 
@@ -359,7 +414,9 @@ fn merge_failover_upstreams(
     for (upstream, node) in upstreams.iter().zip(nodes) {
         if nodes.len() > 1 && !upstream.is_agent {
             let fix = "specify only the broker, and list its failover addresses in `urls`";
-            return Err(node.value.report_invalid_text(node.name, "is a broker in a failover list", fix));
+            return Err(node
+                .value
+                .report_invalid_text(node.name, "is a broker in a failover list", fix));
         }
 
         if upstream.tls != upstreams[0].tls {
@@ -368,11 +425,16 @@ fn merge_failover_upstreams(
                 escape_for_message(nodes[0].name),
                 escape_for_message(node.name)
             );
-            return Err(node.value.report_error(message, "give both a `stomp+tls` listener, or neither"));
+            return Err(node
+                .value
+                .report_error(message, "give both a `stomp+tls` listener, or neither"));
         }
     }
 
-    let endpoints = upstreams.iter().flat_map(|upstream| upstream.endpoints.clone()).collect();
+    let endpoints = upstreams
+        .iter()
+        .flat_map(|upstream| upstream.endpoints.clone())
+        .collect();
     let first_upstream = upstreams.into_iter().next().unwrap_or_default();
     Ok(StompUpstream { endpoints, ..first_upstream })
 }

@@ -26,7 +26,9 @@ pub(super) fn regex_source(pattern: &NamePattern) -> Option<&str> {
 
 /// Returns a prefix of all matching names, which may be empty.
 pub(super) fn required_prefix(pattern: &NamePattern) -> String {
-    let Some(expression) = regex_source(pattern) else { return literal_prefix(pattern.as_str()) };
+    let Some(expression) = regex_source(pattern) else {
+        return literal_prefix(pattern.as_str());
+    };
 
     // Look for `^` followed by literal text.
     if let Ok(tree) = regex_syntax::parse(expression)
@@ -41,7 +43,9 @@ pub(super) fn required_prefix(pattern: &NamePattern) -> String {
 
 /// Returns the leading characters that are neither syntax nor percent-encoded in any view of a name.
 pub(super) fn literal_prefix(text: &str) -> String {
-    text.chars().take_while(|char| char.is_ascii_alphanumeric() || "._-".contains(*char)).collect()
+    text.chars()
+        .take_while(|char| char.is_ascii_alphanumeric() || "._-".contains(*char))
+        .collect()
 }
 
 /// Whether `wide` is proven to match every name that `narrow` matches.
@@ -117,7 +121,11 @@ impl PatternAutomaton {
 
         // Clearing the cache would invalidate the state IDs of a search.
         let dfa = DFA::builder()
-            .configure(DFA::config().match_kind(MatchKind::All).minimum_cache_clear_count(Some(0)))
+            .configure(
+                DFA::config()
+                    .match_kind(MatchKind::All)
+                    .minimum_cache_clear_count(Some(0)),
+            )
             .syntax(syntax::Config::new().utf8(false).dot_matches_new_line(true))
             .build(&regex)
             .ok()?;
@@ -128,7 +136,9 @@ impl PatternAutomaton {
     }
 
     fn next_state(&mut self, state: AutomatonState, byte: u8) -> Option<AutomatonState> {
-        let AutomatonState::Reading(id) = state else { return Some(state) };
+        let AutomatonState::Reading(id) = state else {
+            return Some(state);
+        };
 
         // For a pattern that ignores tags, the name ends at the first `;`.
         if byte == b';' && !self.is_tag_aware {
@@ -157,5 +167,10 @@ impl PatternAutomaton {
 
 fn glob_to_regex(glob: &str) -> String {
     let escaped_glob = regex_syntax::escape(glob);
-    format!("^{}$", escaped_glob.replace(r"\*\*", "(?-u:.)*").replace(r"\*", "(?-u:[^.])*"))
+    format!(
+        "^{}$",
+        escaped_glob
+            .replace(r"\*\*", "(?-u:.)*")
+            .replace(r"\*", "(?-u:[^.])*")
+    )
 }

@@ -93,7 +93,11 @@ fn find_glob_mistake(glob: &str) -> Option<PatternMistake> {
 /// Whether `text` is exactly `label=value`. A path such as `unit=B.what=used` is a valid name.
 fn is_label_value_pair(text: &str) -> bool {
     let is_word = |word: &str| {
-        !word.is_empty() && word.chars().all(|char| char.is_ascii_alphanumeric() || "_-".contains(char))
+        !word.is_empty()
+            && word
+                .chars()
+                .all(|char| char.is_ascii_alphanumeric() || "_-".contains(char))
     };
-    text.split_once('=').is_some_and(|(label, value)| is_word(label) && is_word(value.trim_matches('"')))
+    text.split_once('=')
+        .is_some_and(|(label, value)| is_word(label) && is_word(value.trim_matches('"')))
 }

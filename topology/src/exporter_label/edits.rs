@@ -50,7 +50,9 @@ impl TagEdits {
     /// Whether the existing value of `label` is removed.
     #[inline]
     pub fn replaces_label(&self, label: &[u8]) -> bool {
-        self.labels.iter().any(|(edited_label, _)| edited_label.as_bytes() == label)
+        self.labels
+            .iter()
+            .any(|(edited_label, _)| edited_label.as_bytes() == label)
     }
 
     /// Returns the edited form of a stored `name`.
@@ -105,7 +107,11 @@ impl TagEdits {
             }
 
             let stored_label = tag.original_label().map_or(tag.text, |(label, _)| label);
-            let label = if is_percent_encoded { percent_decode(stored_label) } else { stored_label.into() };
+            let label = if is_percent_encoded {
+                percent_decode(stored_label)
+            } else {
+                stored_label.into()
+            };
             if self.replaces_label(label.as_bytes()) {
                 continue;
             }

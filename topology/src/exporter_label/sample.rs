@@ -31,7 +31,9 @@ pub fn write_series_name(name: &str, labels: &[(&str, &str)], line: &mut String)
     let is_graphite_path = labels.is_empty() && percent_encode_name(name) == name;
     let has_ordinary_name = is_graphite_path || is_classic_prometheus_name(name.as_bytes(), b"_:");
     let needs_verbatim_tag = !has_ordinary_name
-        || !labels.iter().all(|(label, _)| is_classic_prometheus_name(label.as_bytes(), b"_"));
+        || !labels
+            .iter()
+            .all(|(label, _)| is_classic_prometheus_name(label.as_bytes(), b"_"));
     if needs_verbatim_tag {
         line.push(';');
         line.push_str(VERBATIM_TAG);
@@ -44,7 +46,10 @@ pub fn write_series_name(name: &str, labels: &[(&str, &str)], line: &mut String)
         }
         _ => percent_encode_name(label),
     };
-    let mut tags: Vec<_> = labels.iter().map(|&(label, value)| (tag_name(label), label, value)).collect();
+    let mut tags: Vec<_> = labels
+        .iter()
+        .map(|&(label, value)| (tag_name(label), label, value))
+        .collect();
 
     // Sort as carbon does, with `id2=` before `id=`. graphite-web hashes names in that order to find the cache.
     tags.sort_by(|(tag, ..), (other, ..)| tag.bytes().chain(*b"=").cmp(other.bytes().chain(*b"=")));
@@ -108,7 +113,9 @@ pub(super) fn split_value_tag(name: &str) -> (&str, &str) {
 /// Whether `name` contains only ASCII letters, digits and `extra_chars`, and does not start with a digit.
 pub fn is_classic_prometheus_name(name: &[u8], extra_chars: &[u8]) -> bool {
     !name.first().is_some_and(u8::is_ascii_digit)
-        && name.iter().all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(byte))
+        && name
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(byte))
 }
 
 /// Decodes a verbatim `path` into the metric name. A path with unnecessary escapes is left encoded, because they could
@@ -117,7 +124,11 @@ pub fn decode_verbatim_path(path: &str) -> Cow<'_, str> {
     let name = super::percent_decode(path);
     let required_escapes = percent_encode_name(&name).matches('%').count();
     let actual_escapes = path.matches('%').count();
-    if actual_escapes > required_escapes { path.into() } else { name }
+    if actual_escapes > required_escapes {
+        path.into()
+    } else {
+        name
+    }
 }
 
 /// Percent-encodes a metric or label name.

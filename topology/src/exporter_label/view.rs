@@ -69,9 +69,15 @@ impl<'a> EncodedSeriesName<'a> {
         if view == SeriesNameView::Graphite {
             return tag.text.into();
         }
-        let Some((label, value)) = tag.original_label() else { return tag.text.into() };
+        let Some((label, value)) = tag.original_label() else {
+            return tag.text.into();
+        };
 
-        let label = if self.is_verbatim { percent_decode(label) } else { label.into() };
+        let label = if self.is_verbatim {
+            percent_decode(label)
+        } else {
+            label.into()
+        };
         format!("{label}={value}").replace(';', ESCAPED_SEMICOLON).into()
     }
 
@@ -79,8 +85,11 @@ impl<'a> EncodedSeriesName<'a> {
     pub(crate) fn apply_edit(&self, view: SeriesNameView, edit: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
         let edited_bytes = edit(self.render(view).as_bytes());
         let edited_name = String::from_utf8_lossy(&edited_bytes);
-        let old_tags: HashMap<_, _> =
-            self.tags.iter().map(|&tag| (self.render_tag(tag, view), tag)).collect();
+        let old_tags: HashMap<_, _> = self
+            .tags
+            .iter()
+            .map(|&tag| (self.render_tag(tag, view), tag))
+            .collect();
 
         let mut parts = edited_name.split(';');
         let mut name = self.encode_name(parts.next().unwrap_or_default(), view);
@@ -97,7 +106,11 @@ impl<'a> EncodedSeriesName<'a> {
                 let label = self.encode_name(label, view);
                 // Graphite reserves the tag `name`.
                 let is_taken = |tag: &str| edited_name.contains(&format!(";{tag}="));
-                let tag = if label == "name" { add_exported_prefix(&label, is_taken) } else { label.clone() };
+                let tag = if label == "name" {
+                    add_exported_prefix(&label, is_taken)
+                } else {
+                    label.clone()
+                };
                 write_tag(&tag, (&label, &self.unescape_semicolons(value)), true, &mut name);
             } else {
                 name.extend([";", &sanitize_tag_value(part)]);
@@ -121,8 +134,11 @@ impl<'a> EncodedSeriesName<'a> {
 
     /// Reverses [`ESCAPED_SEMICOLON`], unless the sender wrote that text itself.
     fn unescape_semicolons(&self, text: &str) -> String {
-        let is_original_value =
-            self.tags.iter().filter_map(|tag| tag.original_label()).any(|(_, value)| value == text);
+        let is_original_value = self
+            .tags
+            .iter()
+            .filter_map(|tag| tag.original_label())
+            .any(|(_, value)| value == text);
         if !is_original_value && self.has_escaped_semicolon() {
             text.replace(ESCAPED_SEMICOLON, ";")
         } else {
@@ -134,6 +150,9 @@ impl<'a> EncodedSeriesName<'a> {
         if self.is_verbatim && self.path.contains(ESCAPED_SEMICOLON) {
             return true;
         }
-        self.tags.iter().filter_map(|tag| tag.original).any(|original| original.contains(ESCAPED_SEMICOLON))
+        self.tags
+            .iter()
+            .filter_map(|tag| tag.original)
+            .any(|original| original.contains(ESCAPED_SEMICOLON))
     }
 }

@@ -45,7 +45,13 @@ struct LayoutVertex {
 
 impl LayoutVertex {
     fn new(column: usize, size: PixelSize) -> Self {
-        Self { column, size, y: 0.0, predecessors: Vec::new(), successors: Vec::new() }
+        Self {
+            column,
+            size,
+            y: 0.0,
+            predecessors: Vec::new(),
+            successors: Vec::new(),
+        }
     }
 }
 
@@ -57,8 +63,11 @@ pub(super) fn compute_layout(
 ) -> DiagramLayout {
     // The boxes come first, so that a box index is also a vertex index.
     let box_columns = assign_columns(boxes.len(), arrows);
-    let mut vertices: Vec<_> =
-        box_columns.iter().zip(boxes).map(|(&column, &size)| LayoutVertex::new(column, size)).collect();
+    let mut vertices: Vec<_> = box_columns
+        .iter()
+        .zip(boxes)
+        .map(|(&column, &size)| LayoutVertex::new(column, size))
+        .collect();
     let mut paths = Vec::new();
     for &(from, to) in arrows {
         paths.push(connect_boxes(&mut vertices, from, to));
@@ -76,7 +85,10 @@ pub(super) fn compute_layout(
     let mut column_centers = Vec::new();
     let mut next_column_x = 0.0;
     for column in &vertices_by_column {
-        let width = column.iter().map(|&index| vertices[index].size.width).fold(0.0, f64::max);
+        let width = column
+            .iter()
+            .map(|&index| vertices[index].size.width)
+            .fold(0.0, f64::max);
         column_centers.push(next_column_x + width / 2.0);
         next_column_x += width + column_gap;
     }
@@ -85,11 +97,17 @@ pub(super) fn compute_layout(
         .iter()
         .map(|vertex| DiagramPoint { x: column_centers[vertex.column], y: vertex.y })
         .collect();
-    let routes = paths.iter().map(|path| arrow_points(path, &vertices, &centers)).collect();
+    let routes = paths
+        .iter()
+        .map(|path| arrow_points(path, &vertices, &centers))
+        .collect();
     centers.truncate(boxes.len());
 
     let width = (next_column_x - column_gap).max(0.0);
-    let height = vertices.iter().map(|vertex| vertex.y + vertex.size.height / 2.0).fold(0.0, f64::max);
+    let height = vertices
+        .iter()
+        .map(|vertex| vertex.y + vertex.size.height / 2.0)
+        .fold(0.0, f64::max);
     DiagramLayout { centers, routes, size: PixelSize { width, height } }
 }
 
@@ -116,7 +134,11 @@ fn arrow_points(path: &[usize], vertices: &[LayoutVertex], centers: &[DiagramPoi
         let center = centers[index];
         let half_width = vertices[index].size.width / 2.0;
         let is_last = position == path.len() - 1;
-        let x = if is_last { center.x - half_width } else { center.x + half_width };
+        let x = if is_last {
+            center.x - half_width
+        } else {
+            center.x + half_width
+        };
         points.push(DiagramPoint { x, y: center.y });
     }
     points
@@ -163,7 +185,11 @@ fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>])
         let is_forward = sweep % 2 == 0;
         let barycenter = |vertices: &[LayoutVertex], index: usize| {
             let vertex = &vertices[index];
-            let adjacent = if is_forward { &vertex.predecessors } else { &vertex.successors };
+            let adjacent = if is_forward {
+                &vertex.predecessors
+            } else {
+                &vertex.successors
+            };
             if adjacent.is_empty() {
                 return vertex.y;
             }
@@ -182,7 +208,10 @@ fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>])
     }
 
     // Move the top edge of the diagram to zero.
-    let top = vertices.iter().map(|vertex| vertex.y - vertex.size.height / 2.0).fold(f64::INFINITY, f64::min);
+    let top = vertices
+        .iter()
+        .map(|vertex| vertex.y - vertex.size.height / 2.0)
+        .fold(f64::INFINITY, f64::min);
     for vertex in vertices {
         vertex.y -= top;
     }
@@ -220,7 +249,10 @@ fn position_column(
     // A block collides with the one above it, unless it shifts further down.
     let mut blocks: Vec<VertexBlock> = Vec::new();
     for (&index, offset) in column.iter().zip(&offsets) {
-        let mut block = VertexBlock { shift_sum: target_y(vertices, index) - offset, vertex_count: 1 };
+        let mut block = VertexBlock {
+            shift_sum: target_y(vertices, index) - offset,
+            vertex_count: 1,
+        };
         while let Some(previous) = blocks.pop_if(|previous| previous.mean_shift() >= block.mean_shift()) {
             block.shift_sum += previous.shift_sum;
             block.vertex_count += previous.vertex_count;
@@ -228,7 +260,9 @@ fn position_column(
         blocks.push(block);
     }
 
-    let shifts = blocks.iter().flat_map(|block| std::iter::repeat_n(block.mean_shift(), block.vertex_count));
+    let shifts = blocks
+        .iter()
+        .flat_map(|block| std::iter::repeat_n(block.mean_shift(), block.vertex_count));
     for ((&index, offset), shift) in column.iter().zip(&offsets).zip(shifts) {
         vertices[index].y = shift + offset;
     }

@@ -33,7 +33,10 @@ type NodeQueue<'m> = (&'m str, &'m str);
 impl InboundFeed {
     /// The sender's link for this backlog. `None` for a subscriber backlog.
     pub fn link_name(&self) -> Option<&str> {
-        self.backlog.split(':').next().filter(|link| *link != SUBSCRIBERS_LINK_NAME)
+        self.backlog
+            .split(':')
+            .next()
+            .filter(|link| *link != SUBSCRIBERS_LINK_NAME)
     }
 }
 
@@ -62,7 +65,11 @@ pub(crate) struct FeedGraph<'m> {
 /// The backlog name for `link` and `queue`. The `default` queue uses the bare link name, so its backlog is preserved
 /// when other queues are added.
 pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
-    if queue == default { link.to_owned() } else { format!("{link}:{queue}") }
+    if queue == default {
+        link.to_owned()
+    } else {
+        format!("{link}:{queue}")
+    }
 }
 
 /// Normalizes a queue name. In RabbitMQ, `/amq/queue/x` and `/queue/x` refer to the same queue.
@@ -102,7 +109,11 @@ impl<'m> FeedGraph<'m> {
                     .entry(normalize_node_queue(node.name, queue))
                     .or_default()
                     .push(from);
-                feeds.subscribers.entry(normalize_node_queue(from, queue)).or_default().push(node.name);
+                feeds
+                    .subscribers
+                    .entry(normalize_node_queue(from, queue))
+                    .or_default()
+                    .push(node.name);
             }
         }
 
@@ -173,7 +184,10 @@ impl<'m> FeedGraph<'m> {
         }
 
         for queue in &self.mesh.queues {
-            if self.subscribers.contains_key(&normalize_node_queue(&agent.name, &queue.name)) {
+            if self
+                .subscribers
+                .contains_key(&normalize_node_queue(&agent.name, &queue.name))
+            {
                 backlogs.insert(format!("{SUBSCRIBERS_LINK_NAME}:{}", queue.name));
             }
         }
@@ -219,12 +233,18 @@ impl<'m> FeedGraph<'m> {
 
     /// See [`super::RosterMember::consumer_group`].
     pub(crate) fn consumer_group(&self, node: NodeRef<'m>) -> Option<String> {
-        let NodeDefinition::Consumer(consumer) = node.definition else { return None };
+        let NodeDefinition::Consumer(consumer) = node.definition else {
+            return None;
+        };
         let (broker, queue) = normalize_node_queue(&consumer.from, &consumer.queue);
 
         let stores_nothing = matches!(consumer.database, Database::Graphite(_));
         let reads_broker_queue = !self.agents.contains_key(broker) && !is_broadcast(queue);
-        if stores_nothing && reads_broker_queue { Some(format!("{broker} {queue}")) } else { None }
+        if stores_nothing && reads_broker_queue {
+            Some(format!("{broker} {queue}"))
+        } else {
+            None
+        }
     }
 
     /// The origins whose metrics `node` writes, keyed by database name.
@@ -233,7 +253,9 @@ impl<'m> FeedGraph<'m> {
         match node.definition {
             NodeDefinition::Agent(agent) => {
                 for link in &agent.forward {
-                    let Some(database) = RosterDatabase::from_link(link, node.host) else { continue };
+                    let Some(database) = RosterDatabase::from_link(link, node.host) else {
+                        continue;
+                    };
                     for link_queue in link.queues.iter() {
                         queues.insert((database.name.clone(), &link_queue.queue));
                     }
@@ -290,7 +312,10 @@ impl<'m> FeedGraph<'m> {
     }
 
     fn backlogs_forwarded_to(&self, node: &'m str, queue: &'m str) -> &[FeedBacklog<'m>] {
-        self.forwarded_backlogs.get(&normalize_node_queue(node, queue)).map(Vec::as_slice).unwrap_or_default()
+        self.forwarded_backlogs
+            .get(&normalize_node_queue(node, queue))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// The origins whose metrics reach `queue` on `node`. Consumers have no inputs, so they are never origins.
@@ -331,7 +356,9 @@ impl<'m> FeedGraph<'m> {
 
 /// Each subscriber of a topic or an exchange gets all messages.
 fn is_broadcast(queue: &str) -> bool {
-    ["/topic/", "/exchange/"].iter().any(|prefix| queue.starts_with(prefix))
+    ["/topic/", "/exchange/"]
+        .iter()
+        .any(|prefix| queue.starts_with(prefix))
 }
 
 /// The (agent or broker, queue) pairs that `node` subscribes to.
@@ -362,8 +389,9 @@ consumers:
   bills: { host: bills, from: mq, queue: /queue/billing, graphite: [b] }";
 
     fn describe_feeds(node: &str) -> Vec<String> {
-        let view =
-            Topology::parse(TOPOLOGY_YAML).unwrap_or_else(|errors| panic!("{errors}")).view_for_node(node);
+        let view = Topology::parse(TOPOLOGY_YAML)
+            .unwrap_or_else(|errors| panic!("{errors}"))
+            .view_for_node(node);
         let format_feed = |feed: &super::InboundFeed| {
             format!(
                 "{} {}: {} | {}",

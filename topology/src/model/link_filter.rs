@@ -49,7 +49,12 @@ impl LinkFilter {
     /// The representation stored in the spool: space-separated patterns, or a hash in braces if the filter uses `copy`,
     /// rules or a regular expression.
     pub fn stored_form(&self) -> String {
-        let patterns = self.patterns.iter().map(NamePattern::as_str).collect::<Vec<_>>().join(" ");
+        let patterns = self
+            .patterns
+            .iter()
+            .map(NamePattern::as_str)
+            .collect::<Vec<_>>()
+            .join(" ");
         let has_regex = self.patterns.iter().any(NamePattern::is_regex);
         if !self.is_copy && self.rules.is_empty() && !has_regex {
             return patterns;
@@ -80,12 +85,18 @@ pub fn can_inherit_backlog(links: &[LinkFilter], heir_index: usize, removed_filt
     // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long
     // matches.
     let probes = [" ".to_owned(), [" "; LONG_PROBE_SEGMENTS].join(".")];
-    let removed_patterns = if removed_filter.is_empty() { "**" } else { removed_filter };
+    let removed_patterns = if removed_filter.is_empty() {
+        "**"
+    } else {
+        removed_filter
+    };
 
     for pattern in removed_patterns.split_whitespace() {
         for probe in &probes {
             let name = pattern.replace("**", probe).replace('*', " ").into_bytes();
-            let first_match = links.iter().position(|link| link.is_exclusive() && link.matches(&name));
+            let first_match = links
+                .iter()
+                .position(|link| link.is_exclusive() && link.matches(&name));
             let reaches_heir = match first_match {
                 Some(index) => index == heir_index,
                 None => heir.matches(&name),

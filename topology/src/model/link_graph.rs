@@ -49,8 +49,15 @@ impl<'m> LinkGraph<'m> {
     }
 
     fn add_subscriber(&mut self, subscriber: &'m str, server: &'m str, queue: &'m str, pacing: LinkPacing) {
-        self.clients.entry(server).or_default().entry(subscriber).or_insert(false);
-        self.subscribers.entry((server, queue)).or_default().push((subscriber, pacing));
+        self.clients
+            .entry(server)
+            .or_default()
+            .entry(subscriber)
+            .or_insert(false);
+        self.subscribers
+            .entry((server, queue))
+            .or_default()
+            .push((subscriber, pacing));
     }
 
     /// The whole mesh.
@@ -65,7 +72,10 @@ impl<'m> LinkGraph<'m> {
 
     /// The subscribers of a queue on `node`, each with its pacing. Agents come before consumers.
     pub fn subscribers<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, LinkPacing)] {
-        self.subscribers.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
+        self.subscribers
+            .get(&(node, queue))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
@@ -78,7 +88,9 @@ impl<'m> LinkGraph<'m> {
             }
         }
 
-        let agents = visited.into_iter().filter(|name| self.agent_indices.contains_key(name));
+        let agents = visited
+            .into_iter()
+            .filter(|name| self.agent_indices.contains_key(name));
         let mut origins: Vec<String> = agents.map(str::to_owned).collect();
         origins.sort_unstable();
         origins
@@ -91,7 +103,11 @@ impl<'m> LinkGraph<'m> {
         let mut complete_origins = BTreeSet::new();
         let mut stack = vec![agent];
         while let Some(receiver) = stack.pop() {
-            for sender in self.direct_senders(receiver).iter().filter_map(|name| self.agent(name)) {
+            for sender in self
+                .direct_senders(receiver)
+                .iter()
+                .filter_map(|name| self.agent(name))
+            {
                 if sender.name == agent || !self.sends_all_queues(sender, receiver) {
                     continue;
                 }
@@ -130,7 +146,9 @@ impl<'m> LinkGraph<'m> {
     /// The nodes that connect to `agent` over a declared link, sorted by name. Each lists the origins whose batches it
     /// may send: none if it only subscribes.
     pub fn inbound_peers(&self, agent: &str) -> Vec<InboundPeer> {
-        let Some(clients) = self.clients.get(agent) else { return Vec::new() };
+        let Some(clients) = self.clients.get(agent) else {
+            return Vec::new();
+        };
 
         let mut peers = Vec::new();
         for (&name, &sends_metrics) in clients {
@@ -153,7 +171,9 @@ impl<'m> LinkGraph<'m> {
 
         let queues = &self.mesh.queues;
         unfiltered_links_to(sender, receiver).any(|link| link.queues.len() == queues.len())
-            || queues.iter().all(|queue| self.sends_whole_queue(sender, receiver, &queue.name))
+            || queues
+                .iter()
+                .all(|queue| self.sends_whole_queue(sender, receiver, &queue.name))
     }
 
     /// Whether `sender` sends `receiver` every metric in `queue` that no `match` selects.
@@ -199,14 +219,20 @@ consumers: { c: { from: web, graphite: [g] } }";
         let paths = LinkGraph::from_mesh(&mesh);
 
         let peers = |name: &str| -> Vec<(String, String)> {
-            paths.inbound_peers(name).iter().map(|peer| (peer.name.clone(), peer.origins.join(" "))).collect()
+            paths
+                .inbound_peers(name)
+                .iter()
+                .map(|peer| (peer.name.clone(), peer.origins.join(" ")))
+                .collect()
         };
         let pair = |name: &str, origins: &str| (name.to_owned(), origins.to_owned());
         assert_eq!(peers("edge"), [pair("archive", ""), pair("us", "us"), pair("us2", "asia us2")]);
         assert_eq!(peers("web"), [pair("c", ""), pair("edge", "")]);
 
         let collect = |name: &str, index: usize| {
-            paths.origins(&mesh.agent(name).unwrap().collect[index].from).join(" ")
+            paths
+                .origins(&mesh.agent(name).unwrap().collect[index].from)
+                .join(" ")
         };
         assert_eq!(collect("edge", 0), "web");
         assert_eq!(collect("archive", 0), "asia edge us us2 web");
@@ -226,8 +252,10 @@ agents:
 consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } }";
         let check = |text: &str, agent: &str, expected: &[(&str, bool)]| {
             let senders = LinkGraph::from_mesh(&Topology::parse(text).unwrap()).sending_peers(agent);
-            let actual: Vec<_> =
-                senders.iter().map(|sender| (sender.name.as_str(), sender.sends_self_metrics)).collect();
+            let actual: Vec<_> = senders
+                .iter()
+                .map(|sender| (sender.name.as_str(), sender.sends_self_metrics))
+                .collect();
             assert_eq!(actual, expected, "{agent}");
         };
 
@@ -294,8 +322,12 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
     #[test]
     fn an_agent_that_others_fetch_from_serves_subscribers() {
         let mesh = Topology::parse(TOPOLOGY_YAML).unwrap();
-        let servers: Vec<_> =
-            mesh.agents.iter().filter(|agent| agent.serve).map(|agent| agent.name.as_str()).collect();
+        let servers: Vec<_> = mesh
+            .agents
+            .iter()
+            .filter(|agent| agent.serve)
+            .map(|agent| agent.name.as_str())
+            .collect();
         assert_eq!(servers, ["web", "edge", "archive"], "the last one keeps its metrics");
     }
 }

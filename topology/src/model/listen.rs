@@ -181,8 +181,11 @@ impl ListenProtocol {
 
     /// Lists the protocols that `users` protects, for use in a message.
     pub(crate) fn list_login_protocols() -> String {
-        let titles: Vec<_> =
-            PROTOCOLS.iter().filter(|spec| spec.supports_logins).map(|spec| spec.display_name).collect();
+        let titles: Vec<_> = PROTOCOLS
+            .iter()
+            .filter(|spec| spec.supports_logins)
+            .map(|spec| spec.display_name)
+            .collect();
         let (others, last) = titles.split_at(titles.len() - 1);
         format!("{} and {}", others.join(", "), last[0])
     }
@@ -242,7 +245,10 @@ impl ListenSettings {
 
     /// The addresses of the listener `key`.
     pub fn addresses_for_key(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
-        self.ports.iter().filter(move |(port_key, _)| *port_key == key).map(|&(_, address)| address)
+        self.ports
+            .iter()
+            .filter(move |(port_key, _)| *port_key == key)
+            .map(|&(_, address)| address)
     }
 
     /// The address of the listener for `protocol` without TLS.
@@ -257,7 +263,9 @@ impl ListenSettings {
 
     /// The addresses of both listeners for `protocol`. The one without TLS comes first.
     pub fn addresses(&self, protocol: ListenProtocol) -> impl Iterator<Item = SocketAddr> + use<> {
-        self.plain_address(protocol).into_iter().chain(self.tls_address(protocol))
+        self.plain_address(protocol)
+            .into_iter()
+            .chain(self.tls_address(protocol))
     }
 
     /// Whether the node listens for `protocol`.
@@ -273,6 +281,11 @@ mod tests {
 
     #[test]
     fn the_specs_are_in_protocol_order() {
-        assert!(PROTOCOLS.iter().enumerate().all(|(index, spec)| spec.protocol as usize == index));
+        assert!(
+            PROTOCOLS
+                .iter()
+                .enumerate()
+                .all(|(index, spec)| spec.protocol as usize == index)
+        );
     }
 }

@@ -73,12 +73,23 @@ struct IndexedListener<'h, T> {
 impl<'h, T> ListenerIndex<'h, T> {
     /// Builds the index from (listener, address, node host) tuples.
     pub(crate) fn new(listeners: impl IntoIterator<Item = (T, SocketAddr, Option<&'h str>)>) -> Self {
-        let mut index =
-            Self { listeners: Vec::new(), by_machine: HashMap::new(), by_address: HashMap::new() };
+        let mut index = Self {
+            listeners: Vec::new(),
+            by_machine: HashMap::new(),
+            by_address: HashMap::new(),
+        };
         for (position, (description, address, host)) in listeners.into_iter().enumerate() {
             let ip = address.ip().to_canonical();
-            index.by_machine.entry((Machine::from_host(host), address.port())).or_default().push(position);
-            index.by_address.entry((ip, address.port())).or_default().push(position);
+            index
+                .by_machine
+                .entry((Machine::from_host(host), address.port()))
+                .or_default()
+                .push(position);
+            index
+                .by_address
+                .entry((ip, address.port()))
+                .or_default()
+                .push(position);
             index.listeners.push(IndexedListener { description, ip, host });
         }
         index
@@ -98,14 +109,21 @@ impl<'h, T> ListenerIndex<'h, T> {
 
         positions.sort_unstable();
         positions.dedup();
-        positions.into_iter().map(|position| &self.listeners[position].description).collect()
+        positions
+            .into_iter()
+            .map(|position| &self.listeners[position].description)
+            .collect()
     }
 
     /// The positions of the listeners that have the port of `endpoint`, and its machine or IP address.
     fn candidate_positions(&self, endpoint: &Endpoint, client_host: Option<&str>) -> Vec<usize> {
         let Endpoint { host, port } = endpoint;
         let is_local = is_loopback(host);
-        let machine = if is_local { Machine::from_host(client_host) } else { Machine::from_host(Some(host)) };
+        let machine = if is_local {
+            Machine::from_host(client_host)
+        } else {
+            Machine::from_host(Some(host))
+        };
 
         let mut candidates = self.by_machine.get(&(machine, *port)).cloned().unwrap_or_default();
         if !is_local
@@ -130,10 +148,15 @@ mod tests {
         let addresses =
             ["127.0.0.1:1", "[::1]:1", "0.0.0.0:1", "10.0.0.1:1", "[::ffff:10.0.0.1]:1", "0.0.0.0:2"];
         let addresses = addresses.map(|address| address.parse::<SocketAddr>().unwrap());
-        let listeners: Vec<_> =
-            hosts.iter().flat_map(|&host| addresses.map(|address| (address, host))).collect();
-        let index =
-            ListenerIndex::new(listeners.iter().map(|&(address, host)| ((address, host), address, host)));
+        let listeners: Vec<_> = hosts
+            .iter()
+            .flat_map(|&host| addresses.map(|address| (address, host)))
+            .collect();
+        let index = ListenerIndex::new(
+            listeners
+                .iter()
+                .map(|&(address, host)| ((address, host), address, host)),
+        );
 
         for name in names {
             for &client_host in &hosts {

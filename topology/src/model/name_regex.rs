@@ -76,7 +76,10 @@ impl NameRegex {
 
     /// The index of a named capture group.
     pub(super) fn group_index(&self, name: &str) -> Option<usize> {
-        let position = self.group_names.iter().position(|group| group.as_deref() == Some(name))?;
+        let position = self
+            .group_names
+            .iter()
+            .position(|group| group.as_deref() == Some(name))?;
         // Group 0 is the whole match.
         Some(position + 1)
     }
@@ -106,7 +109,12 @@ fn compile_regex(tree: &Hir, max_bytes: Option<usize>) -> Result<Regex, String> 
 
 /// Counts the nodes, literal bytes and character ranges in `tree`, with repetitions expanded.
 fn count_nfa_elements(tree: &Hir) -> usize {
-    let subtree_count = tree.kind().subs().iter().map(count_nfa_elements).fold(1, usize::saturating_add);
+    let subtree_count = tree
+        .kind()
+        .subs()
+        .iter()
+        .map(count_nfa_elements)
+        .fold(1, usize::saturating_add);
 
     match tree.kind() {
         HirKind::Literal(literal) => literal.0.len(),

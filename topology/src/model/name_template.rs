@@ -35,7 +35,11 @@ impl NameTemplate {
             match part {
                 NameTemplatePart::Text(text) => {
                     let is_segment_start = line.len() == name_start || line.ends_with('.');
-                    line.push_str(if is_segment_start { text.trim_start_matches('.') } else { text });
+                    line.push_str(if is_segment_start {
+                        text.trim_start_matches('.')
+                    } else {
+                        text
+                    });
                 }
                 NameTemplatePart::Host => write_name_segment(host, line),
                 // An IP address cannot be meaningfully shortened or reversed.
@@ -58,7 +62,9 @@ impl NameTemplate {
 
     /// Whether the template has a placeholder of this name.
     pub fn has_placeholder(&self, placeholder: &str) -> bool {
-        self.0.iter().any(|part| matches!(part, NameTemplatePart::Placeholder(name) if name == placeholder))
+        self.0
+            .iter()
+            .any(|part| matches!(part, NameTemplatePart::Placeholder(name) if name == placeholder))
     }
 }
 
@@ -92,7 +98,9 @@ mod tests {
 
     fn assert_expands_to(template: &str, expected: &str) {
         let mut poll = parse_agent(&format!("poll: [{{ munin: [w], name: '{template}' }}]")).poll;
-        let PollTarget::Munin { name, .. } = poll.remove(0).target else { panic!() };
+        let PollTarget::Munin { name, .. } = poll.remove(0).target else {
+            panic!()
+        };
 
         let mut line = String::new();
         name.write_name("web1.example.net", &mut line, |placeholder, line| match placeholder {

@@ -56,7 +56,11 @@ impl NamePattern {
                 reason: format!("is not a valid regular expression: {cause}"),
                 fix: "see docs/rules.md for the syntax",
             })?;
-        Ok(NamePattern { text: text.to_owned(), wildcards: Box::default(), regex: Some(expression.into()) })
+        Ok(NamePattern {
+            text: text.to_owned(),
+            wildcards: Box::default(),
+            regex: Some(expression.into()),
+        })
     }
 
     fn parse_glob(text: &str) -> Result<NamePattern, PatternError> {
@@ -78,7 +82,11 @@ impl NamePattern {
                 "use one pattern per list item",
             )
         } else {
-            Ok(NamePattern { text: text.to_owned(), wildcards: find_wildcards(text), regex: None })
+            Ok(NamePattern {
+                text: text.to_owned(),
+                wildcards: find_wildcards(text),
+                regex: None,
+            })
         }
     }
 
@@ -106,7 +114,9 @@ impl NamePattern {
 
     /// The first view of `name` that matches.
     pub(super) fn matching_view(&self, name: &EncodedSeriesName<'_>) -> Option<SeriesNameView> {
-        SeriesNameView::ALL.into_iter().find(|&view| self.matches_text(name.render(view).as_bytes()))
+        SeriesNameView::ALL
+            .into_iter()
+            .find(|&view| self.matches_text(name.render(view).as_bytes()))
     }
 
     fn matches_text(&self, name: &[u8]) -> bool {
@@ -138,7 +148,9 @@ impl NamePattern {
         };
 
         // Every wildcard starts out with all the text between the literal prefix and suffix.
-        let middle = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
+        let middle = path
+            .strip_prefix(&text[..first.start])?
+            .strip_suffix(&text[last.end..])?;
         let mut captures: CaptureRanges =
             smallvec![first.start..first.start + middle.len(); self.wildcards.len()];
 
@@ -186,7 +198,9 @@ impl NamePattern {
         }
 
         // A glob matches the whole path, and therefore at most once.
-        let Some(captures) = self.capture_wildcards(haystack) else { return Vec::new() };
+        let Some(captures) = self.capture_wildcards(haystack) else {
+            return Vec::new();
+        };
         vec![std::iter::once(0..haystack.len()).chain(captures).collect()]
     }
 
@@ -234,7 +248,8 @@ pub(super) fn strip_tags(name: &[u8]) -> &[u8] {
 
 /// Finds the last occurrence of the non-empty `literal` in `path`.
 fn rfind_bytes(literal: &[u8], path: &[u8]) -> Option<usize> {
-    path.windows(literal.len()).rposition(|window| window[0] == literal[0] && window == literal)
+    path.windows(literal.len())
+        .rposition(|window| window[0] == literal[0] && window == literal)
 }
 
 const REGULAR_EXPRESSION_FIX: &str = "prefix it with `regex `, or match the whole name with `*` within a segment and \

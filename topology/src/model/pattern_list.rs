@@ -27,8 +27,10 @@ pub struct PatternList {
 impl PatternList {
     /// Compiles `patterns`, which takes about 15 µs per pattern.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p NamePattern>) -> Self {
-        let (expressions, globs): (Vec<_>, Vec<_>) =
-            patterns.cloned().enumerate().partition(|(_, pattern)| pattern.is_regex());
+        let (expressions, globs): (Vec<_>, Vec<_>) = patterns
+            .cloned()
+            .enumerate()
+            .partition(|(_, pattern)| pattern.is_regex());
         Self {
             glob_groups: globs.chunks(MAX_PATTERNS_PER_GROUP).map(GlobGroup::new).collect(),
             regexes: expressions,
@@ -89,12 +91,21 @@ impl GlobGroup {
             .skip_cache_capacity_check(true);
         let automaton = DFA::builder()
             .configure(config)
-            .syntax(syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true))
+            .syntax(
+                syntax::Config::new()
+                    .unicode(false)
+                    .utf8(false)
+                    .dot_matches_new_line(true),
+            )
             .thompson(thompson::Config::new().utf8(false))
             .build_many(&expressions)
             .expect("patterns compile");
 
-        Self { pattern_indices: indices, cache: automaton.create_cache(), automaton }
+        Self {
+            pattern_indices: indices,
+            cache: automaton.create_cache(),
+            automaton,
+        }
     }
 
     /// Reads `path` until no further pattern can match.
@@ -103,11 +114,17 @@ impl GlobGroup {
         const NO_ERROR: &str = "the automaton never gives up";
 
         let start_config = start::Config::new().anchored(Anchored::Yes);
-        let mut state = self.automaton.start_state(&mut self.cache, &start_config).expect(NO_ERROR);
+        let mut state = self
+            .automaton
+            .start_state(&mut self.cache, &start_config)
+            .expect(NO_ERROR);
         let mut first_match = None;
 
         for &byte in path {
-            state = self.automaton.next_state(&mut self.cache, state, byte).expect(NO_ERROR);
+            state = self
+                .automaton
+                .next_state(&mut self.cache, state, byte)
+                .expect(NO_ERROR);
             if state.is_dead() {
                 return first_match;
             }
@@ -190,7 +207,9 @@ mod tests {
 
     #[test]
     fn the_most_patterns_and_very_long_ones_compile() {
-        let texts = (0..10_000).map(|number| format!("**.n{number}.*")).chain(["a*".repeat(20_000)]);
+        let texts = (0..10_000)
+            .map(|number| format!("**.n{number}.*"))
+            .chain(["a*".repeat(20_000)]);
         let patterns: Vec<_> = texts.map(|text| NamePattern::parse(&text).unwrap()).collect();
         assert_eq!(PatternList::new(patterns.iter()).first_match(0, b"web.n9999.load"), Some(9999));
     }
@@ -200,8 +219,10 @@ mod tests {
         let words: Vec<_> = (0..1000u64)
             .map(|number| format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
             .collect();
-        let patterns: Vec<_> =
-            words.iter().map(|word| NamePattern::parse(&format!("**.{word}.**")).unwrap()).collect();
+        let patterns: Vec<_> = words
+            .iter()
+            .map(|word| NamePattern::parse(&format!("**.{word}.**")).unwrap())
+            .collect();
         let mut list = PatternList::new(patterns.iter());
 
         for (number, word) in words.iter().enumerate() {

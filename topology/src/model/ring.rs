@@ -258,7 +258,9 @@ fn jump_bucket_order(shards: &[Shard]) -> Vec<usize> {
     // Use insertion sort, because `sort_by` requires a total order and this is not one: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
-        let successor = buckets.iter().position(|&other| compare_instances(shard, &shards[other]).is_lt());
+        let successor = buckets
+            .iter()
+            .position(|&other| compare_instances(shard, &shards[other]).is_lt());
         buckets.insert(successor.unwrap_or(buckets.len()), index);
     }
     buckets
@@ -335,7 +337,11 @@ impl Shard {
 
     /// The sort key among shards whose points collide. The lowest key wins.
     fn collision_rank(&self, hash: RingHashFunction, relay: RelayFlavor) -> impl Ord {
-        let port = if hash == RingHashFunction::Fnv1a { Some(self.endpoint.port) } else { None };
+        let port = if hash == RingHashFunction::Fnv1a {
+            Some(self.endpoint.port)
+        } else {
+            None
+        };
         // A shard without an instance sorts last in carbon-c-relay, and first in the other relays.
         let sorts_last = relay == RelayFlavor::CarbonCRelay && self.instance.is_none();
         (&self.endpoint.host, port, sorts_last, &self.instance)
@@ -375,8 +381,9 @@ mod tests {
     fn each_name_has_its_replicas_and_each_shard_its_share() {
         for hash in [RingHashFunction::Carbon, RingHashFunction::Fnv1a, RingHashFunction::JumpFnv1a] {
             let ring = build_ring(&["a", "b", "c", "d", "e"], 2, hash);
-            let placements: Vec<ShardMask> =
-                (0..5000).map(|name| ring.shards_for_name(format!("web.{name}.load").as_bytes())).collect();
+            let placements: Vec<ShardMask> = (0..5000)
+                .map(|name| ring.shards_for_name(format!("web.{name}.load").as_bytes()))
+                .collect();
 
             assert!(placements.iter().all(|shards| shards.count_ones() == 2), "{hash:?}");
             for shard in 0..5 {
@@ -401,8 +408,9 @@ mod tests {
             false,
         );
 
-        let sum: ShardMask =
-            (0..5000).map(|name| ring.shards_for_name(format!("web.{name}").as_bytes())).sum();
+        let sum: ShardMask = (0..5000)
+            .map(|name| ring.shards_for_name(format!("web.{name}").as_bytes()))
+            .sum();
         assert_eq!(sum, 58_629_958_514_077_141);
     }
 

@@ -59,15 +59,20 @@ pub struct RosterDatabase {
 impl RosterDatabase {
     /// Describes an unsharded database that a node on `host` writes to.
     pub fn from_database(database: &Database, host: Option<&str>) -> Self {
-        let addresses: BTreeSet<_> =
-            database.endpoints().iter().map(|endpoint| mesh_wide_address(endpoint, host)).collect();
+        let addresses: BTreeSet<_> = database
+            .endpoints()
+            .iter()
+            .map(|endpoint| mesh_wide_address(endpoint, host))
+            .collect();
         let name = addresses.into_iter().collect::<Vec<_>>().join(", ");
         Self { kind: database.kind_name(), name }
     }
 
     /// Describes a link's database, if it has one.
     pub fn from_link(link: &Link, host: Option<&str>) -> Option<Self> {
-        let Upstream::Database(database) = &link.upstream else { return None };
+        let Upstream::Database(database) = &link.upstream else {
+            return None;
+        };
         let Some(ring_shard) = &link.ring else {
             return Some(Self::from_database(database, host));
         };
@@ -104,10 +109,16 @@ impl Mesh {
     /// All its nodes.
     pub fn roster(&self) -> MeshRoster {
         let feeds = FeedGraph::from_mesh(self);
-        let members: Vec<_> = self.nodes().map(|node| RosterMember::from_node(node, &feeds)).collect();
+        let members: Vec<_> = self
+            .nodes()
+            .map(|node| RosterMember::from_node(node, &feeds))
+            .collect();
 
-        let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> =
-            self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
+        let mut queues_by_broker: HashMap<&str, BTreeSet<&String>> = self
+            .brokers
+            .iter()
+            .map(|broker| (&*broker.name, BTreeSet::new()))
+            .collect();
         for link in self.agents.iter().flat_map(|agent| &agent.forward) {
             for next_hop in &link.to {
                 if let Some(queues) = queues_by_broker.get_mut(&**next_hop) {
@@ -190,9 +201,13 @@ brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:
   us: { host: US., region: west, forward: [{ to: mq }, { to: mq, name: copy, queue: /queue/copy }] }
 consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphite: [localhost] } }";
-        let roster = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}")).roster();
+        let roster = Topology::parse(text)
+            .unwrap_or_else(|errors| panic!("{errors}"))
+            .roster();
 
-        let [us, consumer, near] = &*roster.members else { panic!("{roster:?}") };
+        let [us, consumer, near] = &*roster.members else {
+            panic!("{roster:?}")
+        };
         assert_eq!(us.machine_name().as_deref(), Some("us"));
         assert_eq!(consumer.machine_name(), None);
         assert_eq!(*us.next_hops, ["mq"]);

@@ -52,7 +52,10 @@ impl RoutingTable {
     /// Builds the routes for `links`, which must be in file order.
     pub fn new(links: &[RoutableLink]) -> Self {
         let mut routes = Self::default();
-        if links.iter().all(|link| !link.filter.depends_on_names() && link.ring.is_none()) {
+        if links
+            .iter()
+            .all(|link| !link.filter.depends_on_names() && link.ring.is_none())
+        {
             routes.add_links(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
             return routes;
         }
@@ -83,7 +86,11 @@ impl RoutingTable {
         // All shards of a ring belong to the branch of its first shard.
         if ring_shard.is_none_or(|ring_shard| ring_shard.shard == 0) {
             let ring = ring_shard.map(|ring_shard| Arc::clone(&ring_shard.ring));
-            self.branches.push(RouteBranch { filter: filter.clone(), ring, set_index: self.link_sets.len() });
+            self.branches.push(RouteBranch {
+                filter: filter.clone(),
+                ring,
+                set_index: self.link_sets.len(),
+            });
         }
         self.link_sets.push(links);
     }
@@ -123,7 +130,11 @@ impl RoutingTable {
 
     /// The link sets that receive every metric, each with the changes to its tags. `None` if that depends on the name.
     pub fn unconditional_sets(&self) -> Option<Vec<(usize, TagEdits)>> {
-        if self.branches.iter().any(|branch| branch.ring.is_some() || !branch.filter.patterns.is_empty()) {
+        if self
+            .branches
+            .iter()
+            .any(|branch| branch.ring.is_some() || !branch.filter.patterns.is_empty())
+        {
             return None;
         }
 
@@ -177,8 +188,10 @@ impl RoutingTable {
     }
 
     fn branches_for_name(&self, name: &[u8]) -> impl Iterator<Item = &RouteBranch> {
-        let first_match =
-            self.branches.iter().find(|branch| branch.filter.is_exclusive() && branch.filter.matches(name));
+        let first_match = self
+            .branches
+            .iter()
+            .find(|branch| branch.filter.is_exclusive() && branch.filter.matches(name));
 
         self.branches.iter().filter(move |branch| {
             if branch.filter.is_copy {
@@ -228,12 +241,17 @@ mod tests {
 
         let mut links = Vec::new();
         for (index, link) in mesh.agents[0].forward.iter().enumerate() {
-            links.push(RoutableLink { link: index, filter: link.filter.clone(), ring: link.ring.clone() });
+            links.push(RoutableLink {
+                link: index,
+                filter: link.filter.clone(),
+                ring: link.ring.clone(),
+            });
         }
         let routes = RoutingTable::new(&links);
 
         let sets = routes.link_sets_for_name(name.as_bytes()).into_iter();
-        sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii())).collect()
+        sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii()))
+            .collect()
     }
 
     #[test]

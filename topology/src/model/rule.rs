@@ -139,7 +139,9 @@ fn edit_stored_name(
     choose_view: impl FnOnce(&EncodedSeriesName<'_>) -> Option<SeriesNameView>,
     edit: impl FnOnce(&[u8]) -> Vec<u8>,
 ) -> Vec<u8> {
-    let Some(encoded_name) = EncodedSeriesName::parse(name) else { return edit(name) };
+    let Some(encoded_name) = EncodedSeriesName::parse(name) else {
+        return edit(name);
+    };
 
     match choose_view(&encoded_name) {
         Some(view) => encoded_name.apply_edit(view, edit),

@@ -39,8 +39,9 @@ impl<'n> ShardLinkName<'n> {
     /// The `spool move --to` targets for these `backlogs`, in alphabetical order. All shards of a ring share one
     /// target.
     pub fn spool_move_targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
-        let targets: BTreeSet<_> =
-            backlogs.map(|name| Self::ring_backlog_name(name).unwrap_or_else(|| name.to_owned())).collect();
+        let targets: BTreeSet<_> = backlogs
+            .map(|name| Self::ring_backlog_name(name).unwrap_or_else(|| name.to_owned()))
+            .collect();
         targets.into_iter().collect()
     }
 }

@@ -78,14 +78,20 @@ impl LinkGraph<'_> {
 
         let mut collected_origins = BTreeMap::new();
         for link in &agent.collect {
-            collected_origins.entry(link.from.clone()).or_insert_with(|| self.origins(&link.from));
+            collected_origins
+                .entry(link.from.clone())
+                .or_insert_with(|| self.origins(&link.from));
         }
 
         let mut subscribers_by_queue = Vec::new();
         for queue in &self.mesh().queues {
             let subscribers = self.subscribers(node, &queue.name);
-            subscribers_by_queue
-                .push(subscribers.iter().map(|&(name, pacing)| (name.to_owned(), pacing)).collect());
+            subscribers_by_queue.push(
+                subscribers
+                    .iter()
+                    .map(|&(name, pacing)| (name.to_owned(), pacing))
+                    .collect(),
+            );
         }
 
         MeshView {

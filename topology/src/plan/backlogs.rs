@@ -52,8 +52,10 @@ pub(super) fn compare_backlogs<'m>(
     }
 
     let old_keys: HashSet<_> = old_backlogs.iter().map(key_after_change).collect();
-    let added_backlogs: Vec<_> =
-        new_backlogs.iter().filter(|backlog| !old_keys.contains(&backlog.key())).collect();
+    let added_backlogs: Vec<_> = new_backlogs
+        .iter()
+        .filter(|backlog| !old_keys.contains(&backlog.key()))
+        .collect();
     let successors = find_successors(&removed_backlogs, &added_backlogs, &new_backlogs);
 
     for backlog in removed_backlogs {
@@ -115,7 +117,11 @@ fn compare_backlog_limits(
     new: &ConfiguredBacklog<'_>,
 ) {
     let mut report = |effect, text: &str, bound| {
-        let limit = TightenedLimit { agent: agent.name.clone(), backlog: Some(old.name.clone()), bound };
+        let limit = TightenedLimit {
+            agent: agent.name.clone(),
+            backlog: Some(old.name.clone()),
+            bound,
+        };
         effects.add_with_limit(effect, format!("`{}` {text}", new.name), limit);
     };
 
@@ -133,7 +139,9 @@ fn compare_backlog_limits(
         report(Drop, &text, SpoolLimitBound::Age(age));
     }
 
-    let Some(old_hold) = old.link.and_then(|link| link.hold) else { return };
+    let Some(old_hold) = old.link.and_then(|link| link.hold) else {
+        return;
+    };
     let Some(new_hold) = new.link.and_then(|link| link.hold) else {
         // A link that inherits held metrics keeps the old link's retention time for them.
         if old.link_name() == new.link_name() {
@@ -247,7 +255,11 @@ impl<'m> ConfiguredBacklog<'m> {
 
     /// The size at which the `when_full` policy applies, from the link limit or the queue limit.
     fn max_bytes(&self, when_full: OverflowPolicy) -> Option<u64> {
-        let queue_limit = if self.queue.when_full == when_full { self.queue.max_size_bytes } else { None };
+        let queue_limit = if self.queue.when_full == when_full {
+            self.queue.max_size_bytes
+        } else {
+            None
+        };
         let link_limit = match self.link {
             Some(link) if link.when_full == when_full => link.max_size_bytes,
             _ => None,
@@ -290,8 +302,10 @@ impl<'m> ConfiguredBacklog<'m> {
             return false;
         }
 
-        let queue_backlogs: Vec<_> =
-            new_backlogs.iter().filter(|backlog| backlog.queue.name == self.queue.name).collect();
+        let queue_backlogs: Vec<_> = new_backlogs
+            .iter()
+            .filter(|backlog| backlog.queue.name == self.queue.name)
+            .collect();
         let Some(index) = queue_backlogs.iter().position(|backlog| backlog.key() == self.key()) else {
             return false;
         };

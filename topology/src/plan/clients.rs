@@ -36,7 +36,9 @@ fn compare_client_limits(effects: &mut NodeEffectRecorder<'_>, old: ClientLimits
     if let Some(limit) = tightened_limit(old.connections_per_client, new.connections_per_client) {
         effects.add(Refuse, format!("accepts at most {limit} connections per client"));
     } else if new.connections_per_client.is_none()
-        && old.connections_per_client.is_some_and(|old_limit| old_limit > default_limit)
+        && old
+            .connections_per_client
+            .is_some_and(|old_limit| old_limit > default_limit)
     {
         effects.add(Refuse, format!("accepts at most {default_limit} connections per remote client"));
     }

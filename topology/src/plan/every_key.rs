@@ -239,7 +239,9 @@ struct KeyChange {
 fn key_changes() -> Vec<KeyChange> {
     let mut rows = Vec::new();
     for row in CHANGES.trim().lines() {
-        let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else { panic!("{row}") };
+        let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else {
+            panic!("{row}")
+        };
         let (prefix, suffixes) = keys.trim_end_matches('}').split_once('{').unwrap_or((keys, ""));
         for suffix in suffixes.split(',') {
             rows.push(KeyChange { path: format!("{prefix}{suffix}"), value, expected });
@@ -314,7 +316,9 @@ fn looser_limits_drop_nothing() {
         let strict_mesh = Topology::parse(&topology_with_change(&path, value)).unwrap();
         let changes = plan_changes(&strict_mesh, &loose_mesh);
         assert!(
-            changes.iter().all(|change| change.effect != super::ChangeEffect::Drop),
+            changes
+                .iter()
+                .all(|change| change.effect != super::ChangeEffect::Drop),
             "{path}: {changes:?}"
         );
     }
@@ -353,7 +357,9 @@ fn collect_leaf_paths(shape: ValueShape, path: &str, leaf_paths: &mut BTreeSet<S
 /// Whether `row` changes the key at `leaf_path`. List indices are ignored.
 fn is_row_for_key(row: &KeyChange, leaf_path: &str) -> bool {
     let mut parts = row.path.split('.').filter(|part| part.parse::<usize>().is_err());
-    leaf_path.split_terminator('.').all(|key| parts.next().is_some_and(|part| key == "*" || key == part))
+    leaf_path
+        .split_terminator('.')
+        .all(|key| parts.next().is_some_and(|part| key == "*" || key == part))
 }
 
 #[test]

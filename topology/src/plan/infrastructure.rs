@@ -70,7 +70,11 @@ pub(super) fn compare_brokers(changes: &mut PlannedChanges, old: &Mesh, new: &Me
 /// Whether two upstreams have the same vhost and at least one machine in common.
 fn is_same_vhost(old: &StompUpstream, new: &StompUpstream) -> bool {
     let machines = |stomp: &StompUpstream| -> HashSet<_> {
-        stomp.endpoints.iter().map(|endpoint| Machine::from_host(Some(&endpoint.host))).collect()
+        stomp
+            .endpoints
+            .iter()
+            .map(|endpoint| Machine::from_host(Some(&endpoint.host)))
+            .collect()
     };
     old.vhost == new.vhost && !machines(old).is_disjoint(&machines(new))
 }
@@ -82,7 +86,10 @@ fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
         .flat_map(NodeRef::outbound_connections)
         .flat_map(|connection| connection.remote_nodes)
         .collect();
-    mesh.brokers.iter().filter(|broker| remote_nodes.contains(&*broker.name)).collect()
+    mesh.brokers
+        .iter()
+        .filter(|broker| remote_nodes.contains(&*broker.name))
+        .collect()
 }
 
 /// RabbitMQ treats these headers as queue arguments, and rejects values that differ from those of the existing queue.
@@ -149,7 +156,11 @@ pub(super) fn compare_monitoring(effects: &mut NodeEffectRecorder<'_>, old: &Mes
     }
 
     let old_warnings = old.warnings();
-    for warning in new.warnings().iter().filter(|warning| !old_warnings.contains(warning)) {
+    for warning in new
+        .warnings()
+        .iter()
+        .filter(|warning| !old_warnings.contains(warning))
+    {
         effects.add(Note, warning.to_string());
     }
 }

@@ -127,7 +127,11 @@ fn compare_rules(effects: &mut NodeEffectRecorder<'_>, prefix: &str, old: &[Rule
     };
 
     for rule in new.iter().filter(|rule| !old_texts.contains(&rule.to_string())) {
-        let effect = if rule.action == RuleAction::Drop || is_newly_dropped(rule) { Drop } else { Note };
+        let effect = if rule.action == RuleAction::Drop || is_newly_dropped(rule) {
+            Drop
+        } else {
+            Note
+        };
         effects.add(effect, format!("{prefix}has the new rule `{rule}`"));
     }
 
@@ -148,8 +152,11 @@ fn is_dropped_by(rules: &[Rule], name: &str) -> bool {
 }
 
 fn compare_polls(effects: &mut NodeEffectRecorder<'_>, old_agent: &Agent, new_agent: &Agent) {
-    let new_polls: HashMap<_, _> =
-        new_agent.poll.iter().map(|poll| (poll.target.to_string(), poll)).collect();
+    let new_polls: HashMap<_, _> = new_agent
+        .poll
+        .iter()
+        .map(|poll| (poll.target.to_string(), poll))
+        .collect();
 
     for old in &old_agent.poll {
         let note = match new_polls.get(&old.target.to_string()) {

@@ -20,7 +20,10 @@ pub(super) fn redact_address(address: &str) -> RedactedAddress<'_> {
 
     // The `?` may be part of a password.
     if query.contains('@') && !location.contains('/') {
-        return RedactedAddress { text: format!("{scheme}{HIDDEN}"), secrets: vec![after_scheme] };
+        return RedactedAddress {
+            text: format!("{scheme}{HIDDEN}"),
+            secrets: vec![after_scheme],
+        };
     }
 
     let mut text = scheme.to_owned();
@@ -47,7 +50,10 @@ pub(super) fn redact_address(address: &str) -> RedactedAddress<'_> {
     if let Some((separator, parameters)) = query.split_at_checked(1) {
         text.extend([separator, HIDDEN]);
         secrets.push(parameters);
-        for (_, value) in parameters.split('&').filter_map(|parameter| parameter.split_once('=')) {
+        for (_, value) in parameters
+            .split('&')
+            .filter_map(|parameter| parameter.split_once('='))
+        {
             secrets.push(value);
         }
     }
@@ -68,7 +74,9 @@ pub(super) fn redact_addresses(text: &str) -> String {
 
     let mut output = String::new();
     for chunk in text.split_inclusive(ends_word) {
-        let word = chunk.trim_end_matches(ends_word).trim_end_matches([',', ';', ':', '.']);
+        let word = chunk
+            .trim_end_matches(ends_word)
+            .trim_end_matches([',', ';', ':', '.']);
         if is_address(word) {
             let punctuation = &chunk[word.len()..];
             output.push_str(&redact_address(word).text);
@@ -81,10 +89,10 @@ pub(super) fn redact_addresses(text: &str) -> String {
 }
 
 fn is_address(word: &str) -> bool {
-    let has_port = word
-        .split(':')
-        .skip(1)
-        .any(|rest| rest.split_once(['/', '?']).is_some_and(|(port, _)| port.parse::<u16>().is_ok()));
+    let has_port = word.split(':').skip(1).any(|rest| {
+        rest.split_once(['/', '?'])
+            .is_some_and(|(port, _)| port.parse::<u16>().is_ok())
+    });
     let has_query = word
         .split_once('?')
         .is_some_and(|(path, query)| !path.ends_with('(') && (path.contains('/') || query.contains('=')));

@@ -60,7 +60,11 @@ pub fn redact_topology(text: &str) -> Option<String> {
     let has_errors = Topology::parse(text).is_err();
     let writer = write_document(text, has_errors)?;
 
-    let header = if has_errors { "# The file has errors, so all its values are hidden.\n" } else { "" };
+    let header = if has_errors {
+        "# The file has errors, so all its values are hidden.\n"
+    } else {
+        ""
+    };
     Some(format!("{header}{}", writer.output.trim_start()))
 }
 
@@ -71,7 +75,9 @@ pub(super) fn collect_secrets(text: &str) -> Vec<String> {
 
 fn write_document(text: &str, has_faults: bool) -> Option<RedactingYamlWriter> {
     let document = yaml::parse_document(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
-    let YamlNode::Map(mut entries) = document.root.node else { return None };
+    let YamlNode::Map(mut entries) = document.root.node else {
+        return None;
+    };
     entries.retain(|(key, _)| !yaml::is_extension_path(key));
 
     let mut writer = RedactingYamlWriter { has_errors: has_faults, ..RedactingYamlWriter::default() };
@@ -118,9 +124,9 @@ impl RedactingYamlWriter {
                 self.output.extend([" ", &quote_if_needed(&address.text)]);
             }
             // A pattern for the `instance` label may contain an exporter address.
-            YamlNode::Text(text) => {
-                self.output.extend([" ", &quote_if_needed(&address::redact_addresses(text))])
-            }
+            YamlNode::Text(text) => self
+                .output
+                .extend([" ", &quote_if_needed(&address::redact_addresses(text))]),
         }
     }
 
@@ -165,10 +171,16 @@ impl RedactingYamlWriter {
 
 fn quote_if_needed(text: &str) -> String {
     let is_word = text.starts_with(char::is_alphabetic)
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     let is_keyword = matches!(text.to_lowercase().as_str(), "true" | "false" | "null");
 
-    if is_word && !is_keyword { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+    if is_word && !is_keyword {
+        text.to_owned()
+    } else {
+        serde_json::Value::from(text).to_string()
+    }
 }
 
 #[cfg(test)]
@@ -207,7 +219,9 @@ agents:
 brokers: { mq: { urls: [stomp://mq], login: 'true', passcode_file: /p } }
 agents: { auth: { forward: [{ to: mq, match: ['**'], fresh_first: false }], limits: { connections: 5 }, spool: {},
   rules: [{ rename: 'regex (?i)ab?', to: a/b }] } }";
-        let examples = examples().into_values().map(|path| Topology::read_text(&path).unwrap());
+        let examples = examples()
+            .into_values()
+            .map(|path| Topology::read_text(&path).unwrap());
         let examples = examples.filter(|text| !text.contains("headers:") && !text.contains("passcode_hash:"));
         for text in examples.chain([text.to_owned()]) {
             assert_eq!(

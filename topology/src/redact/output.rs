@@ -151,7 +151,10 @@ impl Redactor {
 
     /// Redacts `/metrics`, and omits every line that is not a sample.
     pub fn redact_metrics(&self, text: &str) -> String {
-        text.lines().filter_map(ExpositionLine::parse).map(|sample| self.redact_sample(&sample)).collect()
+        text.lines()
+            .filter_map(ExpositionLine::parse)
+            .map(|sample| self.redact_sample(&sample))
+            .collect()
     }
 
     fn redact_sample(&self, sample: &ExpositionLine<'_>) -> String {
@@ -197,8 +200,16 @@ impl Redactor {
         let mut ends = Vec::new();
         ends.extend(find_end(text, ESCAPED_DELIMITER));
 
-        ends.extend(self.topology_path_prefixes.iter().filter_map(|file| find_end(text, file)));
-        ends.extend(TOPOLOGY_LOCATIONS.iter().filter_map(|location| find_end(text, location)));
+        ends.extend(
+            self.topology_path_prefixes
+                .iter()
+                .filter_map(|file| find_end(text, file)),
+        );
+        ends.extend(
+            TOPOLOGY_LOCATIONS
+                .iter()
+                .filter_map(|location| find_end(text, location)),
+        );
         ends.extend(find_file_location_end(text));
 
         for (phrase, safe_bytes) in self.released_phrases {
@@ -213,7 +224,11 @@ impl Redactor {
         let mut is_secret = vec![false; text.len()];
         for secret in &self.secrets {
             for (start, _) in text.match_indices(truncate_at_char_boundary(secret, SECRET_PREFIX_BYTES)) {
-                let length = text[start..].bytes().zip(secret.bytes()).take_while(|(a, b)| a == b).count();
+                let length = text[start..]
+                    .bytes()
+                    .zip(secret.bytes())
+                    .take_while(|(a, b)| a == b)
+                    .count();
                 is_secret[start..start + length].fill(true);
             }
         }
@@ -234,8 +249,9 @@ impl Redactor {
 fn find_unlisted_value(line: &str) -> Option<usize> {
     for (offset, _) in line.match_indices('=') {
         let field = line[..offset].rsplit([' ', '{']).next().unwrap_or_default();
-        let is_listed =
-            [NAME_FIELDS, MESSAGE_FIELDS, LOG_FIELDS].iter().any(|list| contains_word(list, field));
+        let is_listed = [NAME_FIELDS, MESSAGE_FIELDS, LOG_FIELDS]
+            .iter()
+            .any(|list| contains_word(list, field));
         if is_identifier(field) && !is_listed {
             return Some(offset + 1);
         }
@@ -280,7 +296,10 @@ fn find_unescaped_quote(text: &str) -> Option<usize> {
 
 /// Returns at most `max_bytes` of `text`, without splitting a character.
 fn truncate_at_char_boundary(text: &str, max_bytes: usize) -> &str {
-    (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    (0..=max_bytes)
+        .rev()
+        .find_map(|end| text.get(..end))
+        .unwrap_or_default()
 }
 
 fn is_identifier(text: &str) -> bool {

@@ -68,7 +68,9 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(mesh.queues[1].max_size_bytes, Some(1 << 30));
 
     let us = mesh.agent("us-east").unwrap();
-    let Upstream::Stomp(hub) = &us.forward[0].upstream else { panic!() };
+    let Upstream::Stomp(hub) = &us.forward[0].upstream else {
+        panic!()
+    };
     assert_eq!(hub.endpoints, [endpoint("packetboat-1.eu.example.net", 61614)]);
     let tls = hub.tls.as_ref().unwrap();
     assert_eq!(tls.ca.as_deref(), Some(Path::new("/etc/packetboat/ca.pem")));
@@ -83,8 +85,11 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(dmz.users[1].node.as_deref(), Some("eu-hub"));
 
     let hub = mesh.agent("eu-hub").unwrap();
-    let collects: Vec<_> =
-        hub.collect.iter().map(|collect| (&*collect.name, &*collect.from, &*collect.queue)).collect();
+    let collects: Vec<_> = hub
+        .collect
+        .iter()
+        .map(|collect| (&*collect.name, &*collect.from, &*collect.queue))
+        .collect();
     assert_eq!(
         collects,
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
@@ -106,7 +111,13 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
     assert!(graphite.broker.is_agent && graphite.listen.plain_address(ListenProtocol::Status).is_none());
-    assert_eq!(graphite.listen.tls_address(ListenProtocol::Status).map(|address| address.port()), Some(9614));
+    assert_eq!(
+        graphite
+            .listen
+            .tls_address(ListenProtocol::Status)
+            .map(|address| address.port()),
+        Some(9614)
+    );
     assert!(graphite.tls.is_some());
 
     let billing = mesh.consumer("graphite-billing").unwrap();
@@ -131,12 +142,17 @@ fn the_failover_agents_example_has_pairs() {
     }
 
     for name in ["eu-1", "eu-2"] {
-        let Upstream::Stomp(eu) = &mesh.agent(name).unwrap().forward[0].upstream else { panic!() };
+        let Upstream::Stomp(eu) = &mesh.agent(name).unwrap().forward[0].upstream else {
+            panic!()
+        };
         assert_eq!(eu.endpoints.len(), 2);
         assert!(eu.prefer_first);
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
-        let peers: Vec<_> =
-            LinkGraph::from_mesh(&mesh).inbound_peers(name).into_iter().map(|peer| peer.name).collect();
+        let peers: Vec<_> = LinkGraph::from_mesh(&mesh)
+            .inbound_peers(name)
+            .into_iter()
+            .map(|peer| peer.name)
+            .collect();
         assert_eq!(peers, ["us-1", "us-2"]);
     }
 
@@ -223,7 +239,12 @@ fn the_smallest_example_uses_the_defaults() {
             max_size_bytes: None,
             when_full: OverflowPolicy::Refuse,
         }],
-        brokers: vec![Broker { name: "eu".to_owned(), stomp: eu, management: None, acks: None }],
+        brokers: vec![Broker {
+            name: "eu".to_owned(),
+            stomp: eu,
+            management: None,
+            acks: None,
+        }],
         agents: vec![edge],
         consumers: Vec::new(),
     };
@@ -235,7 +256,9 @@ fn the_smallest_example_uses_the_defaults() {
 fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
     let mesh = load_example("failover.yaml");
 
-    let Upstream::Stomp(eu) = &mesh.agent("us-east").unwrap().forward[0].upstream else { panic!() };
+    let Upstream::Stomp(eu) = &mesh.agent("us-east").unwrap().forward[0].upstream else {
+        panic!()
+    };
     assert_eq!(eu.endpoints, [endpoint("mq1.eu.example.net", 61613), endpoint("mq2.eu.example.net", 61613)]);
     assert_eq!(eu.login.as_deref(), Some("packetboat"));
     assert_eq!(eu.passcode_file.as_deref(), Some(Path::new("/etc/packetboat/eu.passcode")));
@@ -271,7 +294,9 @@ fn the_direct_example_sends_straight_to_graphite() {
 fn the_dmz_example_forwards_through_the_agent_at_the_edge() {
     let mesh = load_example("dmz.yaml");
 
-    let Upstream::Stomp(edge) = &mesh.agent("dmz-web").unwrap().forward[0].upstream else { panic!() };
+    let Upstream::Stomp(edge) = &mesh.agent("dmz-web").unwrap().forward[0].upstream else {
+        panic!()
+    };
     assert_eq!(edge.endpoints, [endpoint("packetboat-1.eu.example.net", 61613)]);
 
     let security = &mesh.agent("eu-edge").unwrap().forward[0];
@@ -289,7 +314,9 @@ fn the_world_example_merges_its_anchors() {
     assert_eq!(second.spool.dir, Path::new("/var/lib/packetboat/us-east-2"));
     assert_eq!(second.forward, mesh.agent("us-east-1").unwrap().forward);
 
-    let Upstream::Stomp(eu) = &second.forward[1].upstream else { panic!() };
+    let Upstream::Stomp(eu) = &second.forward[1].upstream else {
+        panic!()
+    };
     assert_eq!(eu.login.as_deref(), Some("packetboat-us"));
     assert_eq!(eu.endpoints[2], endpoint("2001:db8:e::61", 61613));
     assert_eq!(eu.endpoints[2].to_string(), "[2001:db8:e::61]:61613");

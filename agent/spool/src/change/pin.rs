@@ -65,7 +65,9 @@ impl Spool {
 
     /// Removes the pin of a replay that was interrupted long ago.
     pub(crate) fn expire_replay_pin(&mut self, now: SteadyTime) {
-        let Some(pin) = &mut self.in_memory.replay_pin else { return };
+        let Some(pin) = &mut self.in_memory.replay_pin else {
+            return;
+        };
 
         let idle_since = *pin.idle_since.get_or_insert(now);
         if now.since(idle_since) >= PIN_IDLE_TIMEOUT {

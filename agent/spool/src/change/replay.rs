@@ -55,9 +55,10 @@ impl SpoolReplay {
                 until_now: *until_now,
                 ..Self::from_time_range(confirmed_ms)
             })),
-            ChangeAction::Restore { delivered_ms, lost_ms } => {
-                Ok(Some(Self { lost_at: Some(*lost_ms), ..Self::from_time_range(delivered_ms) }))
-            }
+            ChangeAction::Restore { delivered_ms, lost_ms } => Ok(Some(Self {
+                lost_at: Some(*lost_ms),
+                ..Self::from_time_range(delivered_ms)
+            })),
             _ => Ok(None),
         }
     }
@@ -109,13 +110,20 @@ impl SpoolReplay {
         }
 
         if let Some(pattern) = &self.pattern
-            && delivery.matched_patterns.split(' ').any(|earlier_pattern| earlier_pattern == pattern.as_str())
+            && delivery
+                .matched_patterns
+                .split(' ')
+                .any(|earlier_pattern| earlier_pattern == pattern.as_str())
         {
             return true;
         }
 
         // A replay within a closed range is one of the deliveries to repeat.
-        let earlier_runs_since = if self.until_now { self.time_range.start() } else { self.time_range.end() };
+        let earlier_runs_since = if self.until_now {
+            self.time_range.start()
+        } else {
+            self.time_range.end()
+        };
         delivery.replayed_at.is_some_and(|time| time > *earlier_runs_since)
     }
 
@@ -173,7 +181,9 @@ impl Spool {
 
     /// Whether `link` has no queued or unacknowledged batch up to `last`.
     pub fn has_sent_through(&self, link: &str, last: BatchRowId) -> Result<bool, SpoolError> {
-        let Some(link_id) = links::find_id_by_name(&self.db, link)? else { return Ok(false) };
+        let Some(link_id) = links::find_id_by_name(&self.db, link)? else {
+            return Ok(false);
+        };
         let remaining =
             deliveries::find(&self.db, link_id, &[Queued, Unacknowledged], &(BatchRowId::MIN..=last), 1)?;
         Ok(remaining.is_empty() && self.records.salvages.is_empty())
@@ -196,7 +206,11 @@ impl Spool {
         let is_drained = !self.config.is_from_spool_file
             && self.backlog_bytes(link)? < self.budget.limits.max_slice_bytes();
 
-        let purpose = if makes_copies { WritePurpose::Replay { is_drained } } else { WritePurpose::Requeue };
+        let purpose = if makes_copies {
+            WritePurpose::Replay { is_drained }
+        } else {
+            WritePurpose::Requeue
+        };
         self.make_space(purpose, now)
     }
 
@@ -222,7 +236,9 @@ impl Spool {
         self.renew_replay_pin();
         replay.delivered_lines_if_blocked = None;
 
-        let Some(link) = deliveries.first().and_then(|first| SpoolLink::index_of(&self.links, first.link))
+        let Some(link) = deliveries
+            .first()
+            .and_then(|first| SpoolLink::index_of(&self.links, first.link))
         else {
             // The slice is empty, or the link is no longer in the topology.
             deliveries.clear();

@@ -28,8 +28,9 @@ impl RingMove {
         let is_shard = |link: &LinkConfig| {
             link.ring.is_some() && ShardLinkName::ring_backlog_name(&link.name).as_deref() == Some(ring)
         };
-        let shards: Vec<LinkIndex> =
-            LinkIndex::all(links.len()).filter(|&link| is_shard(&links[link])).collect();
+        let shards: Vec<LinkIndex> = LinkIndex::all(links.len())
+            .filter(|&link| is_shard(&links[link]))
+            .collect();
         let Some(place) = shards.first().and_then(|&shard| links[shard].ring.as_ref()) else {
             return Err(ChangeError::UnknownRing(ring.to_owned()));
         };
@@ -59,14 +60,19 @@ impl Spool {
             }
         }
 
-        let is_drained = !ring.shards.iter().any(|&shard| self.links[shard].leases.has_backlog());
+        let is_drained = !ring
+            .shards
+            .iter()
+            .any(|&shard| self.links[shard].leases.has_backlog());
         let grant = self.make_space(WritePurpose::Transfer { is_drained }, now)?;
         if grant != SpaceGrant::Now {
             return Ok(grant);
         }
 
-        let batches: Vec<_> =
-            deliveries.iter().map(|delivery| (delivery.batch, delivery.accepted_at)).collect();
+        let batches: Vec<_> = deliveries
+            .iter()
+            .map(|delivery| (delivery.batch, delivery.accepted_at))
+            .collect();
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
         let mut numbers = ring.sequence;
         self.transact(|transaction| {

@@ -38,9 +38,16 @@ pub(super) fn rewrite_wal(database: &Path) -> Result<(), SpoolOpenError> {
 }
 
 fn rewrite_wal_and_reset_index(database: &Path) -> io::Result<()> {
-    let open = |suffix| File::options().read(true).write(true).open(with_suffix(database, suffix));
+    let open = |suffix| {
+        File::options()
+            .read(true)
+            .write(true)
+            .open(with_suffix(database, suffix))
+    };
     // If a file exists but cannot be opened, SQLite reports the error.
-    let (Ok(database_file), Ok(wal)) = (open(""), open("-wal")) else { return Ok(()) };
+    let (Ok(database_file), Ok(wal)) = (open(""), open("-wal")) else {
+        return Ok(());
+    };
 
     match rewrite_in_place(&wal) {
         Ok(()) => {}

@@ -42,7 +42,9 @@ pub(crate) fn identify_file(path: &Path, options: &OpenOptions) -> Result<Databa
     }
 
     if read_i32(&prefix, APPLICATION_ID_OFFSET) != Some(schema::APPLICATION_ID) {
-        let has_magic = prefix.windows(schema::MAGIC.len()).any(|bytes| bytes == schema::MAGIC);
+        let has_magic = prefix
+            .windows(schema::MAGIC.len())
+            .any(|bytes| bytes == schema::MAGIC);
         if has_magic {
             return Ok(DatabaseFileKind::Spool);
         }

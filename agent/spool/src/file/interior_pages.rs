@@ -93,10 +93,13 @@ impl BTreeRepairer {
         let mut is_corrupt_by_page = HashMap::new();
         for map_number in (FIRST_POINTER_MAP_PAGE..self.page_count).step_by(POINTER_MAP_STRIDE) {
             let pointer_map = self.read_page(map_number);
-            for (entry, child) in
-                pointer_map.chunks(POINTER_MAP_ENTRY_BYTES).zip(map_number + 1..=self.page_count)
+            for (entry, child) in pointer_map
+                .chunks(POINTER_MAP_ENTRY_BYTES)
+                .zip(map_number + 1..=self.page_count)
             {
-                let Some(parent) = read_page_number(entry, 1) else { continue };
+                let Some(parent) = read_page_number(entry, 1) else {
+                    continue;
+                };
                 if entry[0] != CHILD_ENTRY_TYPE || !self.is_table_page_number(parent) {
                     continue;
                 }
@@ -144,13 +147,17 @@ impl BTreeRepairer {
         }
         children.sort_by_key(|child| child.max_row_id);
 
-        let Some(page) = build_interior_page(&children) else { return Ok(()) };
+        let Some(page) = build_interior_page(&children) else {
+            return Ok(());
+        };
         self.file.write_all_at(&page, page_offset(number))
     }
 
     /// The highest readable id in or below page `number`. Rebuilds the corrupt pages that it visits.
     fn repair_and_find_max_row_id(&mut self, number: u32, max_depth: u8) -> io::Result<Option<u64>> {
-        let Some(max_depth) = max_depth.checked_sub(1) else { return Ok(None) };
+        let Some(max_depth) = max_depth.checked_sub(1) else {
+            return Ok(None);
+        };
         self.rebuild_page(number, max_depth)?;
 
         let page = self.read_page(number);
@@ -289,7 +296,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("table.db");
         let query = |sql: &str| -> String {
-            Connection::open(&path).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
+            Connection::open(&path)
+                .unwrap()
+                .query_row(sql, [], |row| row.get(0))
+                .unwrap()
         };
         let fill = "PRAGMA auto_vacuum = INCREMENTAL;
             CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB);
@@ -304,7 +314,8 @@ mod tests {
 
         let file = File::options().write(true).open(&path).unwrap();
         for number in interior_pages.split(',') {
-            file.write_all_at(&[0xa5; PAGE_LEN], page_offset(number.parse().unwrap())).unwrap();
+            file.write_all_at(&[0xa5; PAGE_LEN], page_offset(number.parse().unwrap()))
+                .unwrap();
         }
 
         rebuild_interior_pages(&path).unwrap();

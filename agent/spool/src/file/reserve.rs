@@ -76,7 +76,11 @@ impl DiskReserve {
         }
 
         // The free disk space does not reflect a quota, so test for twice the size by allocating it.
-        let probe_bytes = if self.is_quota_limited { 2 * new_bytes } else { new_bytes };
+        let probe_bytes = if self.is_quota_limited {
+            2 * new_bytes
+        } else {
+            new_bytes
+        };
         drop(self.allocate(new_bytes, probe_bytes));
     }
 
@@ -134,7 +138,11 @@ impl DiskReserve {
     /// Resizes the file to `bytes` if `probe_bytes` can be allocated. On error, the file keeps its old size.
     fn allocate(&mut self, bytes: u64, probe_bytes: u64) -> io::Result<()> {
         let old_bytes = self.allocated_bytes();
-        let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&self.path)?;
         if let Err(error) = allocate_and_sync(&file, bytes, probe_bytes) {
             drop(file.set_len(old_bytes));
             return Err(error);
@@ -172,7 +180,9 @@ fn fill_if_sparse(file: &File) -> io::Result<()> {
     let mut chunk = vec![0; FILL_CHUNK_BYTES];
     for offset in (0..metadata.len()).step_by(chunk.len()) {
         getrandom::fill(&mut chunk)?;
-        let length = usize::try_from(metadata.len() - offset).unwrap_or(usize::MAX).min(chunk.len());
+        let length = usize::try_from(metadata.len() - offset)
+            .unwrap_or(usize::MAX)
+            .min(chunk.len());
         file.write_all_at(&chunk[..length], offset)?;
     }
     Ok(())
@@ -180,7 +190,11 @@ fn fill_if_sparse(file: &File) -> io::Result<()> {
 
 /// Free bytes that this user can allocate on the disk that holds `path` or its directory.
 pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
-    let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+    let dir = if path.is_dir() {
+        path
+    } else {
+        path.parent().unwrap_or(path)
+    };
     #[cfg(test)]
     if let Some(free) = super::small_disk::free_bytes(dir) {
         return Ok(free);

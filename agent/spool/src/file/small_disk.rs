@@ -14,7 +14,10 @@ thread_local! {
 }
 
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
-    fs::read_dir(dir).unwrap().map(|entry| allocated_disk_bytes(&entry.unwrap().metadata().unwrap())).sum()
+    fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| allocated_disk_bytes(&entry.unwrap().metadata().unwrap()))
+        .sum()
 }
 
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {

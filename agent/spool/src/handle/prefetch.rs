@@ -68,7 +68,8 @@ impl PrefetchWindow {
         let mut changes = self.state.subscribe();
         while !self.has_capacity(&changes.borrow_and_update()) {
             if timeout(STUCK_DELIVERY_TIMEOUT, changes.changed()).await.is_err() {
-                self.state.send_modify(|state| state.stuck_bytes = state.unacked_bytes);
+                self.state
+                    .send_modify(|state| state.stuck_bytes = state.unacked_bytes);
             }
         }
     }
@@ -110,8 +111,11 @@ impl PrefetchWindow {
 
 impl Drop for PrefetchPermit {
     fn drop(&mut self) {
-        let sample =
-            AckSample { bytes: self.bytes, in_flight: self.in_flight_bytes, latency: self.sent_at.elapsed() };
+        let sample = AckSample {
+            bytes: self.bytes,
+            in_flight: self.in_flight_bytes,
+            latency: self.sent_at.elapsed(),
+        };
 
         self.state.send_modify(|state| {
             state.usage -= self.usage;
@@ -140,7 +144,12 @@ mod tests {
     /// Fills the window with unacknowledged deliveries of `raw_bytes` each.
     fn fill_window(window: &PrefetchWindow, raw_bytes: u32) -> VecDeque<PrefetchPermit> {
         let parts = vec![BatchPart { seq: 1, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
-        let batch = Batch { origin: None, encoding: BatchEncoding::Plain, parts, accepted_ms: 0..=0 };
+        let batch = Batch {
+            origin: None,
+            encoding: BatchEncoding::Plain,
+            parts,
+            accepted_ms: 0..=0,
+        };
 
         let mut permits = VecDeque::new();
         while window.wait_for_capacity().now_or_never().is_some() {

@@ -50,8 +50,10 @@ impl SpoolSource {
 
         if self.read_ahead.is_none() && self.leases.needs_read_ahead(lane) {
             self.leases.end_expired_backoffs();
-            let response =
-                self.handle.request_read_ahead(self.link, lane).map_err(|_| SourceError::Closed)?;
+            let response = self
+                .handle
+                .request_read_ahead(self.link, lane)
+                .map_err(|_| SourceError::Closed)?;
             self.read_ahead = Some(PendingReadAhead { lane, response });
         }
         Ok(())
@@ -73,7 +75,9 @@ impl SpoolSource {
     }
 
     fn end_lease(&self, lease: Lease, outcome: DeliveryOutcome) -> Result<(), SourceError> {
-        self.handle.end_lease(self.link, lease.key(), outcome).map_err(|_| SourceError::Closed)?;
+        self.handle
+            .end_lease(self.link, lease.key(), outcome)
+            .map_err(|_| SourceError::Closed)?;
         lease.end();
         Ok(())
     }
@@ -107,7 +111,11 @@ impl Source for SpoolSource {
                 let lane = lease.batch().lane();
                 return self.end_lease(lease, DeliveryOutcome::Retained(send_seq, lane));
             }
-            self.handle.pending.send_seqs.lock().push((Arc::clone(queue), send_seq));
+            self.handle
+                .pending
+                .send_seqs
+                .lock()
+                .push((Arc::clone(queue), send_seq));
         }
 
         self.end_lease(lease, DeliveryOutcome::Delivered)

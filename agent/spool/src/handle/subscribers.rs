@@ -150,7 +150,9 @@ impl QueueSubscribers {
     /// order. Cancel-safe.
     pub async fn lease(&self) -> Result<(SubscriberDelivery, Batch), SourceError> {
         if let Some(lock) = &self.session_lock {
-            lock.guard.get_or_init(|| Arc::clone(&lock.node_lock).lock_owned()).await;
+            lock.guard
+                .get_or_init(|| Arc::clone(&lock.node_lock).lock_owned())
+                .await;
         }
 
         let lease = match self.lane {
@@ -193,7 +195,8 @@ impl QueueSubscribers {
 impl SharedSubscriberState {
     fn report_confirmation(&self, delivery: &SubscriberDelivery) {
         let age = self.clock.now().since(delivery.accepted_at);
-        self.observer.on_confirmed(delivery.lines, delivery.leased_at.elapsed(), age);
+        self.observer
+            .on_confirmed(delivery.lines, delivery.leased_at.elapsed(), age);
     }
 }
 
@@ -291,7 +294,10 @@ impl SubscriberDelivery {
 
 impl fmt::Debug for SubscriberDelivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delivery").field("key", &self.key).field("lines", &self.lines).finish_non_exhaustive()
+        f.debug_struct("Delivery")
+            .field("key", &self.key)
+            .field("lines", &self.lines)
+            .finish_non_exhaustive()
     }
 }
 

@@ -61,8 +61,11 @@ impl SpoolThread {
     /// the caller must exit the process.
     pub fn run(mut self) -> Result<(), SpoolError> {
         loop {
-            let deadline =
-                if self.has_background_work { Some(Instant::now()) } else { self.commit_deadline() };
+            let deadline = if self.has_background_work {
+                Some(Instant::now())
+            } else {
+                self.commit_deadline()
+            };
             match receive_until(&mut self.inbox, deadline) {
                 Poll::Ready(Some(command)) => self.step(command)?,
                 Poll::Ready(None) => return self.finish(),
@@ -90,7 +93,9 @@ impl SpoolThread {
             let command = if self.has_background_work {
                 Some(SpoolThreadCommand::Wake)
             } else if let Some(deadline) = self.commit_deadline() {
-                timeout_at(deadline, self.inbox.recv()).await.unwrap_or(Some(SpoolThreadCommand::Wake))
+                timeout_at(deadline, self.inbox.recv())
+                    .await
+                    .unwrap_or(Some(SpoolThreadCommand::Wake))
             } else {
                 self.inbox.recv().await
             };
@@ -109,7 +114,9 @@ impl SpoolThread {
         let deferred_commands = self.collect_commands(first_command);
         self.collect_acks();
 
-        let is_commit_due = self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now());
+        let is_commit_due = self
+            .commit_deadline()
+            .is_some_and(|deadline| deadline <= Instant::now());
         if is_commit_due {
             self.commit_group()?;
         }
@@ -204,7 +211,9 @@ impl SpoolThread {
 
     /// Whether the next hop would reject the batches if a crash made the link resend them.
     fn is_ack_urgent(&self, ack: &LeaseAck) -> bool {
-        ack.link.index().is_some_and(|link| self.spool.config.links[link].rejects_duplicates)
+        ack.link
+            .index()
+            .is_some_and(|link| self.spool.config.links[link].rejects_duplicates)
     }
 
     fn schedule_commit(&self, write: PendingWriteKind) {
@@ -242,7 +251,8 @@ impl SpoolThread {
     }
 
     fn publish_full_queues(&self) {
-        self.full_queues.send_if_modified(|full_queues| full_queues.update(&self.spool));
+        self.full_queues
+            .send_if_modified(|full_queues| full_queues.update(&self.spool));
     }
 
     /// Commits or rejects everything in the group.
@@ -395,7 +405,11 @@ impl SpoolThread {
         let now = self.clock.now();
         let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < RECENT_ACK_WINDOW);
         // The send sequence numbers stay queued until the transaction has succeeded.
-        let send_seqs = if has_acks { self.pending.send_seqs.lock().clone() } else { Vec::new() };
+        let send_seqs = if has_acks {
+            self.pending.send_seqs.lock().clone()
+        } else {
+            Vec::new()
+        };
         let decisions = self.spool.in_memory.retention.next_decisions();
 
         let batches = self.spool.transact(|transaction| {
@@ -466,7 +480,10 @@ impl SpoolThread {
             return false;
         }
 
-        request.link.index().is_some_and(|link| self.spool.can_lease(link, request.lane))
+        request
+            .link
+            .index()
+            .is_some_and(|link| self.spool.can_lease(link, request.lane))
     }
 
     /// Recovers from an error if that is possible.
@@ -513,7 +530,10 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
     }
 
     // The inputs of copies are unknown, so all copies count as lost.
-    let unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS.iter().map(|&input| batch.inputs[input as usize]).sum();
+    let unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS
+        .iter()
+        .map(|&input| batch.inputs[input as usize])
+        .sum();
     unawaited_lines + batch.lines - batch.original_lines
 }
 
@@ -529,7 +549,12 @@ fn resolve_acks(group: &CommitGroup) -> Vec<LeaseAck<LinkIndex>> {
     }
 
     for write in &group.writes {
-        for (link, rows) in write.request.acked_deliveries.iter().filter_map(SubscriberDelivery::acked_rows) {
+        for (link, rows) in write
+            .request
+            .acked_deliveries
+            .iter()
+            .filter_map(SubscriberDelivery::acked_rows)
+        {
             acks.push(LeaseAck { link, rows, outcome: DeliveryOutcome::Delivered });
         }
     }

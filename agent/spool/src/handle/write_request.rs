@@ -63,7 +63,10 @@ impl From<Vec<PeerBatch>> for WriteRequest {
 
 impl From<MessageRecord> for WriteRequest {
     fn from(message: MessageRecord) -> Self {
-        Self { processed_message: Some(Box::new(message)), ..Self::default() }
+        Self {
+            processed_message: Some(Box::new(message)),
+            ..Self::default()
+        }
     }
 }
 
@@ -81,7 +84,9 @@ impl WriteRequest {
 
     /// Every batch that the request appends if none is a duplicate.
     pub(super) fn all_batches(&self) -> impl Iterator<Item = &SealedBatch> {
-        self.own_batches.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed_batches))
+        self.own_batches
+            .iter()
+            .chain(self.peer_batches.iter().flat_map(PeerBatch::sealed_batches))
     }
 
     /// Classifies the request for the commit policy.
@@ -105,7 +110,11 @@ impl WriteRequest {
 
     /// Whether the request comes from another node, which has marked its batches as unawaited.
     fn is_unawaited_relay(&self) -> bool {
-        if self.processed_message.as_ref().is_some_and(|message| message.origin.is_unawaited) {
+        if self
+            .processed_message
+            .as_ref()
+            .is_some_and(|message| message.origin.is_unawaited)
+        {
             return true;
         }
 
@@ -176,6 +185,7 @@ pub(super) struct CommitGuard(pub(super) Arc<CommitStatus>);
 impl Drop for CommitGuard {
     fn drop(&mut self) {
         // This does nothing if there is a result already.
-        self.0.set_result(Err(CommitError::Failed(SpoolClosedError.to_string())));
+        self.0
+            .set_result(Err(CommitError::Failed(SpoolClosedError.to_string())));
     }
 }

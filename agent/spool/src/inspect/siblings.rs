@@ -34,9 +34,13 @@ pub fn warn_about_sibling_spools(dir: &Path, node: &str) {
 
 fn find_sibling_spools(dir: &Path, node: &str) -> Vec<SiblingSpool> {
     // Directories that cannot be read are skipped, because this is only a warning.
-    let Ok(dir) = dir.canonicalize().or_else(|_| std::path::absolute(dir)) else { return Vec::new() };
+    let Ok(dir) = dir.canonicalize().or_else(|_| std::path::absolute(dir)) else {
+        return Vec::new();
+    };
     let Some(parent) = dir.parent() else { return Vec::new() };
-    let Ok(entries) = fs::read_dir(parent) else { return Vec::new() };
+    let Ok(entries) = fs::read_dir(parent) else {
+        return Vec::new();
+    };
 
     entries
         .take(MAX_SCANNED_DIRS)

@@ -38,7 +38,11 @@ impl FreshnessTracker {
         self.samples.push_back(RowSample { time: now, last_row });
 
         // Of the expired samples, only the newest is still needed.
-        while self.samples.get(1).is_some_and(|sample| now >= sample.time + MAX_NEWEST_BATCH_FRESH_AGE) {
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|sample| now >= sample.time + MAX_NEWEST_BATCH_FRESH_AGE)
+        {
             self.samples.pop_front();
         }
     }
@@ -46,7 +50,9 @@ impl FreshnessTracker {
     /// The last row of the backlog, for a link whose last batch is in `newest_row`.
     pub(crate) fn last_backlog_row(&self, newest_row: BatchRowId, now: Instant) -> BatchRowId {
         // The newest batch is exempt from the short age limit, but not from the long one.
-        let border = self.last_row_older_than(MAX_FRESH_AGE, now).min(newest_row.previous());
+        let border = self
+            .last_row_older_than(MAX_FRESH_AGE, now)
+            .min(newest_row.previous());
         border.max(self.last_row_older_than(MAX_NEWEST_BATCH_FRESH_AGE, now))
     }
 

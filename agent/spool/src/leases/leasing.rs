@@ -110,8 +110,15 @@ impl Spool {
 
         let span = self.links[link].leases.next_span(lane);
         // A released lease is removed from the table as a whole, so all its rows must be leased now.
-        let mut reply = LeaseResponse::new(if span.is_released_lease() { usize::MAX } else { max_bytes });
-        let was_cached = self.in_memory.batch_cache.lease(link, &self.config.link_sets, &span, &mut reply);
+        let mut reply = LeaseResponse::new(if span.is_released_lease() {
+            usize::MAX
+        } else {
+            max_bytes
+        });
+        let was_cached = self
+            .in_memory
+            .batch_cache
+            .lease(link, &self.config.link_sets, &span, &mut reply);
         if !was_cached {
             self.read_queued_batches(link, &span, &mut reply)?;
         }
@@ -169,8 +176,15 @@ impl Spool {
     ) -> Result<(), SpoolError> {
         let link_id = self.links[link].id;
         let names = &mut self.records.names;
-        let released_row = if span.is_released_lease() { Some(*span.rows.start()) } else { None };
-        let bodies = self.records.body_readers.lane_reader(link_id, span.lane, released_row);
+        let released_row = if span.is_released_lease() {
+            Some(*span.rows.start())
+        } else {
+            None
+        };
+        let bodies = self
+            .records
+            .body_readers
+            .lane_reader(link_id, span.lane, released_row);
 
         // Returns whether to read on. A corrupt batch is `None`.
         let on_batch = |id, batch| match batch {

@@ -66,10 +66,14 @@ impl OvertakingTracker {
 
         // Forget the overtaking rows that have been sent.
         let site_rows = self.sites.entry(site.to_owned()).or_default();
-        let sent_count = site_rows.overtaking.partition_point(|&id| id <= self.last_sent_overtaking);
+        let sent_count = site_rows
+            .overtaking
+            .partition_point(|&id| id <= self.last_sent_overtaking);
         site_rows.overtaking.drain(..sent_count);
 
-        let is_link_sending = self.last_sent_at.is_some_and(|sent_at| now < sent_at + LINK_STALL_TIMEOUT);
+        let is_link_sending = self
+            .last_sent_at
+            .is_some_and(|sent_at| now < sent_at + LINK_STALL_TIMEOUT);
         let is_site_caught_up =
             site_rows.last_queued.max(self.last_row_of_unknown_site) <= self.last_sent_in_order;
         let has_capacity = site_rows.overtaking.len() < MAX_OVERTAKING_ROWS;

@@ -118,7 +118,11 @@ impl RecentBatchCache {
 
     /// Evicts the batches that the cursors of all `links` have passed.
     pub(crate) fn evict_leased(&mut self, links: &[SpoolLink]) {
-        let slowest_cursor = links.iter().map(|link| link.leases.cursor()).min().unwrap_or(BatchRowId::NONE);
+        let slowest_cursor = links
+            .iter()
+            .map(|link| link.leases.cursor())
+            .min()
+            .unwrap_or(BatchRowId::NONE);
         while self.batches.front().is_some_and(|oldest| oldest.id <= slowest_cursor) {
             self.evict_oldest();
         }

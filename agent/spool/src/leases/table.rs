@@ -135,13 +135,19 @@ impl LeaseTable {
 
     /// The oldest released lease in `lane`.
     pub(super) fn oldest_released(&self, lane: Lane) -> Option<(BatchRowId, BatchRowId)> {
-        self.released[lane].first_key_value().map(|(&first, rows)| (first, rows.last))
+        self.released[lane]
+            .first_key_value()
+            .map(|(&first, rows)| (first, rows.last))
     }
 
     /// Whether the link keeps strict order and a released batch must be sent before the ready batches.
     pub(super) fn is_out_of_order(&self, lane: Lane) -> bool {
-        let Some((first_released, _)) = self.oldest_released(lane) else { return false };
-        let Some(&first_ready) = self.ready[lane].keys().next() else { return false };
+        let Some((first_released, _)) = self.oldest_released(lane) else {
+            return false;
+        };
+        let Some(&first_ready) = self.ready[lane].keys().next() else {
+            return false;
+        };
         self.is_ordered() && first_released < first_ready
     }
 

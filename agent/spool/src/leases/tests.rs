@@ -37,7 +37,11 @@ fn a_span_leaves_out_the_leases_behind_it() {
     for row in BatchRowId::iter_range(&(BatchRowId(4)..=BatchRowId(1000))) {
         leases.table.lock().release(row, single_row(row));
     }
-    leases.table.lock().in_flight.insert(BatchRowId(2), single_row(BatchRowId(2)));
+    leases
+        .table
+        .lock()
+        .in_flight
+        .insert(BatchRowId(2), single_row(BatchRowId(2)));
 
     let span = leases.next_span(Lane::Backlog);
 

@@ -51,7 +51,11 @@ struct SetAsideRetry {
 }
 
 fn backoff_for_reason(reason: &str) -> BackoffPolicy {
-    if SampleError::from_reason(reason).is_some() { DATABASE_REJECTION_BACKOFF } else { SET_ASIDE_BACKOFF }
+    if SampleError::from_reason(reason).is_some() {
+        DATABASE_REJECTION_BACKOFF
+    } else {
+        SET_ASIDE_BACKOFF
+    }
 }
 
 impl SetAsideRetrySchedule {
@@ -87,7 +91,10 @@ impl SetAsideRetrySchedule {
 
     /// A reason whose next retry is due.
     pub(crate) fn due_reason(&self, now: Instant) -> Option<&str> {
-        self.0.iter().find(|(_, retry)| retry.due_at <= now).map(|(reason, _)| reason.as_str())
+        self.0
+            .iter()
+            .find(|(_, retry)| retry.due_at <= now)
+            .map(|(reason, _)| reason.as_str())
     }
 
     /// Records a retry. If the session is lost before the next hop responds, another batch is sent after the same
@@ -104,7 +111,9 @@ impl SetAsideRetrySchedule {
     /// the positions, so that a few permanently rejected batches do not block the healthy ones.
     fn next_probe_position(&self, reason: &str) -> f64 {
         const GOLDEN_RATIO: f64 = 0.618_033_988_75;
-        self.0.get(reason).map_or(0.0, |retry| (f64::from(retry.attempts) * GOLDEN_RATIO).fract())
+        self.0
+            .get(reason)
+            .map_or(0.0, |retry| (f64::from(retry.attempts) * GOLDEN_RATIO).fract())
     }
 
     /// Removes this reason, because its batches are gone or are returning to the backlog.
@@ -134,7 +143,9 @@ impl Spool {
     pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
         let now = Instant::now();
         let SpoolLink { id: link_id, leases, retries } = &mut self.links[link];
-        let Some(reason) = retries.due_reason(now).map(str::to_owned) else { return Ok(None) };
+        let Some(reason) = retries.due_reason(now).map(str::to_owned) else {
+            return Ok(None);
+        };
 
         let Some(id) = select_probe_batch(&self.db, *link_id, &reason, retries.next_probe_position(&reason))?
         else {
@@ -222,11 +233,15 @@ impl Spool {
 
     /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
     pub(crate) fn tick_set_aside(&mut self) -> Result<(), SpoolError> {
-        let Some(requeue) = self.maintenance.pending_requeues.pop() else { return Ok(()) };
+        let Some(requeue) = self.maintenance.pending_requeues.pop() else {
+            return Ok(());
+        };
 
         // Each batch is requeued once. If it is rejected again, it stays set aside.
         if let Some(after) = self.return_to_backlog(&requeue)? {
-            self.maintenance.pending_requeues.push(SetAsideRequeue { after, ..requeue });
+            self.maintenance
+                .pending_requeues
+                .push(SetAsideRequeue { after, ..requeue });
         }
         Ok(())
     }

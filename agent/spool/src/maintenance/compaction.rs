@@ -111,7 +111,10 @@ impl Compactor {
     /// Resumes after the newest block in `db`.
     pub(crate) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
         // A corrupt page must not fail startup here. The link detects it later.
-        let dead_bytes = segments::dead_bytes_in_head_blocks(db).unwrap_or_default().into_iter().collect();
+        let dead_bytes = segments::dead_bytes_in_head_blocks(db)
+            .unwrap_or_default()
+            .into_iter()
+            .collect();
         Ok(Self {
             last_scanned: segments::last_block(db)?,
             min_segment_cost: MIN_SEGMENT_COST,
@@ -140,7 +143,9 @@ impl Compactor {
     /// Stops adding segments to `block`.
     fn close_block(&mut self, block: BatchRowId) {
         for group in self.groups.values_mut() {
-            group.block.take_if(|open_block| open_block.writer.reader.block == block);
+            group
+                .block
+                .take_if(|open_block| open_block.writer.reader.block == block);
         }
     }
 
@@ -166,7 +171,9 @@ impl Compactor {
         self.last_eligible = last;
         self.tick_budget = u64::MAX;
 
-        let Some(first_skipped) = self.first_skipped.take() else { return };
+        let Some(first_skipped) = self.first_skipped.take() else {
+            return;
+        };
         if first_skipped > self.last_scanned {
             return;
         }
@@ -207,7 +214,8 @@ impl Compactor {
                 group.block = None;
             }
         }
-        self.groups.retain(|_, group| group.block.is_some() || !group.pending.is_empty());
+        self.groups
+            .retain(|_, group| group.block.is_some() || !group.pending.is_empty());
     }
 
     /// Memory still available for series dictionaries. Closes all growing blocks if `readers` need their memory.
@@ -256,9 +264,15 @@ impl Compactor {
 
     /// A group that has enough batches for a segment. Segments are as large as the queued batches allow.
     fn due_group(&self) -> Option<&SortedLinkIds> {
-        let min_cost =
-            if self.last_scanned < self.last_eligible { MAX_SEGMENT_COST } else { self.min_segment_cost };
-        self.groups.iter().find(|(_, group)| group.cost >= min_cost).map(|(links, _)| links)
+        let min_cost = if self.last_scanned < self.last_eligible {
+            MAX_SEGMENT_COST
+        } else {
+            self.min_segment_cost
+        };
+        self.groups
+            .iter()
+            .find(|(_, group)| group.cost >= min_cost)
+            .map(|(links, _)| links)
     }
 }
 
@@ -338,7 +352,9 @@ impl Spool {
     /// second.
     pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
         let traffic_lines = tally::accepted_plus_delivered_lines(&self.db)?;
-        self.records.compactor.tick(self.records.next_id.previous(), traffic_lines);
+        self.records
+            .compactor
+            .tick(self.records.next_id.previous(), traffic_lines);
         self.records.body_readers.on_tick();
 
         if let Some(block) = self.select_block_to_inspect()? {
@@ -434,7 +450,13 @@ impl Spool {
                 // An expanded block may have had the same id.
                 self.records.body_readers.close_block(contents.first_batch_id());
                 let writer = BlockWriter::new(contents.first_batch_id());
-                GrowingBlock { writer, started_at: accepted_at, cost: 0, bytes: 0, idle_ticks: 0 }
+                GrowingBlock {
+                    writer,
+                    started_at: accepted_at,
+                    cost: 0,
+                    bytes: 0,
+                    idle_ticks: 0,
+                }
             }
         };
 
@@ -471,7 +493,9 @@ impl Spool {
         for ticks in draining_blocks.values_mut() {
             *ticks += 1;
         }
-        if let Some((&block, _)) = draining_blocks.iter().find(|(_, ticks)| **ticks > COMPACTION_DELAY_TICKS)
+        if let Some((&block, _)) = draining_blocks
+            .iter()
+            .find(|(_, ticks)| **ticks > COMPACTION_DELAY_TICKS)
         {
             draining_blocks.remove(&block);
             return Ok(Some(block));
@@ -515,13 +539,21 @@ impl Spool {
         };
 
         if has_reached_first {
-            let count = 1 + batches.iter().skip(1).take_while(|&&id| reader.has_decoded(id)).count();
+            let count = 1 + batches
+                .iter()
+                .skip(1)
+                .take_while(|&&id| reader.has_decoded(id))
+                .count();
             let ids: Vec<_> = batches.drain(..count.min(batches.len())).collect();
             self.transact(|transaction| transaction.restore_bodies_from_block(block, &ids))?;
             self.measure_usage();
         }
 
-        self.records.compactor.expanding = if batches.is_empty() { None } else { Some((block, batches)) };
+        self.records.compactor.expanding = if batches.is_empty() {
+            None
+        } else {
+            Some((block, batches))
+        };
         Ok(())
     }
 

@@ -50,12 +50,18 @@ impl Spool {
         self.detect_clock_jump(now)?;
 
         for link in LinkIndex::all(self.links.len()) {
-            let Some(cutoff) = self.expiry_cutoff(link, now.wall) else { continue };
+            let Some(cutoff) = self.expiry_cutoff(link, now.wall) else {
+                continue;
+            };
             self.links[link].leases.recall_older_than(cutoff);
 
             // Always check the head of the backlog, where old batches usually are.
-            let previous_cursor =
-                self.maintenance.expiry_cursors.get(&link).copied().unwrap_or(BatchRowId::NONE);
+            let previous_cursor = self
+                .maintenance
+                .expiry_cursors
+                .get(&link)
+                .copied()
+                .unwrap_or(BatchRowId::NONE);
             let mut sweep = ExpirySweep {
                 link,
                 cutoff,
@@ -82,10 +88,15 @@ impl Spool {
         leases: &[LeasedBatch],
         now: ClockReading,
     ) -> Result<bool, SpoolError> {
-        let Some(cutoff) = self.expiry_cutoff(link, now.wall) else { return Ok(false) };
+        let Some(cutoff) = self.expiry_cutoff(link, now.wall) else {
+            return Ok(false);
+        };
 
         let mut expired_ids = Vec::new();
-        for lease in leases.iter().filter(|lease| lease.batch.accepted_period().first < cutoff) {
+        for lease in leases
+            .iter()
+            .filter(|lease| lease.batch.accepted_period().first < cutoff)
+        {
             self.detect_clock_jump(now)?;
 
             for state in [Queued, SetAside] {
@@ -185,7 +196,9 @@ impl Spool {
         let rows = self.find_expired(link, Queued, after.next()..=BatchRowId::MAX, cutoff, now)?;
 
         // A short slice is the end of the backlog, so the sweep wraps around.
-        sweep.cursor = rows.get(BATCHES_PER_SLICE - 1).map_or(BatchRowId::NONE, |&(id, _)| id);
+        sweep.cursor = rows
+            .get(BATCHES_PER_SLICE - 1)
+            .map_or(BatchRowId::NONE, |&(id, _)| id);
 
         let ids_to_drop: Vec<BatchRowId> = rows
             .iter()
@@ -211,8 +224,10 @@ mod tests {
         let mut spool =
             Spool::open(SpoolConfig::with_one_link(dir.path(), "us-east", "eu"), WallTime(0)).unwrap();
         let mut has_jumped = |second: i64, ms| {
-            let now =
-                ClockReading { wall: WallTime(ms), wall_offset: ClockOffset(ms - 1000 - second * 1000) };
+            let now = ClockReading {
+                wall: WallTime(ms),
+                wall_offset: ClockOffset(ms - 1000 - second * 1000),
+            };
             spool.detect_clock_jump(now).unwrap();
             spool.maintenance.clock_jumped_at == Some(now.steady())
         };

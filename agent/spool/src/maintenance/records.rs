@@ -39,7 +39,12 @@ impl Spool {
             tx.commit()?;
         }
 
-        if self.maintenance.removed_nodes.purge_at.is_some_and(|time| time <= Instant::now()) {
+        if self
+            .maintenance
+            .removed_nodes
+            .purge_at
+            .is_some_and(|time| time <= Instant::now())
+        {
             self.purge_removed_nodes()?;
         }
 

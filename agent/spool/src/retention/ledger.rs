@@ -47,7 +47,9 @@ impl Acknowledgement {
     const MAX_RANGES: usize = 128 * 1024;
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        let sets = [&mut self.done, &mut self.pending].into_iter().chain(&mut self.arrived);
+        let sets = [&mut self.done, &mut self.pending]
+            .into_iter()
+            .chain(&mut self.arrived);
         for (set, other_set) in sets.zip(other.all_sets()) {
             if set.range_count() >= Self::MAX_RANGES {
                 return;
@@ -58,7 +60,9 @@ impl Acknowledgement {
 
     /// The runs that the report mentions.
     pub fn runs(&self) -> impl Iterator<Item = Epoch> {
-        self.all_sets().flat_map(SeqRangeSet::epochs).filter_map(|(run, _)| Epoch::parse(run))
+        self.all_sets()
+            .flat_map(SeqRangeSet::epochs)
+            .filter_map(|(run, _)| Epoch::parse(run))
     }
 
     fn all_sets(&self) -> impl Iterator<Item = &SeqRangeSet> {
@@ -109,7 +113,9 @@ struct RetainedMessage {
 
 impl RetainedMessage {
     fn is_lost(&self) -> bool {
-        let Some(suspect_for) = self.suspect_for else { return false };
+        let Some(suspect_for) = self.suspect_for else {
+            return false;
+        };
 
         let backoff_factor = 1 << self.resends.min(MAX_GRACE_DOUBLINGS);
         let grace_period = MAX_GRACE_PERIOD.min(INITIAL_GRACE_PERIOD * backoff_factor);
@@ -140,7 +146,13 @@ impl UnackedLedger {
         }
 
         let messages = self.runs.entry(send_seq.run).or_default();
-        let new_message = RetainedMessage { rows: id..=id, lane, resends, confirmed_at, suspect_for: None };
+        let new_message = RetainedMessage {
+            rows: id..=id,
+            lane,
+            resends,
+            confirmed_at,
+            suspect_for: None,
+        };
         let message = messages.entry(send_seq.number).or_insert(new_message);
 
         let first_row = id.min(*message.rows.start());
@@ -280,7 +292,10 @@ impl UnackedLedger {
 
     /// The lanes that have messages.
     pub(crate) fn lanes(&self) -> Vec<Lane> {
-        Lane::ALL.into_iter().filter(|&lane| self.messages().any(|message| message.lane == lane)).collect()
+        Lane::ALL
+            .into_iter()
+            .filter(|&lane| self.messages().any(|message| message.lane == lane))
+            .collect()
     }
 
     pub(crate) fn oldest_confirmation(&self) -> Option<WallTime> {

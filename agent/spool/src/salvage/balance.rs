@@ -102,8 +102,9 @@ fn restore_node_totals(
     accepted_by_origin: BTreeMap<&Arc<str>, BatchTotals>,
     changes: &mut TallyChanges,
 ) {
-    let has_node_totals =
-        tallies.iter().any(|((link, _), totals)| *link == LinkRowId::NODE && totals.accepted.is_some());
+    let has_node_totals = tallies
+        .iter()
+        .any(|((link, _), totals)| *link == LinkRowId::NODE && totals.accepted.is_some());
 
     for (origin, amount) in accepted_by_origin {
         if has_node_totals && origin.as_ref() == UNKNOWN_ORIGIN {
@@ -120,7 +121,10 @@ fn restore_node_totals(
 fn read_tallies(tx: &Connection) -> Result<TalliesByLink, rusqlite::Error> {
     let mut tallies = TalliesByLink::new();
     tally::visit_tallies(tx, |link, origin, account_name, amount| {
-        if TallyAccount::PARTS_OF_DELIVERED.iter().any(|account| account.as_str() == account_name) {
+        if TallyAccount::PARTS_OF_DELIVERED
+            .iter()
+            .any(|account| account.as_str() == account_name)
+        {
             return;
         }
 
@@ -150,7 +154,11 @@ impl LinkTallies {
 
         // Delivered never goes below zero. Any remaining difference means that accepted was too low, so raise it.
         let delivered = deficit.combine_fields(zero.minus(self.delivered), i64::max);
-        TallyCorrection { accepted: delivered.plus(dropped).minus(difference), delivered, dropped }
+        TallyCorrection {
+            accepted: delivered.plus(dropped).minus(difference),
+            delivered,
+            dropped,
+        }
     }
 }
 

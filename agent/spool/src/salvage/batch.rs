@@ -43,7 +43,10 @@ impl From<rusqlite::Error> for CorruptRowError {
 pub(super) fn is_only_held(corrupt_db: &Connection, tx: &Connection, id: BatchRowId) -> bool {
     let Ok(links) = links::all_ids(tx) else { return false };
     let is_held = corrupt_file::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
-    is_held && links.iter().all(|&link| matches!(corrupt_file::read_delivery(corrupt_db, link, id), Ok(None)))
+    is_held
+        && links
+            .iter()
+            .all(|&link| matches!(corrupt_file::read_delivery(corrupt_db, link, id), Ok(None)))
 }
 
 /// Reads batch `id`; `None` if there is none.

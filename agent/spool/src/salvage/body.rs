@@ -34,7 +34,12 @@ impl BodyMetadata {
             return None;
         }
         let timestamps = validated_lines.timestamps?;
-        Some(Self { encoding, lines: validated_lines.valid_count(), raw_bytes, timestamps })
+        Some(Self {
+            encoding,
+            lines: validated_lines.valid_count(),
+            raw_bytes,
+            timestamps,
+        })
     }
 }
 

@@ -21,7 +21,9 @@ const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_LEN;
 
 /// Whether SQLite will ignore fsynced commits in the WAL of `database`. Call this before SQLite writes to the file.
 pub(crate) fn has_commits_after_corruption(database: &Path) -> bool {
-    let Ok(mut wal) = File::open(with_suffix(database, "-wal")) else { return false };
+    let Ok(mut wal) = File::open(with_suffix(database, "-wal")) else {
+        return false;
+    };
     let mut header = [0; WAL_HEADER_BYTES];
     if wal.read_exact(&mut header).is_err() {
         return false;
@@ -87,8 +89,12 @@ fn update_checksum(start: [u32; 2], bytes: &[u8]) -> [u32; 2] {
 
     let [mut first_sum, mut second_sum] = start;
     for &[first_word, second_word] in word_pairs {
-        first_sum = first_sum.wrapping_add(u32::from_ne_bytes(first_word)).wrapping_add(second_sum);
-        second_sum = second_sum.wrapping_add(u32::from_ne_bytes(second_word)).wrapping_add(first_sum);
+        first_sum = first_sum
+            .wrapping_add(u32::from_ne_bytes(first_word))
+            .wrapping_add(second_sum);
+        second_sum = second_sum
+            .wrapping_add(u32::from_ne_bytes(second_word))
+            .wrapping_add(first_sum);
     }
     [first_sum, second_sum]
 }

@@ -138,7 +138,8 @@ mod tests {
         let db = Connection::open(&path).unwrap();
 
         for table in ["batch", "body"] {
-            db.execute(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)"), []).unwrap();
+            db.execute(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)"), [])
+                .unwrap();
             db.execute_batch("BEGIN").unwrap();
             for id in ids.clone().step_by(step) {
                 db.execute(&format!("INSERT INTO {table} VALUES (?1)"), [id]).unwrap();
@@ -150,7 +151,10 @@ mod tests {
 
     fn root_page(path: &Path, table: &str) -> usize {
         let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
-        Connection::open(path).unwrap().query_row(sql, [table], |row| row.get(0)).unwrap()
+        Connection::open(path)
+            .unwrap()
+            .query_row(sql, [table], |row| row.get(0))
+            .unwrap()
     }
 
     fn cursor_over_file(path: &Path) -> SalvageCursor {
@@ -187,12 +191,20 @@ mod tests {
         for table in ["batch", "body"] {
             let page = (root_page(&path, table) - 1) * PAGE_BYTES;
             // A cell: the length of the record, the row's id, and a record of one NULL.
-            let cell = file[page..][..PAGE_BYTES].windows(4).position(|cell| cell == [2, 13, 2, 0]).unwrap();
+            let cell = file[page..][..PAGE_BYTES]
+                .windows(4)
+                .position(|cell| cell == [2, 13, 2, 0])
+                .unwrap();
             file[page + cell + 1] = 3;
         }
         fs::write(&path, file).unwrap();
 
-        assert_eq!(iterate_ids(&path, cursor_over_file(&path)).take(100).collect::<Vec<_>>(), [5, 9]);
+        assert_eq!(
+            iterate_ids(&path, cursor_over_file(&path))
+                .take(100)
+                .collect::<Vec<_>>(),
+            [5, 9]
+        );
     }
 
     /// Covers both ways of finding the next id: probing consecutive ids, and exponential search.
@@ -211,13 +223,17 @@ mod tests {
         }
         fs::write(&path, file).unwrap();
 
-        let search_cursor =
-            SalvageCursor { probe_count: SalvageCursor::MAX_PROBES, ..cursor_over_file(&path) };
+        let search_cursor = SalvageCursor {
+            probe_count: SalvageCursor::MAX_PROBES,
+            ..cursor_over_file(&path)
+        };
         let mut searched_ids = iterate_ids(&path, search_cursor);
         let first = searched_ids.next().unwrap();
         assert!((2..LAST).contains(&first), "{first}");
         assert_eq!(
-            search_cursor.look_up_next_id(&Connection::open(&path).unwrap(), BatchRowId(first - 2)).ok(),
+            search_cursor
+                .look_up_next_id(&Connection::open(&path).unwrap(), BatchRowId(first - 2))
+                .ok(),
             None
         );
         assert!(searched_ids.eq(first + 1..=LAST));

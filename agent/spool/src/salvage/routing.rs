@@ -34,7 +34,9 @@ impl<'c> CandidateLink<'c> {
 
         // A stored metric may already have been renamed. A link with rename rules or an unknown filter therefore gets
         // every batch.
-        let is_unclear = filter.as_ref().is_none_or(|filter| filter.rules.iter().any(Rule::can_rename));
+        let is_unclear = filter
+            .as_ref()
+            .is_none_or(|filter| filter.rules.iter().any(Rule::can_rename));
         let filter = match filter {
             Some(filter) if !is_unclear && !route.is_subscriber_link => filter,
             _ => LinkFilter::copy_all(),
@@ -94,12 +96,19 @@ fn candidate_links<'c>(
 ) -> Result<Vec<CandidateLink<'c>>, rusqlite::Error> {
     let mut candidates = Vec::new();
     for route in links::routes_for_queue(tx, queue)? {
-        let config = links.iter().find(|(id, _)| *id == route.id).map(|&(_, config)| config);
+        let config = links
+            .iter()
+            .find(|(id, _)| *id == route.id)
+            .map(|&(_, config)| config);
         candidates.push(CandidateLink::new(&route, config));
     }
 
-    candidates
-        .sort_by_key(|candidate| links.iter().position(|(id, _)| *id == candidate.id).unwrap_or(usize::MAX));
+    candidates.sort_by_key(|candidate| {
+        links
+            .iter()
+            .position(|(id, _)| *id == candidate.id)
+            .unwrap_or(usize::MAX)
+    });
     Ok(candidates)
 }
 
@@ -108,10 +117,20 @@ fn route_batch(links: &[CandidateLink<'_>], body: Option<&[u8]>) -> BTreeSet<Lin
     let has_declared_link = links.iter().any(|link| link.is_declared);
     let is_eligible = |link: &CandidateLink<'_>| link.is_declared || link.is_ambiguous || !has_declared_link;
 
-    let needs_names = links.iter().any(|link| link.filter.depends_on_names() || link.ring.is_some());
-    let lines = if needs_names { body.and_then(body::decode_lines) } else { None };
+    let needs_names = links
+        .iter()
+        .any(|link| link.filter.depends_on_names() || link.ring.is_some());
+    let lines = if needs_names {
+        body.and_then(body::decode_lines)
+    } else {
+        None
+    };
     let Some(lines) = lines else {
-        return links.iter().filter(|link| is_eligible(link)).map(|link| link.id).collect();
+        return links
+            .iter()
+            .filter(|link| is_eligible(link))
+            .map(|link| link.id)
+            .collect();
     };
 
     // A removed link gets only the metrics that its own `match` selects.

@@ -105,7 +105,11 @@ impl SpaceBudget {
 
     /// Whether the disk is full, or `wanted_bytes` more would exceed the soft limit.
     pub(crate) fn is_low(&self, wanted_bytes: u64) -> bool {
-        self.is_disk_full || self.limits.soft_excess_bytes(self.usage_with_extra_bytes(wanted_bytes)) > 0
+        self.is_disk_full
+            || self
+                .limits
+                .soft_excess_bytes(self.usage_with_extra_bytes(wanted_bytes))
+                > 0
     }
 
     /// Whether the next steps may drop batches.
@@ -134,7 +138,10 @@ impl SpaceBudget {
     /// much, so that it keeps the batches that an operator retries or moves to it.
     pub(super) fn limit_backlog(&mut self, link: LinkIndex, limit: u64, backlog_bytes: u64, new_bytes: u64) {
         let previous_bytes = backlog_bytes.saturating_sub(new_bytes);
-        let target = self.link_targets.entry(LinkLimit::Backlog(link)).or_insert(previous_bytes);
+        let target = self
+            .link_targets
+            .entry(LinkLimit::Backlog(link))
+            .or_insert(previous_bytes);
         *target = target.saturating_sub(new_bytes).max(limit);
     }
 
@@ -198,7 +205,11 @@ impl SpaceBudget {
             return Some(ReclaimStep::DropSetAside(limits.reclaim_step_bytes(set_aside_excess)));
         }
 
-        let lent_bytes = if self.is_headroom_lent { 2 * limits.max_slice_bytes() } else { 0 };
+        let lent_bytes = if self.is_headroom_lent {
+            2 * limits.max_slice_bytes()
+        } else {
+            0
+        };
         let excess = self.excess_bytes().saturating_sub(lent_bytes);
         if limits.when_full == OverflowPolicy::DropOldest && self.may_drop && excess > 0 {
             return Some(ReclaimStep::DropOldest(limits.reclaim_step_bytes(excess)));
@@ -207,6 +218,9 @@ impl SpaceBudget {
     }
 
     fn usage_with_extra_bytes(&self, more_bytes: u64) -> SpoolUsage {
-        SpoolUsage { pages_bytes: self.usage.pages_bytes + more_bytes, ..self.usage }
+        SpoolUsage {
+            pages_bytes: self.usage.pages_bytes + more_bytes,
+            ..self.usage
+        }
     }
 }

@@ -32,8 +32,12 @@ impl Spool {
     /// find out whether there is enough space.
     fn preallocate_all(&mut self) -> io::Result<()> {
         self.disk.reserve.reclaim()?;
-        self.disk.file.preallocate_wal(self.budget.limits.normal_wal_bytes())?;
-        self.disk.file.preallocate_database(self.preallocation_bytes() + RESUME_HEADROOM_BYTES)
+        self.disk
+            .file
+            .preallocate_wal(self.budget.limits.normal_wal_bytes())?;
+        self.disk
+            .file
+            .preallocate_database(self.preallocation_bytes() + RESUME_HEADROOM_BYTES)
     }
 
     /// Preallocates space for one slice of a large operation. On a full disk, the slice may borrow from the released
@@ -104,8 +108,10 @@ impl Spool {
         }
 
         let database_bytes = self.preallocation_bytes() + RESUME_HEADROOM_BYTES;
-        let unallocated_bytes =
-            self.disk.file.bytes_to_preallocate(database_bytes, self.budget.limits.normal_wal_bytes());
+        let unallocated_bytes = self
+            .disk
+            .file
+            .bytes_to_preallocate(database_bytes, self.budget.limits.normal_wal_bytes());
         let needed_bytes = self.disk.reserve.bytes_needed_to_reclaim() + unallocated_bytes;
 
         let free_bytes = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
@@ -120,7 +126,9 @@ impl Spool {
             drop(checkpoint(&self.db, "PASSIVE"));
         }
 
-        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
+        let Ok(free_bytes) = disk_free_bytes(&self.config.dir) else {
+            return Ok(());
+        };
         if self.budget.is_disk_full {
             self.disk.reserve.record_free_space(free_bytes);
             if self.disk_shortfall_bytes() != Some(0) {

@@ -168,14 +168,17 @@ impl SpoolLimits {
 
     /// Bytes of pages that count against the limit, including held batches.
     fn bytes_against_limit(&self, usage: SpoolUsage) -> u64 {
-        self.live_bytes(usage).saturating_sub(self.exempt_set_aside_bytes(usage))
+        self.live_bytes(usage)
+            .saturating_sub(self.exempt_set_aside_bytes(usage))
     }
 
     /// Bytes of pages without the records and the deleted parts of blocks.
     fn live_bytes(&self, usage: SpoolUsage) -> u64 {
         // A block that was written under a higher limit may be larger than all blocks together are now.
-        let max_dead_bytes =
-            self.max_open_blocks_bytes().max(self.headroom_bytes() / 3).max(usage.max_dead_bytes_in_block);
+        let max_dead_bytes = self
+            .max_open_blocks_bytes()
+            .max(self.headroom_bytes() / 3)
+            .max(usage.max_dead_bytes_in_block);
         let dead_bytes = usage.dead_bytes.min(max_dead_bytes);
         usage.pages_bytes.saturating_sub(usage.records_bytes + dead_bytes)
     }

@@ -34,7 +34,11 @@ const MAX_TOMBSTONES: u64 = 128 * 1024;
 impl Spool {
     /// Updates [`crate::Outstanding::is_overflowing`] for all links.
     pub(crate) fn update_overflow(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        if self.maintenance.overflow_updated_at.is_some_and(|time| time.elapsed() < OVERFLOW_CHECK_INTERVAL) {
+        if self
+            .maintenance
+            .overflow_updated_at
+            .is_some_and(|time| time.elapsed() < OVERFLOW_CHECK_INTERVAL)
+        {
             return Ok(());
         }
         self.maintenance.overflow_updated_at = Some(Instant::now());
@@ -68,7 +72,10 @@ impl Spool {
         {
             return true;
         }
-        if self.max_link_bytes(index).is_some_and(|limit| link.backlog.estimated_file_bytes() > limit / 2) {
+        if self
+            .max_link_bytes(index)
+            .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit / 2)
+        {
             return true;
         }
 
@@ -103,7 +110,9 @@ impl Spool {
         if !self.config.links[link].awaits_acks {
             return Ok(None);
         }
-        let Some(limit) = self.max_link_bytes(link) else { return Ok(None) };
+        let Some(limit) = self.max_link_bytes(link) else {
+            return Ok(None);
+        };
 
         let remaining_bytes = limit.saturating_sub(self.backlog_bytes(link)?);
         Ok(Some(remaining_bytes.max(self.budget.limits.max_slice_bytes())))
@@ -186,7 +195,9 @@ impl Spool {
         bytes: u64,
         now: WallTime,
     ) -> Result<BatchTotals, SpoolError> {
-        let tombstones = tally::account_total(&self.db, TallyAccount::Evicted)?.batches.unsigned_abs();
+        let tombstones = tally::account_total(&self.db, TallyAccount::Evicted)?
+            .batches
+            .unsigned_abs();
         let max_tombstones = MAX_TOMBSTONES.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
         let keeps_tombstones = tombstones < max_tombstones;
 

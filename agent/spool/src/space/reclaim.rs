@@ -115,7 +115,9 @@ impl Spool {
 
         let can_evict = self.budget.usage.held_bytes > 0
             && held::oldest_unpinned(&self.db, &links::all_ids(&self.db)?, &self.pinned_ids())?.is_some();
-        Ok(self.budget.next_reclaim_step(wanted_bytes, compaction, can_evict, link_excess))
+        Ok(self
+            .budget
+            .next_reclaim_step(wanted_bytes, compaction, can_evict, link_excess))
     }
 
     /// The first link limit that is exceeded, and by how many bytes.
@@ -123,10 +125,13 @@ impl Spool {
         // Set a target size for each link that has grown.
         while let Some((link, new_bytes)) = self.budget.unchecked_link_bytes.pop_first() {
             if let Some(max_bytes) = self.config.links[link].max_size_bytes {
-                self.budget.limit_backlog(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
+                self.budget
+                    .limit_backlog(link, max_bytes, self.backlog_bytes(link)?, new_bytes);
             }
             if let Some(max_bytes) = self.max_unacknowledged_bytes(link)? {
-                self.budget.link_targets.insert(LinkLimit::Unacknowledged(link), max_bytes);
+                self.budget
+                    .link_targets
+                    .insert(LinkLimit::Unacknowledged(link), max_bytes);
             }
         }
 
@@ -134,7 +139,9 @@ impl Spool {
         while let Some((&limit, &target)) = self.budget.link_targets.first_key_value() {
             let bytes = match limit {
                 LinkLimit::Held(link) => {
-                    tally::link_total(&self.db, self.links[link].id, TallyAccount::Held)?.bytes.unsigned_abs()
+                    tally::link_total(&self.db, self.links[link].id, TallyAccount::Held)?
+                        .bytes
+                        .unsigned_abs()
                 }
                 LinkLimit::Unacknowledged(link) => {
                     tally::link_total(&self.db, self.links[link].id, TallyAccount::Unacknowledged)?
@@ -169,7 +176,8 @@ impl Spool {
 
             // Nothing arrives at a full spool, so a limit on a dead link would never free it for the healthy links.
             if is_starving_a_link && let Some(max_bytes) = config.max_size_bytes {
-                self.budget.limit_backlog(link, max_bytes, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
+                self.budget
+                    .limit_backlog(link, max_bytes, self.backlog_bytes(link)?, IDLE_INCOMING_BYTES);
             }
         }
 

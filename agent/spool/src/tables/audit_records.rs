@@ -98,8 +98,10 @@ fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochTimes>, rus
         tx.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
     let epochs = statement.query_map([], |row| {
         let name = public_epoch_name(Epoch(row.get(0)?));
-        let times =
-            EpochTimes { first_ms: read_optional_time(row, 1)?, forgotten_ms: read_optional_time(row, 2)? };
+        let times = EpochTimes {
+            first_ms: read_optional_time(row, 1)?,
+            forgotten_ms: read_optional_time(row, 2)?,
+        };
         Ok((name, times))
     })?;
     epochs.collect()
@@ -107,7 +109,9 @@ fn read_epoch_times(tx: &Connection) -> Result<BTreeMap<String, EpochTimes>, rus
 
 fn read_eviction_times(tx: &Connection) -> Result<BTreeMap<String, WallTime>, rusqlite::Error> {
     let mut statement = tx.prepare("SELECT origin, until_ms FROM forgotten")?;
-    statement.query_map([], |row| Ok((row.get(0)?, WallTime(row.get(1)?))))?.collect()
+    statement
+        .query_map([], |row| Ok((row.get(0)?, WallTime(row.get(1)?))))?
+        .collect()
 }
 
 /// Collects (key, sequence number) rows into chunks.
@@ -119,7 +123,10 @@ fn collect_into_chunks<K: rusqlite::types::FromSql + Ord + Copy>(
         let key = row.get(0)?;
         let seq = row.get(1)?;
         let chunk = SeqChunks::chunk_index(seq);
-        chunks.entry((key, chunk)).or_insert_with(|| SeqChunks::empty(chunk)).insert(seq);
+        chunks
+            .entry((key, chunk))
+            .or_insert_with(|| SeqChunks::empty(chunk))
+            .insert(seq);
     }
     Ok(chunks)
 }

@@ -95,7 +95,9 @@ pub(crate) fn next_batch_id(
     after: BatchRowId,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
-    db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()
+    db.prepare_cached(sql)?
+        .query_row([after], |row| row.get(0))
+        .optional()
 }
 
 /// The size of a batch.
@@ -116,8 +118,9 @@ pub(crate) fn recount_lines(
     let line_counts: Vec<(BatchRowId, Option<u32>)> = db
         .prepare_cached(sql)?
         .query_map([rows.start(), rows.end()], |row| {
-            let content =
-                BodyReader::default().read_from_row(db, row)?.and_then(|body| body.decode_content());
+            let content = BodyReader::default()
+                .read_from_row(db, row)?
+                .and_then(|body| body.decode_content());
             Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
         })?
         .collect::<Result<_, _>>()?;
@@ -144,7 +147,8 @@ pub(crate) fn read_provenance(
     let sql = "SELECT hops, coalesce(part_of, (
             SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
         FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
-    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], |row| row.try_into())
+    db.prepare_cached(sql)?
+        .query_row([rows.start(), rows.end()], |row| row.try_into())
 }
 
 /// The total lines of `rows`, and when they were accepted.
@@ -186,7 +190,8 @@ pub(crate) fn renumber(
             part_of = coalesce(part_of, (
                 SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
         WHERE id = ?1";
-    tx.prepare_cached(sql)?.execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0))?;
+    tx.prepare_cached(sql)?
+        .execute((id, identity, seq, accepted_at.first.0, accepted_at.last.0))?;
     Ok(())
 }
 
@@ -196,8 +201,10 @@ pub(crate) fn delete_range(
     first: BatchRowId,
     last: BatchRowId,
 ) -> Result<(), rusqlite::Error> {
-    tx.prepare_cached("DELETE FROM batch WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
-    tx.prepare_cached("DELETE FROM body WHERE id BETWEEN ?1 AND ?2")?.execute([first, last])?;
+    tx.prepare_cached("DELETE FROM batch WHERE id BETWEEN ?1 AND ?2")?
+        .execute([first, last])?;
+    tx.prepare_cached("DELETE FROM body WHERE id BETWEEN ?1 AND ?2")?
+        .execute([first, last])?;
     Ok(())
 }
 

@@ -109,13 +109,18 @@ impl BodyReaderPool {
     /// Memory used by the readers' series dictionaries.
     pub(crate) fn dictionary_bytes(&self) -> usize {
         let readers = self.lanes.values().chain([&self.general, &self.expansion]);
-        readers.flat_map(|reader| &reader.open_blocks).map(|block| block.reader.dictionary_bytes()).sum()
+        readers
+            .flat_map(|reader| &reader.open_blocks)
+            .map(|block| block.reader.dictionary_bytes())
+            .sum()
     }
 
     /// Closes `block` in all readers.
     pub(crate) fn close_block(&mut self, block: BatchRowId) {
         for reader in self.iter_mut() {
-            reader.open_blocks.retain(|open_block| open_block.reader.block != block);
+            reader
+                .open_blocks
+                .retain(|open_block| open_block.reader.block != block);
         }
     }
 
@@ -135,7 +140,9 @@ impl BodyReaderPool {
     }
 
     fn iter_mut(&mut self) -> impl Iterator<Item = &mut BodyReader> {
-        self.lanes.values_mut().chain([&mut self.general, &mut self.expansion])
+        self.lanes
+            .values_mut()
+            .chain([&mut self.general, &mut self.expansion])
     }
 }
 
@@ -200,7 +207,10 @@ impl BodyReader {
     ) -> Result<Option<BatchBody>, rusqlite::Error> {
         let sql = "SELECT id, encoding, checksum, block, coalesce(bytes, inline)
                    FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
-        let body = db.prepare_cached(sql)?.query_row([id], |row| self.read_from_row(db, row)).optional()?;
+        let body = db
+            .prepare_cached(sql)?
+            .query_row([id], |row| self.read_from_row(db, row))
+            .optional()?;
         Ok(body.flatten())
     }
 
@@ -225,7 +235,8 @@ impl BodyReader {
 
         let should_cache = self.is_caching && self.cache.len() < MAX_CACHED_BODIES;
         if should_cache && let Some(bytes) = &body {
-            self.cache.insert(id, CachedBody { bytes: bytes.clone(), idle_ticks: 0 });
+            self.cache
+                .insert(id, CachedBody { bytes: bytes.clone(), idle_ticks: 0 });
         }
         Ok(body)
     }
@@ -289,7 +300,8 @@ impl BodyReader {
         }
 
         // Keep only the blocks whose batches interleave with this block's batches.
-        self.open_blocks.retain(|open_block| open_block.reader.block != block && open_block.spans_batch(id));
+        self.open_blocks
+            .retain(|open_block| open_block.reader.block != block && open_block.spans_batch(id));
         self.open_blocks.push(PartlyDecodedBlock {
             reader: BlockReader::new(block),
             last_batch: segments::last_batch(db, block)?.unwrap_or(BatchRowId::NONE),
@@ -352,7 +364,9 @@ impl PartlyDecodedBlock {
     fn evict_oldest_bodies(&mut self, max_bytes: usize) {
         let mut bytes: usize = self.bodies.iter().map(|(_, body)| body.len()).sum();
         while bytes > max_bytes {
-            let Some((id, body)) = self.bodies.pop_front() else { break };
+            let Some((id, body)) = self.bodies.pop_front() else {
+                break;
+            };
             bytes -= body.len();
             self.first_retained_id = id.next();
         }
@@ -360,7 +374,8 @@ impl PartlyDecodedBlock {
 }
 
 pub(crate) fn insert_body(tx: &Connection, id: BatchRowId, bytes: &[u8]) -> Result<(), rusqlite::Error> {
-    tx.prepare_cached("INSERT INTO body (id, bytes) VALUES (?1, ?2)")?.execute((id, bytes))?;
+    tx.prepare_cached("INSERT INTO body (id, bytes) VALUES (?1, ?2)")?
+        .execute((id, bytes))?;
     Ok(())
 }
 
@@ -374,5 +389,6 @@ pub(crate) fn next_batch_with_body(
     db: &Connection,
     after: BatchRowId,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
-    db.prepare_cached("SELECT min(id) FROM body WHERE id > ?1")?.query_row([after], |row| row.get(0))
+    db.prepare_cached("SELECT min(id) FROM body WHERE id > ?1")?
+        .query_row([after], |row| row.get(0))
 }

@@ -20,7 +20,9 @@ pub(crate) fn delivery_states_in_range(
         "SELECT column1 FROM " ALL_STATES " WHERE EXISTS (
          SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2)"
     );
-    db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], |row| row.get(0))?.collect()
+    db.prepare_cached(sql)?
+        .query_map([rows.start(), rows.end()], |row| row.get(0))?
+        .collect()
 }
 
 /// Each link that has batch `id` in `state`, with the identity and the stored bytes of the batch.

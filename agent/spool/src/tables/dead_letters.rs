@@ -45,8 +45,11 @@ impl DeadLetterStore {
         max_size_bytes: u64,
     ) -> Result<Self, rusqlite::Error> {
         let (rows, bytes) = db.query_row(COUNT_SQL, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let divisor =
-            if config.links.is_empty() { SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS } else { SPOOL_LIMIT_DIVISOR };
+        let divisor = if config.links.is_empty() {
+            SPOOL_LIMIT_DIVISOR_WITHOUT_LINKS
+        } else {
+            SPOOL_LIMIT_DIVISOR
+        };
         let max_bytes =
             i64::try_from(MAX_DEAD_LETTER_BYTES.min(max_size_bytes / divisor)).unwrap_or(i64::MAX);
         let mut store = Self { rows, bytes, max_bytes, evicted_count: 0 };
@@ -96,7 +99,9 @@ impl DeadLetterStore {
     /// whole message that was removed from a queue.
     fn evict_excess(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         while self.rows > 1 && (self.rows > MAX_DEAD_LETTERS || self.bytes > self.max_bytes) {
-            let bytes: i64 = db.prepare_cached(DELETE_OLDEST_SQL)?.query_row([], |row| row.get(0))?;
+            let bytes: i64 = db
+                .prepare_cached(DELETE_OLDEST_SQL)?
+                .query_row([], |row| row.get(0))?;
             self.rows -= 1;
             self.bytes -= bytes;
             self.evicted_count += 1;
@@ -141,7 +146,9 @@ pub(crate) fn read_latest(
 ) -> Result<Vec<DeadLetter>, rusqlite::Error> {
     let sql =
         "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2) FROM reject ORDER BY id DESC LIMIT ?1";
-    db.prepare_cached(sql)?.query_map([count, max_line_bytes], dead_letter_from_row)?.collect()
+    db.prepare_cached(sql)?
+        .query_map([count, max_line_bytes], dead_letter_from_row)?
+        .collect()
 }
 
 /// Up to `limit` dead letters after id `after` that were rejected at `since` or later, oldest first.
@@ -153,7 +160,9 @@ pub(crate) fn find_since(
 ) -> Result<Vec<DeadLetter>, rusqlite::Error> {
     let sql = "SELECT id, at_ms, input, sender, reason, line FROM reject
         WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
-    db.prepare_cached(sql)?.query_map((after, since.0, limit), dead_letter_from_row)?.collect()
+    db.prepare_cached(sql)?
+        .query_map((after, since.0, limit), dead_letter_from_row)?
+        .collect()
 }
 
 fn dead_letter_from_row(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {

@@ -75,7 +75,8 @@ pub(crate) fn delete_range(
     rows: &RangeInclusive<BatchRowId>,
 ) -> Result<usize, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
-    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end()))
+    tx.prepare_cached(sql)?
+        .execute((link, state, rows.start(), rows.end()))
 }
 
 /// Calls `visit` with each delivery of `rows` that is in `state`, oldest first.
@@ -120,7 +121,9 @@ pub(crate) fn next_queued_batch(
     let sql = sql!(
         "SELECT batch FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch > ?2 ORDER BY batch LIMIT 1"
     );
-    db.prepare_cached(sql)?.query_row((link, after), |row| row.get(0)).optional()
+    db.prepare_cached(sql)?
+        .query_row((link, after), |row| row.get(0))
+        .optional()
 }
 
 /// Whether batch `id` is undelivered for `link`.
@@ -154,7 +157,9 @@ pub(crate) fn batches_with_deliveries(
         "SELECT batch FROM " ALL_STATES " CROSS JOIN link CROSS JOIN delivery
          WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2"
     );
-    db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], |row| row.get(0))?.collect()
+    db.prepare_cached(sql)?
+        .query_map([rows.start(), rows.end()], |row| row.get(0))?
+        .collect()
 }
 
 /// The first batch in `rows` that is queued for `link`, and its block if it is compacted.
@@ -167,7 +172,9 @@ pub(crate) fn first_queued_with_block(
         "SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE link = ?1 AND state = " WAITING " AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1"
     );
-    db.prepare_cached(sql)?.query_row((link, rows.start(), rows.end()), |row| row.try_into()).optional()
+    db.prepare_cached(sql)?
+        .query_row((link, rows.start(), rows.end()), |row| row.try_into())
+        .optional()
 }
 
 /// Up to `limit` of the `rows` that are in `state`, and whether each is expired: accepted before `cutoff`, with its
@@ -215,7 +222,11 @@ pub(crate) fn find(
         let mut results = statement.query(params![link, state, rows.start(), rows.end(), limit])?;
         while let Some(row) = results.next()? {
             let sent_at = WallTime(row.get(6)?);
-            let delivered_at = if state == Held { WallTime(row.get(7)?) } else { WallTime::MAX };
+            let delivered_at = if state == Held {
+                WallTime(row.get(7)?)
+            } else {
+                WallTime::MAX
+            };
             deliveries.push(DeliveryDetails {
                 link,
                 state,
@@ -284,5 +295,7 @@ pub(crate) fn first_batch_in_state(
     rows: &RangeInclusive<BatchRowId>,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4 ORDER BY batch LIMIT 1";
-    db.prepare_cached(sql)?.query_row((link, state, rows.start(), rows.end()), |row| row.get(0)).optional()
+    db.prepare_cached(sql)?
+        .query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
+        .optional()
 }

@@ -10,7 +10,9 @@ pub(crate) const MAX_CONTENT_BYTES: usize = 4 * MAX_BATCH_RAW_BYTES;
 
 /// The content of `body`; `None` if it cannot be decoded.
 pub(crate) fn decode_body(body: &[u8], encoding: BatchEncoding) -> Option<Vec<u8>> {
-    let Some(frame) = encoding.zstd_frame(body) else { return Some(body.to_vec()) };
+    let Some(frame) = encoding.zstd_frame(body) else {
+        return Some(body.to_vec());
+    };
 
     let capacity = match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
         Some(size) => usize::try_from(size).unwrap_or(usize::MAX).min(MAX_CONTENT_BYTES),

@@ -29,7 +29,8 @@ pub(crate) fn insert_tombstone(
         accepted_at.last.0,
         deleted_at.0
     ];
-    tx.prepare_cached("INSERT INTO evicted VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)")?.execute(values)?;
+    tx.prepare_cached("INSERT INTO evicted VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)")?
+        .execute(values)?;
     Ok(())
 }
 

@@ -44,7 +44,8 @@ pub(crate) fn set_replay_history(
     let requeued_ms = history.requeued_at.map(|time| time.0);
     let replayed_ms = history.replayed_at.map(|time| time.0);
 
-    tx.prepare_cached(sql)?.execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms))?;
+    tx.prepare_cached(sql)?
+        .execute((link, id, sent_ms, replayed_ms, history.copy_of, requeued_ms))?;
     Ok(())
 }
 
@@ -55,7 +56,8 @@ pub(crate) fn add_matched_pattern(
     pattern: &NamePattern,
 ) -> Result<(), rusqlite::Error> {
     let sql = "UPDATE delivery SET matched = concat_ws(' ', matched, ?4) WHERE link = ?1 AND state = ?2 AND batch = ?3";
-    tx.prepare_cached(sql)?.execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))?;
+    tx.prepare_cached(sql)?
+        .execute((delivery.link, delivery.state, delivery.batch, pattern.as_str()))?;
     Ok(())
 }
 
@@ -159,13 +161,17 @@ impl HeldLines {
     ) -> Result<Option<Self>, rusqlite::Error> {
         let id = delivery.batch;
         let result = leased_batch::read_single_batch(db, names, bodies, delivery.link, delivery.state, id);
-        let Some(batch) = result.optional()?.flatten() else { return Ok(None) };
+        let Some(batch) = result.optional()?.flatten() else {
+            return Ok(None);
+        };
 
         let mut raw = Vec::new();
         if batch.append_content(&mut raw).is_err() {
             return Ok(None);
         }
-        let Some(batch_origin) = &batch.origin else { return Ok(None) };
+        let Some(batch_origin) = &batch.origin else {
+            return Ok(None);
+        };
         let [part] = &batch.parts[..] else { return Ok(None) };
 
         if let Some(pattern) = pattern {
@@ -177,8 +183,14 @@ impl HeldLines {
         }
 
         let sql = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
-        let timestamps = db.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let hops = if batch_origin.hops.is_empty() { None } else { Some(batch_origin.hops.join(",")) };
+        let timestamps = db
+            .prepare_cached(sql)?
+            .query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let hops = if batch_origin.hops.is_empty() {
+            None
+        } else {
+            Some(batch_origin.hops.join(","))
+        };
         Ok(Some(Self {
             global_id: GlobalBatchId {
                 origin: batch_origin.node.clone(),
@@ -226,7 +238,8 @@ pub(crate) fn mark_held(
              confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
          WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
-    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end()))
+    tx.prepare_cached(sql)?
+        .execute((link, state, rows.start(), rows.end()))
 }
 
 /// The time range in which the next hop confirmed a link's held batches.

@@ -31,8 +31,9 @@ impl IdentitySweep {
     /// Runs the next step if a sweep is due, and returns whether it deleted rows. `first_own_id` is the first row of
     /// this node's current epochs. Must not run during a salvage, which inserts batches behind the sweep's cursor.
     pub(crate) fn run_step(&mut self, db: &Connection, first_own_id: i64) -> Result<bool, rusqlite::Error> {
-        let row_count: usize =
-            db.prepare_cached("SELECT count(*) FROM identity")?.query_row([], |row| row.get(0))?;
+        let row_count: usize = db
+            .prepare_cached("SELECT count(*) FROM identity")?
+            .query_row([], |row| row.get(0))?;
         if row_count < self.rows_after_last_sweep + SWEEP_THRESHOLD_ROWS {
             return Ok(false);
         }
@@ -45,14 +46,17 @@ impl IdentitySweep {
         let unused_ids = self.find_unused_ids(db, first_own_id)?;
         let tx = db.unchecked_transaction()?;
         for id in &unused_ids {
-            tx.prepare_cached("DELETE FROM identity WHERE id = ?1")?.execute([id])?;
+            tx.prepare_cached("DELETE FROM identity WHERE id = ?1")?
+                .execute([id])?;
         }
         tx.commit()?;
 
         let is_sweep_complete = unused_ids.len() < MAX_DELETES_PER_STEP;
         if is_sweep_complete {
-            *self =
-                Self { rows_after_last_sweep: row_count.saturating_sub(unused_ids.len()), ..Self::default() };
+            *self = Self {
+                rows_after_last_sweep: row_count.saturating_sub(unused_ids.len()),
+                ..Self::default()
+            };
         }
         Ok(!unused_ids.is_empty())
     }

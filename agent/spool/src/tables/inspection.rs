@@ -51,7 +51,9 @@ pub(crate) fn find_tally_mismatches(db: &Connection) -> Result<Vec<String>, rusq
         let row_total = BatchTotals::from_row(row, 2)?;
         let tally_total = BatchTotals::from_row(row, 5)?;
         if row_total != tally_total {
-            let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
+            let link = row
+                .get::<_, Option<String>>(0)?
+                .unwrap_or_else(|| "unknown".to_owned());
             let account: String = row.get(1)?;
             errors.push(format!(
                 "link {link}, {account}: found {row_total}, but the counters show {tally_total}"
@@ -116,7 +118,9 @@ pub(crate) fn read_stored_batch(
     let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
         FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
         LEFT JOIN body ON body.id = batch.id WHERE batch.id = ?1";
-    db.prepare_cached(sql)?.query_row([id], |row| stored_batch_from_row(db, id, bodies, row)).optional()
+    db.prepare_cached(sql)?
+        .query_row([id], |row| stored_batch_from_row(db, id, bodies, row))
+        .optional()
 }
 
 fn stored_batch_from_row(

@@ -125,10 +125,21 @@ fn batch_from_row(
     };
 
     let hops = batches::parse_hops(row.get_ref(10)?.as_str_or_null()?);
-    let part = BatchPart { seq: row.get(6)?, lines: row.get(7)?, raw_bytes, body: bytes, plain: None };
+    let part = BatchPart {
+        seq: row.get(6)?,
+        lines: row.get(7)?,
+        raw_bytes,
+        body: bytes,
+        plain: None,
+    };
     let origin = BatchOrigin { hops, ..BatchOrigin::new(identity.origin, identity.epoch) };
     let accepted_ms = row.get(8)?..=row.get(9)?;
-    Ok(Some(Batch { origin: Some(origin), encoding, parts: vec![part], accepted_ms }))
+    Ok(Some(Batch {
+        origin: Some(origin),
+        encoding,
+        parts: vec![part],
+        accepted_ms,
+    }))
 }
 
 #[cfg(test)]
@@ -143,7 +154,12 @@ mod tests {
     fn batch(seq: u64, raw_bytes: u32) -> Batch {
         let origin = BatchOrigin::new("us", Epoch([7; 16]));
         let parts = vec![BatchPart { seq, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
-        Batch { origin: Some(origin), encoding: BatchEncoding::Zstd, parts, accepted_ms: 1..=1 }
+        Batch {
+            origin: Some(origin),
+            encoding: BatchEncoding::Zstd,
+            parts,
+            accepted_ms: 1..=1,
+        }
     }
 
     /// How many batches of `raw_bytes` each are joined into one.

@@ -201,7 +201,11 @@ impl LinkRowAssignments {
             if self.has_row(index) {
                 continue;
             }
-            if let Some(row) = self.0.iter_mut().find(|row| row.link.is_none() && is_match(row, link)) {
+            if let Some(row) = self
+                .0
+                .iter_mut()
+                .find(|row| row.link.is_none() && is_match(row, link))
+            {
                 row.link = Some(index);
             }
         }
@@ -237,7 +241,9 @@ impl LinkRowAssignments {
             .unassigned_rows(queue)
             .filter(|(_, row)| row.is_declared)
             .map(|(row_index, row)| (row_index, &*row.name));
-        let new_links = self.unassigned_links(links, queue).map(|link| (link.0, links[link].name));
+        let new_links = self
+            .unassigned_links(links, queue)
+            .map(|link| (link.0, links[link].name));
         for (row_index, link) in find_shard_successors(removed_links, new_links) {
             self.transfer_row(row_index, links, LinkIndex(link));
         }
@@ -247,13 +253,19 @@ impl LinkRowAssignments {
     fn transfer_row(&mut self, row_index: usize, links: &[DeclaredLink<'_>], link: LinkIndex) {
         let row = &mut self.0[row_index];
         let old_name = row.name.clone();
-        row.adopted_from = if row.has_batches() { Some(old_name.clone()) } else { None };
+        row.adopted_from = if row.has_batches() {
+            Some(old_name.clone())
+        } else {
+            None
+        };
         row.link = Some(link);
 
         // If an empty row already has the link's name, the two rows swap names.
         let DeclaredLink { name, queue, .. } = links[link];
-        let conflicting_row =
-            self.0.iter_mut().find(|row| row.link.is_none() && row.queue == queue && row.name == name);
+        let conflicting_row = self
+            .0
+            .iter_mut()
+            .find(|row| row.link.is_none() && row.queue == queue && row.name == name);
         if let Some(row) = conflicting_row {
             row.name = old_name;
         }
@@ -266,7 +278,10 @@ impl LinkRowAssignments {
 
     /// The unassigned rows of a queue, with their indices.
     fn unassigned_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
-        self.0.iter().enumerate().filter(move |(_, row)| row.link.is_none() && row.queue == queue)
+        self.0
+            .iter()
+            .enumerate()
+            .filter(move |(_, row)| row.link.is_none() && row.queue == queue)
     }
 
     /// Updates each row with its link's current name and queue. Adds a row for each link that has none.
@@ -287,7 +302,13 @@ impl LinkRowAssignments {
 
         for (index, link) in LinkIndex::enumerate(links) {
             if !self.has_row(index) {
-                let id = self.0.iter().map(|row| row.id).max().unwrap_or(LinkRowId::NODE).next();
+                let id = self
+                    .0
+                    .iter()
+                    .map(|row| row.id)
+                    .max()
+                    .unwrap_or(LinkRowId::NODE)
+                    .next();
                 self.0.push(LinkRow {
                     id,
                     name: link.name.to_owned(),
@@ -329,7 +350,13 @@ impl LinkRow {
 
         let filters: Vec<_> = links
             .iter()
-            .map(|link| if link.queue == self.queue { link.filter.clone() } else { LinkFilter::default() })
+            .map(|link| {
+                if link.queue == self.queue {
+                    link.filter.clone()
+                } else {
+                    LinkFilter::default()
+                }
+            })
             .collect();
         can_inherit_backlog(&filters, successor.0, self.patterns.as_deref().unwrap_or_default())
     }

@@ -34,12 +34,16 @@ pub(crate) fn read_all(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Err
 
 /// The id of the named link, if any.
 pub(crate) fn find_id_by_name(db: &Connection, name: &str) -> Result<Option<LinkRowId>, rusqlite::Error> {
-    db.prepare_cached("SELECT id FROM link WHERE name = ?1")?.query_row([name], |row| row.get(0)).optional()
+    db.prepare_cached("SELECT id FROM link WHERE name = ?1")?
+        .query_row([name], |row| row.get(0))
+        .optional()
 }
 
 /// The ids of all links in the file, configured or not.
 pub(crate) fn all_ids(db: &Connection) -> Result<Vec<LinkRowId>, rusqlite::Error> {
-    db.prepare_cached("SELECT id FROM link ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
+    db.prepare_cached("SELECT id FROM link ORDER BY id")?
+        .query_map([], |row| row.get(0))?
+        .collect()
 }
 
 /// Updates a link's last confirmation time. Updates are throttled because each writes a page, and only `hold` needs
@@ -97,7 +101,9 @@ pub(crate) fn replay_horizons(db: &Connection) -> Result<Vec<ReplayHorizon>, rus
 
 /// The name of each link. Unlike [`read_all`], this tolerates corruption in the other columns.
 pub(crate) fn link_names(db: &Connection) -> Result<Vec<(LinkRowId, String)>, rusqlite::Error> {
-    db.prepare("SELECT id, name FROM link ORDER BY id")?.query_map([], |row| row.try_into())?.collect()
+    db.prepare("SELECT id, name FROM link ORDER BY id")?
+        .query_map([], |row| row.try_into())?
+        .collect()
 }
 
 /// The columns of a link that determine which metrics it gets.

@@ -233,7 +233,8 @@ pub(crate) fn revert_drop(
     )?
     .execute(params![link, reason.as_str(), dropped_at.0, amount.batches, amount.lines])?;
 
-    tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?.execute([link])?;
+    tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?
+        .execute([link])?;
     Ok(())
 }
 

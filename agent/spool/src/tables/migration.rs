@@ -87,7 +87,11 @@ impl SchemaVersion {
 
     /// The name and the statement of each table.
     fn table_definitions(self) -> Vec<TableDefinition> {
-        self.sql().split(';').map(str::trim).filter_map(TableDefinition::parse).collect()
+        self.sql()
+            .split(';')
+            .map(str::trim)
+            .filter_map(TableDefinition::parse)
+            .collect()
     }
 }
 
@@ -287,7 +291,9 @@ pub(crate) fn copy_v1_seq_records(
     else {
         return Ok(None);
     };
-    let Ok(records) = records::convert_v1_records(corrupt_db, schema) else { return Ok(Some(false)) };
+    let Ok(records) = records::convert_v1_records(corrupt_db, schema) else {
+        return Ok(Some(false));
+    };
 
     records::copy_converted_records(&records, tx)?;
     Ok(Some(true))

@@ -80,8 +80,10 @@ impl NameTables {
         epoch: Epoch,
     ) -> Result<i64, rusqlite::Error> {
         let sql = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
-        let existing_id =
-            db.prepare_cached(sql)?.query_row(params![origin, epoch.0], |row| row.get(0)).optional()?;
+        let existing_id = db
+            .prepare_cached(sql)?
+            .query_row(params![origin, epoch.0], |row| row.get(0))
+            .optional()?;
         if let Some(id) = existing_id {
             return Ok(id);
         }
@@ -101,7 +103,10 @@ impl NameTables {
         }
 
         let identity = db.query_row("SELECT origin, epoch FROM identity WHERE id = ?1", [id], |row| {
-            Ok(OriginEpoch { origin: row.get::<_, String>(0)?.into(), epoch: Epoch(row.get(1)?) })
+            Ok(OriginEpoch {
+                origin: row.get::<_, String>(0)?.into(),
+                epoch: Epoch(row.get(1)?),
+            })
         })?;
         self.identity_cache.insert(id, identity.clone());
         Ok(identity)
@@ -121,5 +126,7 @@ pub(crate) fn random_epoch(db: &Connection) -> Result<Epoch, rusqlite::Error> {
 
 /// The names of all queues in the file, in the order in which they were first declared.
 pub(crate) fn queue_names(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
-    db.prepare("SELECT name FROM queue ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
+    db.prepare("SELECT name FROM queue ORDER BY id")?
+        .query_map([], |row| row.get(0))?
+        .collect()
 }

@@ -63,7 +63,9 @@ fn summary_from_row(row: &Row<'_>) -> Result<Option<RejectionSummary>, rusqlite:
     let site = row.get(1)?;
     let lines = row.get(2)?;
 
-    let Some(error) = reason.and_then(SampleError::from_reason) else { return Ok(None) };
+    let Some(error) = reason.and_then(SampleError::from_reason) else {
+        return Ok(None);
+    };
     Ok(Some(RejectionSummary {
         site,
         reason: error.name().to_owned(),
@@ -112,7 +114,11 @@ impl RejectionCache {
         }
 
         let summaries = read_summaries(db, link)?;
-        let entry = CachedRejections { summaries: summaries.clone(), aside, computed_at: Instant::now() };
+        let entry = CachedRejections {
+            summaries: summaries.clone(),
+            aside,
+            computed_at: Instant::now(),
+        };
         self.0.insert(link, entry);
         Ok(summaries)
     }

@@ -22,7 +22,10 @@ pub(crate) fn find_or_insert(
 ) -> Result<RunRowId, rusqlite::Error> {
     let mut select =
         tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
-    if let Some(id) = select.query_row((run.0, lane as usize), |row| row.get(0)).optional()? {
+    if let Some(id) = select
+        .query_row((run.0, lane as usize), |row| row.get(0))
+        .optional()?
+    {
         return Ok(RunRowId(id));
     }
 
@@ -39,7 +42,9 @@ pub(crate) fn was_sent_to(db: &Connection, run: Epoch, queue: &str) -> Result<bo
 
 /// All stored runs.
 pub(crate) fn all_run_epochs(db: &Connection) -> Result<Vec<Epoch>, rusqlite::Error> {
-    db.prepare("SELECT epoch FROM run")?.query_map([], |row| row.get(0).map(Epoch))?.collect()
+    db.prepare("SELECT epoch FROM run")?
+        .query_map([], |row| row.get(0).map(Epoch))?
+        .collect()
 }
 
 /// Deletes the old rows that no message refers to.

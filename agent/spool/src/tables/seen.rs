@@ -131,7 +131,8 @@ impl SeqRecordStore {
         seqs: &[u64],
         accepted_at: Option<TimeRange>,
     ) -> Result<(), rusqlite::Error> {
-        self.sources.upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), accepted_at)?;
+        self.sources
+            .upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), accepted_at)?;
 
         for chunk_seqs in
             seqs.chunk_by(|seq, next| SeqChunks::chunk_index(*seq) == SeqChunks::chunk_index(*next))
@@ -168,11 +169,16 @@ impl SeqRecordStore {
         accepted_at: TimeRange,
     ) -> Result<(), rusqlite::Error> {
         if chunks.is_complete() {
-            self.sources.upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), Some(accepted_at))?;
+            self.sources
+                .upsert_epoch(tx, epoch, SeqRecordKind::source_name(record), Some(accepted_at))?;
             return self.write_row(tx, record, epoch, chunks, 0);
         }
 
-        let seqs: Vec<u64> = chunks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
+        let seqs: Vec<u64> = chunks
+            .ranges()
+            .into_iter()
+            .flat_map(|(first, last)| first..=last)
+            .collect();
         self.add_seqs(tx, record, epoch, &seqs, Some(accepted_at))
     }
 
@@ -185,7 +191,9 @@ impl SeqRecordStore {
         chunks: &SeqChunks,
         replaced_bytes: u64,
     ) -> Result<(), rusqlite::Error> {
-        let Some(metadata) = self.sources.epoch_metadata_mut(epoch) else { return Ok(()) };
+        let Some(metadata) = self.sources.epoch_metadata_mut(epoch) else {
+            return Ok(());
+        };
         self.update_counter += 1;
         if record == &*metadata.source {
             metadata.last_arrival_counter = self.update_counter;
@@ -216,7 +224,9 @@ impl SeqRecordStore {
 
     /// The runs in a `record` of send sequence numbers, newest first. Each start of a link begins a new run.
     pub(crate) fn run_epochs(&self, record: &str) -> Vec<Epoch> {
-        let Some(source) = self.sources.get(record) else { return Vec::new() };
+        let Some(source) = self.sources.get(record) else {
+            return Vec::new();
+        };
         self.sources.epochs_by_recency(source)
     }
 
@@ -228,13 +238,20 @@ impl SeqRecordStore {
         db: &Connection,
         origin: &str,
     ) -> Result<i64, rusqlite::Error> {
-        let Some(source) = self.sources.get(origin) else { return Ok(0) };
+        let Some(source) = self.sources.get(origin) else {
+            return Ok(0);
+        };
         if let Some(missing) = source.cached_missing_count.get() {
             return Ok(missing);
         }
 
         let mut missing = 0_i64;
-        for epoch in self.sources.epochs_by_recency(source).into_iter().take(GAP_COUNT_EPOCHS) {
+        for epoch in self
+            .sources
+            .epochs_by_recency(source)
+            .into_iter()
+            .take(GAP_COUNT_EPOCHS)
+        {
             missing = missing.saturating_add_unsigned(count_missing_seqs(db, origin, epoch)?);
         }
         source.cached_missing_count.set(Some(missing));
@@ -291,7 +308,9 @@ fn coalesce_complete_chunks(
     let mut last = chunk;
     let mut deleted_bytes = 0;
     for adjacent_chunk in [chunk.saturating_sub(1), chunk + 1] {
-        let Some((chunks, bytes)) = find_row_with_chunk(tx, record, epoch, adjacent_chunk)? else { continue };
+        let Some((chunks, bytes)) = find_row_with_chunk(tx, record, epoch, adjacent_chunk)? else {
+            continue;
+        };
         if chunks.is_complete() {
             first = first.min(chunks.first);
             last = last.max(chunks.last);
@@ -385,7 +404,9 @@ pub(crate) fn mark_batch_lost(db: &Connection, epoch: Epoch, seq: u64) -> Result
 /// Deletes the batch's row in `lost`, because the batch has arrived again. Returns whether there was one.
 fn clear_lost_marker(tx: &Connection, batch_id: &GlobalBatchId) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM lost WHERE epoch = ?1 AND seq = ?2";
-    let deleted_rows = tx.prepare_cached(sql)?.execute(params![batch_id.epoch.0, batch_id.seq])?;
+    let deleted_rows = tx
+        .prepare_cached(sql)?
+        .execute(params![batch_id.epoch.0, batch_id.seq])?;
     Ok(deleted_rows > 0)
 }
 

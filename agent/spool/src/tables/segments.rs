@@ -23,7 +23,8 @@ pub(crate) fn insert(
     let [first_id, _] = segment_id_bounds(block);
     let BlockSegment { last, checksum, bytes } = segment;
     let sql = "INSERT INTO segment (id, last, checksum, bytes) VALUES (?1, ?2, ?3, ?4)";
-    tx.prepare_cached(sql)?.execute(params![first_id + number, last, checksum, bytes])?;
+    tx.prepare_cached(sql)?
+        .execute(params![first_id + number, last, checksum, bytes])?;
     Ok(())
 }
 
@@ -44,7 +45,9 @@ pub(crate) fn read(
 /// The last batch added to a block. `None` if there is no such block.
 pub(crate) fn last_batch(db: &Connection, block: BatchRowId) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT last FROM segment WHERE id BETWEEN ?1 AND ?2 ORDER BY id DESC LIMIT 1";
-    db.prepare_cached(sql)?.query_row(segment_id_bounds(block), |row| row.get(0)).optional()
+    db.prepare_cached(sql)?
+        .query_row(segment_id_bounds(block), |row| row.get(0))
+        .optional()
 }
 
 /// The newest block; [`BatchRowId::NONE`] if there is none.
@@ -56,13 +59,15 @@ pub(crate) fn last_block(db: &Connection) -> Result<BatchRowId, rusqlite::Error>
 pub(crate) fn next_block(db: &Connection, after: BatchRowId) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let [_, last_id] = segment_id_bounds(after);
     let sql = "SELECT min(id) / ?2 FROM segment WHERE id > ?1";
-    db.prepare_cached(sql)?.query_row([last_id, MAX_SEGMENTS_PER_BLOCK], |row| row.get(0))
+    db.prepare_cached(sql)?
+        .query_row([last_id, MAX_SEGMENTS_PER_BLOCK], |row| row.get(0))
 }
 
 /// The size of a block in bytes.
 pub(crate) fn block_size_bytes(db: &Connection, block: BatchRowId) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(length(bytes)), 0) FROM segment WHERE id BETWEEN ?1 AND ?2";
-    db.prepare_cached(sql)?.query_row(segment_id_bounds(block), |row| row.get(0))
+    db.prepare_cached(sql)?
+        .query_row(segment_id_bounds(block), |row| row.get(0))
 }
 
 /// The block at the head of each link's backlog and held batches, with the bytes of its deleted batches.
@@ -79,8 +84,9 @@ pub(crate) fn dead_bytes_in_head_blocks(db: &Connection) -> Result<Vec<(BatchRow
     for (block,) in query_all_rows::<(BatchRowId,)>(db, head_blocks_sql, [])? {
         let last = last_batch(db, block)?;
         let live_bytes: i64 = db.query_row(live_bytes_sql, params![block, last], |row| row.get(0))?;
-        let dead_bytes =
-            block_size_bytes(db, block)?.unsigned_abs().saturating_sub(live_bytes.unsigned_abs());
+        let dead_bytes = block_size_bytes(db, block)?
+            .unsigned_abs()
+            .saturating_sub(live_bytes.unsigned_abs());
         blocks.push((block, dead_bytes));
     }
     Ok(blocks)
@@ -98,7 +104,9 @@ pub(crate) fn block_bytes_per_batch(
 
 /// Deletes a block if no batch refers to it. Returns whether the block is gone.
 pub(crate) fn delete_block_if_unused(tx: &Connection, block: BatchRowId) -> Result<bool, rusqlite::Error> {
-    let Some(last) = last_batch(tx, block)? else { return Ok(true) };
+    let Some(last) = last_batch(tx, block)? else {
+        return Ok(true);
+    };
 
     // The oldest batches are deleted first, so search from the newest.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
@@ -112,7 +120,8 @@ pub(crate) fn delete_block_if_unused(tx: &Connection, block: BatchRowId) -> Resu
         return Ok(false);
     }
 
-    tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(segment_id_bounds(block))?;
+    tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?
+        .execute(segment_id_bounds(block))?;
     Ok(true)
 }
 
@@ -127,7 +136,9 @@ pub(crate) fn salvage_block(
     }
 
     for number in 0..MAX_SEGMENTS_PER_BLOCK {
-        let Ok(Some(segment)) = read(corrupt_db, block, number) else { break };
+        let Ok(Some(segment)) = read(corrupt_db, block, number) else {
+            break;
+        };
         insert(tx, block, number, &segment)?;
     }
     Ok(())

@@ -18,7 +18,8 @@ pub(crate) fn mark_set_aside(
     let sql = sql!(
         "UPDATE delivery SET state = " ASIDE ", reason = ?5 WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
-    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end(), reason))
+    tx.prepare_cached(sql)?
+        .execute((link, state, rows.start(), rows.end(), reason))
 }
 
 /// Up to `limit` set-aside batches after `after`, oldest first, for one reason or for any.
@@ -33,7 +34,9 @@ pub(crate) fn find_set_aside(
         "SELECT batch FROM delivery WHERE link = ?1 AND state = " ASIDE " AND (?2 IS NULL OR reason = ?2) AND batch > ?3
          ORDER BY batch LIMIT ?4"
     );
-    db.prepare_cached(sql)?.query_map((link, reason, after, limit), |row| row.get(0))?.collect()
+    db.prepare_cached(sql)?
+        .query_map((link, reason, after, limit), |row| row.get(0))?
+        .collect()
 }
 
 /// The first set-aside batch after `after`, for one reason or for any.
@@ -56,7 +59,8 @@ pub(crate) fn id_bounds_for_reason(
         "SELECT coalesce(min(batch), 0), coalesce(max(batch), 0) FROM delivery
          WHERE link = ?1 AND state = " ASIDE " AND reason = ?2"
     );
-    db.prepare_cached(sql)?.query_row(params![link, reason], |row| Ok((row.get(0)?, row.get(1)?)))
+    db.prepare_cached(sql)?
+        .query_row(params![link, reason], |row| Ok((row.get(0)?, row.get(1)?)))
 }
 
 /// The reasons for which batches of a link are set aside.
@@ -77,7 +81,9 @@ pub(crate) fn reasons_in_range(
         "SELECT DISTINCT reason FROM delivery
          WHERE link = ?1 AND state = " ASIDE " AND batch BETWEEN ?2 AND ?3 AND reason IS NOT NULL"
     );
-    db.prepare_cached(sql)?.query_map((link, rows.start(), rows.end()), |row| row.get(0))?.collect()
+    db.prepare_cached(sql)?
+        .query_map((link, rows.start(), rows.end()), |row| row.get(0))?
+        .collect()
 }
 
 /// The batch with the earliest sample among those set aside for `reason`.
@@ -90,5 +96,7 @@ pub(crate) fn batch_with_earliest_sample(
         "SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE link = ?1 AND state = " ASIDE " AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1"
     );
-    db.prepare_cached(sql)?.query_row((link, reason), |row| row.get(0)).optional()
+    db.prepare_cached(sql)?
+        .query_row((link, reason), |row| row.get(0))
+        .optional()
 }

@@ -64,13 +64,15 @@ pub(crate) fn link_total(
 ) -> Result<BatchTotals, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0)
                FROM tally WHERE link = ?1 AND reason = ?2";
-    db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| BatchTotals::from_row(row, 0))
+    db.prepare_cached(sql)?
+        .query_row(params![link, account.as_str()], |row| BatchTotals::from_row(row, 0))
 }
 
 /// An account, summed over all links and origins.
 pub(crate) fn account_total(db: &Connection, account: TallyAccount) -> Result<BatchTotals, rusqlite::Error> {
     let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0) FROM tally WHERE reason = ?1";
-    db.prepare_cached(sql)?.query_row([account.as_str()], |row| BatchTotals::from_row(row, 0))
+    db.prepare_cached(sql)?
+        .query_row([account.as_str()], |row| BatchTotals::from_row(row, 0))
 }
 
 /// All accounts of a link, summed over all origins. One query reads them.
@@ -200,7 +202,8 @@ pub(crate) fn only_origin_or(db: &Connection, fallback: &str) -> Result<Arc<str>
 pub(crate) fn accepted_lines(db: &Connection) -> Result<(i64, bool), rusqlite::Error> {
     let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
         WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
-    db.prepare_cached(sql)?.query_row([LinkRowId::NODE], |row| row.try_into())
+    db.prepare_cached(sql)?
+        .query_row([LinkRowId::NODE], |row| row.try_into())
 }
 
 /// Reads every page of the table, to detect corruption.

@@ -52,7 +52,8 @@ pub(crate) fn mark_unacknowledged(
              confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
          WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
-    tx.prepare_cached(sql)?.execute((link, state, rows.start(), rows.end(), run.0, number))
+    tx.prepare_cached(sql)?
+        .execute((link, state, rows.start(), rows.end(), run.0, number))
 }
 
 /// Turns batch `id`, which a reader has acknowledged at `now`, into a held batch.

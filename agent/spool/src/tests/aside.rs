@@ -42,8 +42,9 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     assert!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().is_empty());
 
     advance(MINUTE).await;
-    let mut retries: Vec<_> =
-        (0..2).map(|_| spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().remove(0)).collect();
+    let mut retries: Vec<_> = (0..2)
+        .map(|_| spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().remove(0))
+        .collect();
     retries.sort_by_key(|lease| lease.first);
     assert_eq!((retries[0].first.0, retries[1].first.0), (1, 4));
     assert!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().is_empty(), "one batch of each reason");
@@ -92,7 +93,9 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
         "loop",
     );
     let mut spool = Spool::open(lanes::two_lane_config(dir.path()), WallTime(0)).unwrap();
-    spool.links[0].retries.on_retry("loop", tokio::time::Instant::now() - MINUTE * 10);
+    spool.links[0]
+        .retries
+        .on_retry("loop", tokio::time::Instant::now() - MINUTE * 10);
 
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
@@ -186,10 +189,14 @@ fn a_full_spool_drops_queued_batches_before_set_aside_ones() {
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     assert_eq!(batch_counts(&spool), (2, 1, 0));
 
-    spool.transact(|transaction| transaction.drop_oldest(1 << 30, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1 << 30, WallTime(0)))
+        .unwrap();
     assert_eq!(batch_counts(&spool), (0, 0, 0), "set-aside batches are dropped last");
 }
 
@@ -202,7 +209,9 @@ fn no_more_set_aside_batches_are_dropped_than_necessary() {
         append_and_set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop");
     }
 
-    spool.transact(|transaction| transaction.drop_set_aside(10_000, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_set_aside(10_000, WallTime(0)))
+        .unwrap();
     assert_eq!(batch_counts(&spool), (0, 43, 0));
 }
 
@@ -233,7 +242,11 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let limit = 8 << 20;
     let when_full = OverflowPolicy::DropOldest;
-    let config = SpoolConfig { max_size_bytes: Some(limit), when_full, ..one_link_config(dir.path()) };
+    let config = SpoolConfig {
+        max_size_bytes: Some(limit),
+        when_full,
+        ..one_link_config(dir.path())
+    };
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     for number in 0..2400 {
@@ -249,7 +262,10 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     let set_aside_bytes = u64::try_from(link.set_aside.bytes).unwrap();
     assert!((limit / 2..=limit + limit / 8).contains(&set_aside_bytes), "{set_aside_bytes}");
     assert_eq!(link.set_aside.batches + link.dropped(DropReason::SetAsideLimit).batches, 2400);
-    let oldest: i64 = spool.db.query_row("SELECT min(id) FROM batch", [], |row| row.get(0)).unwrap();
+    let oldest: i64 = spool
+        .db
+        .query_row("SELECT min(id) FROM batch", [], |row| row.get(0))
+        .unwrap();
     assert_eq!(oldest, 1 + link.dropped(DropReason::SetAsideLimit).batches);
 }
 
@@ -282,8 +298,10 @@ async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 
     let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    let partial_outcome =
-        DeliveryOutcome::PartiallyAccepted { rejected_lines: "new 2 2\n".into(), reason: "limit".to_owned() };
+    let partial_outcome = DeliveryOutcome::PartiallyAccepted {
+        rejected_lines: "new 2 2\n".into(),
+        reason: "limit".to_owned(),
+    };
     respond_to_lease(&mut spool, &lease, &partial_outcome);
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.set_aside.lines, link.backlog.lines), (2, 1, 0));

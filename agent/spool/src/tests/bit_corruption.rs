@@ -15,7 +15,9 @@ const LINES_PER_BATCH: usize = 10;
 const MAX_BATCHES_PER_PAGE: usize = 40;
 
 fn generate_batch(number: usize) -> String {
-    (0..LINES_PER_BATCH).map(|line| format!("m{number}.{line} 1 1\n")).collect()
+    (0..LINES_PER_BATCH)
+        .map(|line| format!("m{number}.{line} 1 1\n"))
+        .collect()
 }
 
 /// Drains the spool and runs maintenance until no more batches appear. Returns the number of distinct lines.
@@ -24,7 +26,11 @@ async fn drain_and_count_lines(spool: Spool) -> usize {
     with_spool_thread(spool, async |handle| {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
-            while handle.run_on_thread(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+            while handle
+                .run_on_thread(|spool| !spool.records.salvages.is_empty())
+                .await
+                .unwrap()
+            {}
 
             loop {
                 let leases = handle.read(lease).await.unwrap();
@@ -33,7 +39,9 @@ async fn drain_and_count_lines(spool: Spool) -> usize {
                 }
                 for LeasedBatch { first, batch, .. } in leases {
                     lines.extend(batch_text(&batch).lines().map(str::to_owned));
-                    handle.end_lease(LINK, lease_key(first), DeliveryOutcome::Delivered).unwrap();
+                    handle
+                        .end_lease(LINK, lease_key(first), DeliveryOutcome::Delivered)
+                        .unwrap();
                 }
             }
 
@@ -58,15 +66,21 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
     let mut random_state = 1_u64;
     for _ in 0..crate::cases::scaled(300) {
         // A linear congruential generator, so that every run flips the same bits.
-        random_state =
-            random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        random_state = random_state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let bit = usize::try_from(random_state >> 20).unwrap() % (8 * file.len());
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("spool.db");
         fs::write(&path, &file).unwrap();
         let byte = [file[bit / 8] ^ (1 << (bit % 8))];
-        fs::File::options().write(true).open(&path).unwrap().write_all_at(&byte, (bit / 8) as u64).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(&path)
+            .unwrap()
+            .write_all_at(&byte, (bit / 8) as u64)
+            .unwrap();
 
         let spool = match Spool::open(one_link_config(dir.path()), WallTime(1_700_000_000_000)) {
             Ok(spool) => spool,
@@ -93,7 +107,10 @@ async fn a_column_with_a_corrupt_name_costs_nothing() {
 
     let path = dir.path().join("spool.db");
     let mut file = fs::read(&path).unwrap();
-    let name_offset = file[..4096].windows(10).position(|text| text == b"bytes BLOB").unwrap();
+    let name_offset = file[..4096]
+        .windows(10)
+        .position(|text| text == b"bytes BLOB")
+        .unwrap();
     file[name_offset] ^= 1;
     fs::write(&path, file).unwrap();
 
@@ -167,7 +184,10 @@ fn spool_with_two_batches(config: SpoolConfig) -> Spool {
 }
 
 fn corrupt_first_batch(spool: &Spool) {
-    spool.db.execute("UPDATE body SET bytes = x'00112233' WHERE id = 1", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE body SET bytes = x'00112233' WHERE id = 1", [])
+        .unwrap();
 }
 
 /// Each link's lines that are lost to corruption, queued, and set aside.
@@ -183,13 +203,24 @@ fn a_corrupt_batch_is_a_loss_of_each_link_that_needs_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(two_link_config(dir.path()));
     corrupt_first_batch(&spool);
-    let errors = ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().verify().unwrap();
+    let errors = ReadOnlySpool::open_in_owner_process(dir.path())
+        .unwrap()
+        .verify()
+        .unwrap();
     assert_eq!(errors, ["batch 1: its data is missing or corrupt"]);
 
     let ((), log) = capture_log(|| spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap());
     assert!(log.contains("ERROR") && log.contains("corrupt on disk"), "{log}");
     assert_eq!((take_ready_rows(&spool), line_counts_per_link(&spool)), (vec![2], vec![[1, 1, 0]; 2]));
-    assert_eq!(spool.losses(WallTime(0)).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
+    assert_eq!(
+        spool
+            .losses(WallTime(0))
+            .unwrap()
+            .iter()
+            .filter(|loss| loss.reason == "corrupt")
+            .count(),
+        2
+    );
 
     drop(spool);
     assert_consistent(dir.path());
@@ -217,7 +248,9 @@ fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
     let mut spool = spool_with_two_batches(two_link_config(dir.path()));
     corrupt_first_batch(&spool);
     let rejection = DeliveryOutcome::SetAside("checksum".to_owned());
-    spool.transact(|transaction| transaction.settle(LinkIndex(1), row_ids(1..=2), &rejection)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LinkIndex(1), row_ids(1..=2), &rejection))
+        .unwrap();
     drop(spool);
 
     let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
@@ -246,10 +279,16 @@ fn a_replay_lists_a_corrupt_batch_as_a_loss() {
 fn a_corrupt_size_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
-    spool.db.execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", [])
+        .unwrap();
 
     let mut lines = Vec::new();
-    spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap()[0].batch.append_lines(&mut lines).unwrap();
+    spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap()[0]
+        .batch
+        .append_lines(&mut lines)
+        .unwrap();
     assert_eq!(lines, b"a 1 1\nb 2 2\n");
 }
 
@@ -257,7 +296,10 @@ fn a_corrupt_size_costs_nothing() {
 fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
-    spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE batch SET lines = 65 WHERE id = 1", [])
+        .unwrap();
 
     spool
         .transact(|transaction| {
@@ -275,7 +317,10 @@ fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
 fn a_corrupt_number_of_lines_leaves_no_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
-    spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE batch SET lines = 65 WHERE id = 1", [])
+        .unwrap();
 
     spool
         .transact(|transaction| transaction.settle(LINK, row_ids(1..=2), &DeliveryOutcome::Delivered))

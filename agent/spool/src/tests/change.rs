@@ -28,7 +28,12 @@ pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, li
 /// A change that selects all queued and set-aside batches of a link.
 pub(super) fn command_for_link(link: &str, action: ChangeAction) -> SpoolChange {
     let link = Some(link.to_owned());
-    let selection = BatchSelection { link, waiting: true, set_aside: true, ..BatchSelection::default() };
+    let selection = BatchSelection {
+        link,
+        waiting: true,
+        set_aside: true,
+        ..BatchSelection::default()
+    };
     SpoolChange { selection, action, is_dry_run: false }
 }
 
@@ -117,11 +122,14 @@ fn batches_retried_by_a_command_are_sent_alone() {
     let rows = spool.links[0].leases.end_lease(lease_key(lease.first)).unwrap();
     assert_eq!(rows, row_ids(1..=3), "the batches were sent together");
     let rejection = DeliveryOutcome::SetAside("loop".to_owned());
-    spool.transact(|transaction| transaction.settle(LINK, rows, &rejection)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LINK, rows, &rejection))
+        .unwrap();
 
     assert_eq!(run_change(&mut spool, command_for_link("eu", ChangeAction::Retry))[0].batches, 3);
-    let last_ids: Vec<i64> =
-        (0..3).map(|_| spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0).last.0).collect();
+    let last_ids: Vec<i64> = (0..3)
+        .map(|_| spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0).last.0)
+        .collect();
     assert_eq!(last_ids, [1, 2, 3]);
 }
 
@@ -219,7 +227,11 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
             drop(source.lease().await.unwrap());
 
             assert_eq!(
-                handle.apply_change(command_for_link("eu", action), WallTime(0)).await.unwrap()[0].lines,
+                handle
+                    .apply_change(command_for_link("eu", action), WallTime(0))
+                    .await
+                    .unwrap()[0]
+                    .lines,
                 50
             );
 
@@ -237,7 +249,9 @@ fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
     let mut spool = spool_with_interleaved_batches(two_link_config(dir.path()), 50);
     spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
     assert_eq!(take_ready_rows(&spool), (3..100).step_by(2).collect::<Vec<_>>());
 }
@@ -304,7 +318,12 @@ fn open_with_links(dir: &Path, links: &str) -> Spool {
 /// Appends a batch for the link `name` alone.
 fn append_to_link(spool: &mut Spool, name: &str, batch: RawBatch) {
     let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
-    let set = spool.config.link_sets.iter().position(|set| set.links == [LinkIndex(link)]).unwrap();
+    let set = spool
+        .config
+        .link_sets
+        .iter()
+        .position(|set| set.links == [LinkIndex(link)])
+        .unwrap();
 
     let sealed = batch.seal(set);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
@@ -373,7 +392,13 @@ fn each_advised_move_works_and_survives_a_crash() {
         for is_crashing in [true, false] {
             drop(spool);
             spool = open_with_links(dir.path(), new_links);
-            let advice = spool.report().unwrap().links.into_iter().find_map(|link| link.remedy).unwrap();
+            let advice = spool
+                .report()
+                .unwrap()
+                .links
+                .into_iter()
+                .find_map(|link| link.remedy)
+                .unwrap();
             let [.., "--from", from, "--to", to] = *advice.split(' ').collect::<Vec<_>>() else {
                 panic!("{advice}")
             };
@@ -405,7 +430,9 @@ fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
         let request =
             [&b"\n\x14\n\r\n\x08__name__\x12\x01"[..], &[name as u8], b"\x12\x03\x10\xe8\x07"].concat();
         let mut message = RemoteWriteParser::new(&request, RemoteWriteVersion::V1).unwrap();
-        let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() else { panic!("no series") };
+        let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() else {
+            panic!("no series")
+        };
         cutter.add_series(&series, 1);
     }
     cutter.complete_chunk();
@@ -417,7 +444,10 @@ fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
     for batch in [raw_batch("lost 1 1\n"), raw_batch("before 1 1\n"), request, raw_batch("after 1 1\n")] {
         append_to_link(&mut spool, "a", batch);
     }
-    spool.db.execute("UPDATE batch SET checksum = 0 WHERE id = 1", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE batch SET checksum = 0 WHERE id = 1", [])
+        .unwrap();
 
     drop(spool);
     let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
@@ -464,7 +494,14 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     assert!(spool.budget.excess_bytes() > 0);
 
     ingest(&mut spool, &fresh_batch);
-    assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
+    assert!(
+        spool
+            .report()
+            .unwrap()
+            .links
+            .iter()
+            .all(|link| link.dropped_lines() == 0)
+    );
 }
 
 #[test]
@@ -491,7 +528,14 @@ fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
         ingest(&mut spool, &raw_batch("a 1 1\n").seal(set));
     }
 
-    assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
+    assert!(
+        spool
+            .report()
+            .unwrap()
+            .links
+            .iter()
+            .all(|link| link.dropped_lines() == 0)
+    );
     let summaries = progress.into_affected_batches().unwrap();
     assert!(summaries[0].is_unfinished && summaries[0].lines > 0);
 }
@@ -501,7 +545,9 @@ fn a_move_into_a_ring_needs_the_running_agent() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_with_links(dir.path(), &format!("{{ to: a }}, {{ {RING} }}")));
 
-    let result = ReadOnlySpool::open(dir.path()).unwrap().dry_run(move_command("a", "graphite"));
+    let result = ReadOnlySpool::open(dir.path())
+        .unwrap()
+        .dry_run(move_command("a", "graphite"));
     assert!(matches!(result, Err(ChangeError::UnknownRing(_))), "{result:?}");
 }
 
@@ -510,6 +556,8 @@ fn the_backlog_of_a_shard_does_not_move_into_its_own_ring() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_with_links(dir.path(), "{ graphite: { ring: [x:1, y:1], replicas: 2 } }"));
 
-    let result = ReadOnlySpool::open(dir.path()).unwrap().dry_run(move_command("graphite:x:1", "graphite"));
+    let result = ReadOnlySpool::open(dir.path())
+        .unwrap()
+        .dry_run(move_command("graphite:x:1", "graphite"));
     assert!(matches!(result, Err(ChangeError::SourceInTargetRing(_))), "{result:?}");
 }

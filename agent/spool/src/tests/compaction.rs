@@ -61,7 +61,10 @@ fn run_for_seconds(spool: &mut Spool, seconds: usize) {
 }
 
 fn count_rows(spool: &Spool, rows: &str) -> usize {
-    spool.db.query_row(&format!("SELECT count(*) FROM {rows}"), [], |row| row.get(0)).unwrap()
+    spool
+        .db
+        .query_row(&format!("SELECT count(*) FROM {rows}"), [], |row| row.get(0))
+        .unwrap()
 }
 
 fn count_blocks(spool: &Spool) -> usize {
@@ -102,7 +105,10 @@ fn an_outage_of_ten_minutes_takes_few_bytes_per_metric() {
 fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    spool
+        .db
+        .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
+        .unwrap();
 
     // The body of this batch takes most of a page.
     let mut random = fastrand::Rng::with_seed(1);
@@ -110,7 +116,11 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let large_batch = format!("{name} 1 1\n");
 
     for (id, number) in (0..).zip(0..20) {
-        let lines = if number % 2 == 0 { &large_batch } else { &generate_batch(number) };
+        let lines = if number % 2 == 0 {
+            &large_batch
+        } else {
+            &generate_batch(number)
+        };
         let sealed = raw_batch(lines).seal(0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
             transaction.settle(LINK, row_ids(id..=id), &DeliveryOutcome::Delivered)?;
@@ -182,7 +192,9 @@ fn a_compacted_batch_is_sent_as_before() {
     };
     let mut reader = tables::bodies::BodyReader::default();
     let mut read_bodies = |spool: &Spool| -> Vec<_> {
-        (1..=4).map(|id| reader.read_by_id(&spool.db, BatchRowId(id)).unwrap().unwrap().bytes).collect()
+        (1..=4)
+            .map(|id| reader.read_by_id(&spool.db, BatchRowId(id)).unwrap().unwrap().bytes)
+            .collect()
     };
     let batch_before = peek_batch(&mut spool);
     let bodies_before = read_bodies(&spool);
@@ -206,7 +218,10 @@ fn a_drain_decodes_each_block_once() {
         let leases = spool.lease(LinkIndex(link), Lane::Backlog, 200_000).unwrap();
         spool.release_leases(LinkIndex(link), &leases);
     }
-    spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
+    spool
+        .db
+        .execute("DELETE FROM segment WHERE id % 1024 = 0", [])
+        .unwrap();
 
     assert!(deliver_all(&mut spool, 1, Lane::Backlog, 0) == expected_text(0..5 * BATCHES_PER_ROUND));
     assert_eq!(count_rows(&spool, "segment"), 4, "the block that only this link needed is gone");
@@ -228,7 +243,10 @@ fn a_repeatedly_released_batch_is_decoded_once() {
     for _ in 0..3 {
         spool.release_leases(LINK, &rejected_leases);
         rejected_leases = lease(&mut spool, 1);
-        spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
+        spool
+            .db
+            .execute("DELETE FROM segment WHERE id % 1024 = 0", [])
+            .unwrap();
         assert_eq!(rejected_leases[0].first.0, 1);
         assert!(!lease(&mut spool, 100_000).is_empty());
         assert!(spool.in_memory.corrupt_batches.is_empty());
@@ -263,7 +281,9 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
     for (number, (accepted_ms, idle_seconds, expected_blocks)) in
-        [(0, 0, 1), (599_000, 300, 1), (601_000, 0, 2), (601_000, 600, 3)].into_iter().enumerate()
+        [(0, 0, 1), (599_000, 300, 1), (601_000, 0, 2), (601_000, 600, 3)]
+            .into_iter()
+            .enumerate()
     {
         run_for_seconds(&mut spool, idle_seconds);
         let batch = RawBatch {
@@ -283,7 +303,9 @@ fn a_reload_begins_a_new_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted_spool(one_link_config(dir.path()), 2);
 
-    spool.reconfigure(one_link_config(dir.path()), &["eu".to_owned()]).unwrap();
+    spool
+        .reconfigure(one_link_config(dir.path()), &["eu".to_owned()])
+        .unwrap();
     append_batches(&mut spool, 2 * BATCHES_PER_ROUND..4 * BATCHES_PER_ROUND);
     run_for_seconds(&mut spool, 11);
 
@@ -438,7 +460,10 @@ fn corrupt_columns_without_a_checksum_cost_nothing() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_batches(&mut spool, 0..2 * BATCHES_PER_ROUND);
 
-    spool.db.execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", [])
+        .unwrap();
     spool.compact_all();
     spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
 
@@ -475,7 +500,9 @@ fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
     spool.db.execute(failing_trigger, []).unwrap();
     for ticks in 1.. {
         assert!(ticks <= 100, "the swap does not fail");
-        let result = spool.tick(clock_at(0), || false).and_then(|()| spool.run_background_step(WallTime(0)));
+        let result = spool
+            .tick(clock_at(0), || false)
+            .and_then(|()| spool.run_background_step(WallTime(0)));
         if result.is_err() {
             break;
         }
@@ -494,7 +521,10 @@ fn compaction_survives_a_kill_after_any_page() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted_spool(one_link_config(dir.path()), 1);
     append_batches(&mut spool, BATCHES_PER_ROUND..2 * BATCHES_PER_ROUND);
-    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    spool
+        .db
+        .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
+        .unwrap();
     spool.compact_all();
     let [file, wal] = ["spool.db", "spool.db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
 
@@ -515,9 +545,16 @@ fn a_corrupt_segment_is_a_loss_of_the_rest_of_its_block() {
     for damage in ["UPDATE segment SET bytes = x'00112233'", "DELETE FROM segment"] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = compacted_spool(one_link_config(dir.path()), 4);
-        spool.db.execute(&format!("{damage} WHERE id % 1024 = 2"), []).unwrap();
+        spool
+            .db
+            .execute(&format!("{damage} WHERE id % 1024 = 2"), [])
+            .unwrap();
         assert_eq!(
-            ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().verify().unwrap().len(),
+            ReadOnlySpool::open_in_owner_process(dir.path())
+                .unwrap()
+                .verify()
+                .unwrap()
+                .len(),
             2 * BATCHES_PER_ROUND
         );
 
@@ -628,7 +665,10 @@ fn an_export_continues_while_batches_are_compacted_and_delivered() {
         }
         Ok(())
     };
-    ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().visit_batches(&filter, on_batch).unwrap();
+    ReadOnlySpool::open_in_owner_process(dir.path())
+        .unwrap()
+        .visit_batches(&filter, on_batch)
+        .unwrap();
 
     assert!(exported_lines == expected_text(0..100).as_bytes());
 }

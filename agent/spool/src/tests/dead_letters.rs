@@ -18,7 +18,10 @@ fn append_dead_letters(spool: &mut Spool, dead_letters: Vec<NewDeadLetter>) {
 
 fn stored_rows_and_bytes(spool: &Spool) -> (i64, i64) {
     let sql = "SELECT count(*), sum(length(line)) FROM reject";
-    spool.db.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap()
+    spool
+        .db
+        .query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?)))
+        .unwrap()
 }
 
 /// A spool with space for 2 MiB of dead letters.
@@ -63,7 +66,11 @@ fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
 fn a_failed_transaction_counts_no_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
-    let sealed = RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }.seal(0);
+    let sealed = RawBatch {
+        dead_letters: vec![dead_letter("a", 1 << 20); 2],
+        ..RawBatch::default()
+    }
+    .seal(0);
 
     for _ in 0..3 {
         let result = spool.transact(|transaction| {

@@ -51,7 +51,12 @@ fn count_unexpired_batches(batches: &[(i64, i64)]) -> i64 {
 
     let sealed_batches = batches.iter().map(|(accepted_minute, timestamp_minute)| {
         let accepted_at = TimeRange::from_instant(WallTime(accepted_minute * MINUTE_MS));
-        RawBatch { accepted_at, timestamps: (0, timestamp_minute * 60), ..raw_batch("a 1 1\n") }.seal(0)
+        RawBatch {
+            accepted_at,
+            timestamps: (0, timestamp_minute * 60),
+            ..raw_batch("a 1 1\n")
+        }
+        .seal(0)
     });
     append_in_one_commit(&mut spool, sealed_batches);
     drop(spool);
@@ -86,7 +91,9 @@ async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
 
-    spool.read_ahead(LINK, Lane::Backlog, clock_at(MINUTE_MS + 4)).unwrap();
+    spool
+        .read_ahead(LINK, Lane::Backlog, clock_at(MINUTE_MS + 4))
+        .unwrap();
 
     assert_eq!(take_ready_rows(&spool), [5]);
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 4);

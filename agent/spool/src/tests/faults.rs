@@ -32,7 +32,10 @@ fn every_commit_is_fsynced() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     let pragma = |name| {
-        spool.db.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap()
+        spool
+            .db
+            .pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0))
+            .unwrap()
     };
 
     assert_eq!(pragma("journal_mode"), rusqlite::types::Value::Text("wal".to_owned()));
@@ -126,7 +129,10 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
         }
         drop(spool);
 
-        let file = fs::OpenOptions::new().write(true).open(dir.path().join("spool.db")).unwrap();
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .open(dir.path().join("spool.db"))
+            .unwrap();
         file.write_all_at(&[0xa5; 3 * 4096], damaged_page * 4096).unwrap();
 
         let spool = Spool::open(one_link_config(dir.path()), WallTime(1_700_000_000_000)).unwrap();
@@ -144,7 +150,9 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
 
 pub(super) fn two_link_config(dir: &Path) -> SpoolConfig {
     let mut config = one_link_config(dir);
-    config.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
+    config
+        .links
+        .push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
     config.link_sets = vec![
         LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] },
         LinkSet { queue: 0, links: vec![LinkIndex(1)] },
@@ -159,7 +167,9 @@ fn create_spool_with_history(dir: &Path) {
     for number in 0..20 {
         append_text(&mut spool, &incompressible_lines(number));
     }
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
 
     for number in 0..7 {
         let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
@@ -206,7 +216,11 @@ fn after_a_salvage_the_counters_balance() {
             }
         }
         assert_eq!(ReadOnlySpool::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
-        if report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0) {
+        if report
+            .links
+            .iter()
+            .any(|link| link.dropped(DropReason::Corrupt).lines > 0)
+        {
             pages_with_loss += 1;
         }
     }
@@ -218,7 +232,11 @@ fn after_a_salvage_the_counters_balance() {
 fn accepted_lines(spool: &Spool, link: &str) -> i64 {
     let sql =
         "SELECT sum(lines) FROM tally JOIN link ON link.id = link WHERE name = ?1 AND reason = 'accepted'";
-    spool.db.query_row(sql, [link], |row| row.get::<_, Option<i64>>(0)).unwrap().unwrap_or(0)
+    spool
+        .db
+        .query_row(sql, [link], |row| row.get::<_, Option<i64>>(0))
+        .unwrap()
+        .unwrap_or(0)
 }
 
 /// The bytes of the batch are gone, but the rest of the file still shows how many lines it had.
@@ -264,7 +282,10 @@ fn a_salvage_skips_large_gaps_between_ids() {
 
 /// Overwrites the root page of a table while the spool stays open.
 pub(super) fn corrupt_table(spool: &Spool, dir: &Path, table: &str) {
-    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    spool
+        .db
+        .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
+        .unwrap();
     let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
     let root_page: u64 = spool.db.query_row(sql, [table], |row| row.get(0)).unwrap();
 
@@ -287,7 +308,9 @@ fn after_a_salvage_requeued_batches_are_leased_again() {
     let in_flight = spool.lease(LINK, Lane::Backlog, 1).unwrap();
     assert_eq!((in_flight[0].first.0, in_flight[0].last.0), (2, 2));
     let archive_batch = raw_batch("m4 1 1\n").seal(1);
-    spool.transact(|transaction| transaction.append(&archive_batch)).unwrap();
+    spool
+        .transact(|transaction| transaction.append(&archive_batch))
+        .unwrap();
 
     corrupt_table(&spool, dir.path(), "delivery");
     replace_and_salvage(&mut spool);
@@ -323,8 +346,12 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
     replace_and_salvage(&mut spool);
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 0);
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
-    spool.transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+        .unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
 
@@ -334,13 +361,19 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
 
 /// Drains the first link to the end and returns the lines that it got.
 async fn drain_first_link(handle: &SpoolHandle) -> String {
-    while handle.run_on_thread(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+    while handle
+        .run_on_thread(|spool| !spool.records.salvages.is_empty())
+        .await
+        .unwrap()
+    {}
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
     let mut lines = String::new();
     while handle.leases(LINK).has_queued(Lane::Backlog) || !lines.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
         lines.push_str(&lease_text(&lease));
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
     }
     lines
 }
@@ -385,7 +418,10 @@ fn incorrect_counters_are_found() {
     let verify = || ReadOnlySpool::open(dir.path()).unwrap().verify().unwrap();
     assert_eq!(verify(), [""; 0]);
 
-    spool.db.execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", []).unwrap();
+    spool
+        .db
+        .execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", [])
+        .unwrap();
     let errors = verify();
     assert_eq!(errors.len(), 2);
     assert_eq!(errors[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
@@ -459,7 +495,9 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     append_text(&mut spool, "b 2 2\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
         1,
@@ -487,7 +525,9 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     assert!(result.is_err());
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
     let outcome = DeliveryOutcome::Delivered;
     let result = spool.transact(|transaction| {
@@ -496,7 +536,9 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     });
     assert!(result.is_err());
 
-    spool.transact(|transaction| transaction.settle(LINK, rows, &outcome)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LINK, rows, &outcome))
+        .unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
 }
@@ -509,7 +551,9 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     append_text(&mut spool, "b 2 2\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,

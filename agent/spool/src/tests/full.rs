@@ -5,14 +5,19 @@ use crate::tests::faults::{append_text, incompressible_lines};
 
 /// Stops the file from growing, as a full disk does.
 fn forbid_file_growth(spool: &Spool) {
-    let pages: i64 = spool.db.pragma_query_value(None, "page_count", |row| row.get(0)).unwrap();
+    let pages: i64 = spool
+        .db
+        .pragma_query_value(None, "page_count", |row| row.get(0))
+        .unwrap();
     spool.db.pragma_update(None, "max_page_count", pages).unwrap();
 }
 
 /// Lets the file grow again. The disk itself was never full.
 async fn allow_file_growth(handle: &SpoolHandle) {
-    let result =
-        handle.run_on_thread(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap();
+    let result = handle
+        .run_on_thread(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+        .await
+        .unwrap();
     result.unwrap();
 }
 
@@ -37,9 +42,14 @@ async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
         assert_eq!(try_append(&handle, "a 1 1\n").await, Err(CommitError::Full));
         assert!(handle.full_queues().are_all_full());
 
-        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog)
+            .lease()
+            .await
+            .unwrap();
         assert_eq!(lease_text(&lease), "kept 1 1\n");
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
         let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
 
@@ -100,8 +110,14 @@ async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
 
     with_spool_thread(spool, async |handle| {
         let read_losses = async || {
-            let losses = handle.run_on_thread(|spool| spool.losses(WallTime(0)).unwrap()).await.unwrap();
-            losses.into_iter().filter(|loss| loss.reason == "spool_full").collect::<Vec<_>>()
+            let losses = handle
+                .run_on_thread(|spool| spool.losses(WallTime(0)).unwrap())
+                .await
+                .unwrap();
+            losses
+                .into_iter()
+                .filter(|loss| loss.reason == "spool_full")
+                .collect::<Vec<_>>()
         };
 
         handle.record_loss(DropReason::SpoolFull, 2, WallTime(1000));
@@ -110,7 +126,9 @@ async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
         handle.record_loss(DropReason::SpoolFull, 3, WallTime(3000));
         allow_file_growth(&handle).await;
 
-        let [loss] = &read_losses().await[..] else { panic!("one loss") };
+        let [loss] = &read_losses().await[..] else {
+            panic!("one loss")
+        };
         assert_eq!(
             (loss.lines, loss.accepted_first_ms, loss.accepted_last_ms),
             (5, WallTime(1000), WallTime(3000))
@@ -147,12 +165,16 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
     let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
-    snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    snapshot
+        .query_row("SELECT count(*) FROM batch", [], |_| Ok(()))
+        .unwrap();
 
     for number in 0.. {
         append_text(&mut spool, &incompressible_lines(number));
         let id = spool.records.next_id.previous();
-        spool.transact(|transaction| transaction.settle(LINK, id..=id, &DeliveryOutcome::Delivered)).unwrap();
+        spool
+            .transact(|transaction| transaction.settle(LINK, id..=id, &DeliveryOutcome::Delivered))
+            .unwrap();
         if spool.is_full() {
             break;
         }
@@ -174,11 +196,16 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
 fn a_reader_of_the_file_causes_rejections_and_no_drops() {
     const BACKLOG: i64 = 20;
     let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { when_full: OverflowPolicy::DropOldest, ..small_config(dir.path()) };
+    let config = SpoolConfig {
+        when_full: OverflowPolicy::DropOldest,
+        ..small_config(dir.path())
+    };
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
-    snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+    snapshot
+        .query_row("SELECT count(*) FROM batch", [], |_| Ok(()))
+        .unwrap();
 
     for number in 0..2000 {
         let sealed = raw_batch(&incompressible_lines(number)).seal(0);
@@ -204,7 +231,13 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
 
     spool.tick(clock_at(0), || false).unwrap();
     assert!(spool.is_full());
-    assert!(spool.disk.reader_warnings.record_recovery(tokio::time::Instant::now()).is_some());
+    assert!(
+        spool
+            .disk
+            .reader_warnings
+            .record_recovery(tokio::time::Instant::now())
+            .is_some()
+    );
 
     drop(snapshot);
     spool.tick(clock_at(0), || false).unwrap();
@@ -227,7 +260,10 @@ fn a_stale_lock_file_is_overwritten_completely() {
 async fn confirmations_cause_no_drops() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(
-        SpoolConfig { when_full: OverflowPolicy::DropOldest, ..small_config(dir.path()) },
+        SpoolConfig {
+            when_full: OverflowPolicy::DropOldest,
+            ..small_config(dir.path())
+        },
         WallTime(0),
     )
     .unwrap();
@@ -241,8 +277,13 @@ async fn confirmations_cause_no_drops() {
     assert!(spool.budget.excess_bytes() > 0, "the appends exceeded the limit");
 
     with_spool_thread(spool, async |handle| {
-        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog)
+            .lease()
+            .await
+            .unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
         let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
         let link = &report.links[0];
         assert!(link.delivered.batches > 0);
@@ -265,8 +306,13 @@ async fn a_full_queue_stops_no_other_queue() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = one_link_config(dir.path());
     config.queues[0].reject_at_bytes = Some(1);
-    config.queues.push(QueueConfig { name: "/queue/billing".to_owned(), reject_at_bytes: None });
-    config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
+    config
+        .queues
+        .push(QueueConfig { name: "/queue/billing".to_owned(), reject_at_bytes: None });
+    config.links.push(LinkConfig {
+        name: "eu:/queue/billing".to_owned(),
+        ..LinkConfig::default()
+    });
     config.link_sets.push(LinkSet { queue: 1, links: vec![LinkIndex(1)] });
     let queues: Vec<_> = config.queues.iter().map(|queue| queue.name.clone()).collect();
 
@@ -279,8 +325,13 @@ async fn a_full_queue_stops_no_other_queue() {
         assert!(!handle.full_queues().are_all_full(), "the spool still accepts batches for the other queue");
         handle.wait_for_capacity(&queues[1]).await;
 
-        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog)
+            .lease()
+            .await
+            .unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
         handle.run_on_thread(|_| ()).await.unwrap();
         handle.wait_for_capacity(DEFAULT_QUEUE).await;
     })
@@ -291,7 +342,10 @@ async fn a_full_queue_stops_no_other_queue() {
 fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(faults::two_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)").unwrap();
+    spool
+        .db
+        .execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)")
+        .unwrap();
     spool.release_disk_reserve();
     assert!(spool.disk.file.database_bytes() > 1_000_000);
 

@@ -41,7 +41,11 @@ pub(super) fn replay_command(confirmed_at: RangeInclusive<WallTime>, pattern: Op
         only_once: false,
         until_now: false,
     };
-    SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false }
+    SpoolChange {
+        selection: BatchSelection::default(),
+        action,
+        is_dry_run: false,
+    }
 }
 
 /// Runs a replay, and checks that a dry run predicts its result.
@@ -110,7 +114,9 @@ fn an_interrupted_replay_continues_after_a_restart() {
     append_many(&mut spool, 0..450, 0);
     deliver_all(&mut spool, 0, Lane::Backlog, 1000);
 
-    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(1000), None)).unwrap();
+    let mut progress = spool
+        .begin_change(replay_command(WallTime(0)..=WallTime(1000), None))
+        .unwrap();
     assert!(spool.apply_change_slice(&mut progress, WallTime(0)).unwrap());
     drop(spool);
     let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
@@ -153,7 +159,10 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
     assert_eq!(run_replay(&mut spool, 0..=0, None)[0].lines, 3);
     assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
 
-    let other = spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().remove(0);
+    let other = spool
+        .lease(LinkIndex(1), Lane::Backlog, usize::MAX)
+        .unwrap()
+        .remove(0);
     assert_eq!(other.batch.origin.unwrap().epoch, spool.records.epoch);
     assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
@@ -174,7 +183,9 @@ fn replayed_batches_do_not_expire() {
     append_many(&mut spool, 3..5, 0);
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
 
-    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(0), None)).unwrap();
+    let mut progress = spool
+        .begin_change(replay_command(WallTime(0)..=WallTime(0), None))
+        .unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(HOUR_MS)).unwrap() {}
     spool.drop_expired(clock_at(2 * HOUR_MS)).unwrap();
 
@@ -275,8 +286,10 @@ fn held_batches_are_deleted_by_age_and_by_size() {
     drop(spool);
 
     let batch_bytes = u64::try_from(two_batches.bytes / 2).unwrap();
-    config.links[0].hold =
-        Some(HoldRetention { time: Duration::from_secs(3600), max_size_bytes: Some(batch_bytes) });
+    config.links[0].hold = Some(HoldRetention {
+        time: Duration::from_secs(3600),
+        max_size_bytes: Some(batch_bytes),
+    });
     let mut spool = Spool::open(config.clone(), WallTime(0)).unwrap();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 1);
     drop(spool);
@@ -293,14 +306,20 @@ fn held_batches_are_deleted_by_age_and_by_size() {
 async fn held_batches_never_fill_the_spool() {
     for when_full in [OverflowPolicy::Refuse, OverflowPolicy::DropOldest] {
         let dir = tempfile::tempdir().unwrap();
-        let config = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..one_link_config(dir.path()) };
+        let config = SpoolConfig {
+            max_size_bytes: Some(4 << 20),
+            when_full,
+            ..one_link_config(dir.path())
+        };
 
         with_spool_thread(Spool::open(with_hold(config), WallTime(0)).unwrap(), async |handle| {
             let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
             for number in 0..1500 {
                 append_via_handle(&handle, &incompressible_lines(number)).await;
                 let lease = source.lease().await.unwrap();
-                handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+                handle
+                    .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+                    .unwrap();
                 assert!(!handle.full_queues().are_all_full(), "after {number} batches");
             }
 
@@ -405,7 +424,9 @@ fn a_full_spool_rejects_a_replay() {
     let mut spool = Spool::open(with_hold(config), WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver_all(&mut spool, 0, Lane::Backlog, 1000);
-    let mut progress = spool.begin_change(replay_command(WallTime(0)..=WallTime(1000), None)).unwrap();
+    let mut progress = spool
+        .begin_change(replay_command(WallTime(0)..=WallTime(1000), None))
+        .unwrap();
 
     for number in 0.. {
         append_text(&mut spool, &incompressible_lines(number));
@@ -424,11 +445,21 @@ fn a_full_spool_rejects_a_replay() {
 fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
+    spool
+        .db
+        .execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", [])
+        .unwrap();
     drop(spool);
 
     std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
-    assert!(ReadOnlySpool::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
+    assert!(
+        ReadOnlySpool::open(dir.path())
+            .unwrap()
+            .config()
+            .unwrap()
+            .max_size_bytes
+            > Some(1 << 20)
+    );
 }
 
 /// Replays the batches confirmed from `from_ms` until now, the end of the first hour. Returns the lines sent.
@@ -441,7 +472,14 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
         until_now: true,
     };
 
-    run_change(spool, SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false });
+    run_change(
+        spool,
+        SpoolChange {
+            selection: BatchSelection::default(),
+            action,
+            is_dry_run: false,
+        },
+    );
     deliver_all(spool, 0, Lane::Backlog, HOUR_MS)
 }
 
@@ -471,7 +509,10 @@ fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
 
 /// A clock that reads `now_ms` after running for `elapsed_seconds`.
 fn stepped_clock(elapsed_seconds: i64, now_ms: i64) -> ClockReading {
-    ClockReading { wall: WallTime(now_ms), wall_offset: ClockOffset(now_ms - elapsed_seconds * 1000) }
+    ClockReading {
+        wall: WallTime(now_ms),
+        wall_offset: ClockOffset(now_ms - elapsed_seconds * 1000),
+    }
 }
 
 #[test]
@@ -499,7 +540,9 @@ fn a_reload_does_not_forget_a_jump_of_the_clock() {
         spool.tick(stepped_clock(0, before_ms), || false).unwrap();
 
         for (elapsed_seconds, now_ms, held_lines) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
-            spool.reconfigure(with_hold(one_link_config(dir.path())), &[]).unwrap();
+            spool
+                .reconfigure(with_hold(one_link_config(dir.path())), &[])
+                .unwrap();
             spool.tick(stepped_clock(elapsed_seconds, now_ms), || false).unwrap();
             assert_eq!(line_counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
         }
@@ -512,7 +555,10 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
     for (timestamp_hours, now_hours, held_lines) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
-        let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw_batch("a 1 1\n") };
+        let batch = RawBatch {
+            timestamps: (0, timestamp_hours * 3600),
+            ..raw_batch("a 1 1\n")
+        };
         let sealed = batch.seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         deliver_all(&mut spool, 0, Lane::Backlog, 0);

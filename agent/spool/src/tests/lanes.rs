@@ -140,7 +140,9 @@ fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
 
     append_text(&mut spool, &metric_line(1));
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    spool
+        .transact(|transaction| transaction.append_peer_batch(&late_batch))
+        .unwrap();
     append_text(&mut spool, &metric_line(2));
 
     assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(1) + &metric_line(2));
@@ -156,7 +158,9 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     let has_fresh = |spool: &Spool| spool.report().unwrap().links[0].fresh_oldest_ms.is_some();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    spool
+        .transact(|transaction| transaction.append_peer_batch(&late_batch))
+        .unwrap();
     assert!(!has_fresh(&spool), "only a backlog of another node waits");
 
     lease_from_lane(&mut spool, Lane::Backlog, 1);
@@ -179,12 +183,20 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
 
     with_spool_thread(spool, async |handle| {
         assert!(handle.has_backlog(LINK));
-        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+        let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog)
+            .lease()
+            .await
+            .unwrap();
         assert!(handle.has_backlog(LINK));
 
-        handle.end_lease(LINK, lease.end(), DeliveryOutcome::Delivered).unwrap();
+        handle
+            .end_lease(LINK, lease.end(), DeliveryOutcome::Delivered)
+            .unwrap();
         append_via_handle(&handle, &metric_line(2)).await;
-        let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh).lease().await.unwrap();
+        let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh)
+            .lease()
+            .await
+            .unwrap();
         assert!(!handle.has_backlog(LINK));
     })
     .await;
@@ -222,7 +234,9 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    spool
+        .transact(|transaction| transaction.append_peer_batch(&late_batch))
+        .unwrap();
     let lease = lease_from_lane(&mut spool, Lane::Backlog, 1).remove(0);
     spool.links[0].leases.release(lease_key(lease.first));
     append_text(&mut spool, &metric_line(1));
@@ -245,7 +259,9 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.append_peer_batch(&late_batch)).unwrap();
+    spool
+        .transact(|transaction| transaction.append_peer_batch(&late_batch))
+        .unwrap();
     assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
 
     let mut second_late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
@@ -256,7 +272,12 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
         transaction.append(&sealed)
     });
     result.unwrap();
-    assert!(spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().is_empty());
+    assert!(
+        spool
+            .lease(LinkIndex(1), Lane::Backlog, usize::MAX)
+            .unwrap()
+            .is_empty()
+    );
     assert!(!spool.links[1].leases.has_queued(Lane::Backlog));
 }
 
@@ -422,7 +443,9 @@ impl LaneModel {
         batch.id.seq = self.next_number as u64 + 1;
         batch.lane = Lane::Backlog;
         batch.stored_as = PeerBatchStorage::Unchanged(raw_batch(&metric_line(self.next_number)).seal(0));
-        self.spool.transact(|transaction| transaction.append_peer_batch(&batch)).unwrap();
+        self.spool
+            .transact(|transaction| transaction.append_peer_batch(&batch))
+            .unwrap();
 
         self.queued_lines.insert(metric_line(self.next_number));
         self.next_number += 1;
@@ -481,7 +504,11 @@ impl SiteOrderedLink {
         let dir = tempfile::tempdir().unwrap();
         let mut config = one_link_config(dir.path());
         config.links[0].is_ordered_per_site = true;
-        Self { spool: Spool::open(config, WallTime(0)).unwrap(), batches_per_site: [0; 3], _dir: dir }
+        Self {
+            spool: Spool::open(config, WallTime(0)).unwrap(),
+            batches_per_site: [0; 3],
+            _dir: dir,
+        }
     }
 
     fn append(&mut self, site: usize) {
@@ -499,7 +526,9 @@ impl SiteOrderedLink {
             stored_as: PeerBatchStorage::Unchanged(sealed),
             ..peer_batch("hub", true)
         };
-        self.spool.transact(|transaction| transaction.append_peer_batch(&batch)).unwrap();
+        self.spool
+            .transact(|transaction| transaction.append_peer_batch(&batch))
+            .unwrap();
     }
 
     /// Leases the next batch as a source does.
@@ -508,8 +537,12 @@ impl SiteOrderedLink {
 
         let leases = Arc::clone(&self.spool.links[0].leases);
         for _ in 0..MAX_READS {
-            self.spool.read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), clock_at(0)).unwrap();
-            let Some((key, batch)) = leases.take_ready(Lane::Backlog) else { continue };
+            self.spool
+                .read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), clock_at(0))
+                .unwrap();
+            let Some((key, batch)) = leases.take_ready(Lane::Backlog) else {
+                continue;
+            };
 
             let line = batch_text(&batch);
             let fields: Vec<_> = line.split(' ').collect();

@@ -49,7 +49,11 @@ agents:
 fn build_routes(links: &[LinkConfig], first: usize) -> RoutingTable {
     let mut queue_links = Vec::new();
     for (link, config) in links.iter().enumerate().skip(first) {
-        queue_links.push(RoutableLink { link, filter: config.filter.clone(), ring: config.ring.clone() });
+        queue_links.push(RoutableLink {
+            link,
+            filter: config.filter.clone(),
+            ring: config.ring.clone(),
+        });
     }
     RoutingTable::new(&queue_links)
 }
@@ -57,7 +61,10 @@ fn build_routes(links: &[LinkConfig], first: usize) -> RoutingTable {
 /// The name and line count of each backlog that is not empty.
 fn backlogs(spool: &Spool) -> Vec<(String, i64)> {
     let links = spool.report().unwrap().links.into_iter();
-    links.map(|link| (link.name, link.backlog.lines)).filter(|(_, lines)| *lines > 0).collect()
+    links
+        .map(|link| (link.name, link.backlog.lines))
+        .filter(|(_, lines)| *lines > 0)
+        .collect()
 }
 
 #[test]

@@ -16,7 +16,9 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
         ingest(&mut spool, &raw_batch("a 1 1\n").seal(0));
         leases.release(lease(&mut spool));
         let rows = leases.end_lease(lease(&mut spool)).unwrap();
-        spool.transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)).unwrap();
+        spool
+            .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+            .unwrap();
     });
 
     // The searches share one iterator, so the events must appear in this order.

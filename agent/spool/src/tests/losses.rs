@@ -15,7 +15,9 @@ fn append_accepted_at(spool: &mut Spool, accepted_ms: i64) {
 
 /// Drops the oldest batch.
 fn drop_oldest_batch(spool: &mut Spool, now_ms: i64) {
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(now_ms))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(now_ms)))
+        .unwrap();
 }
 
 #[test]
@@ -83,8 +85,12 @@ fn a_loss_names_its_link() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     drop_oldest_batch(&mut spool, 0);
 
-    let links: Vec<(String, i64)> =
-        spool.losses(WallTime(0)).unwrap().into_iter().map(|loss| (loss.link, loss.lines)).collect();
+    let links: Vec<(String, i64)> = spool
+        .losses(WallTime(0))
+        .unwrap()
+        .into_iter()
+        .map(|loss| (loss.link, loss.lines))
+        .collect();
     assert_eq!(links, [("archive".to_owned(), 200), ("eu".to_owned(), 200)]);
 }
 
@@ -102,7 +108,10 @@ fn losses_to_a_corrupt_file_are_listed() {
     replace_and_salvage(&mut spool);
 
     let losses = spool.losses(WallTime(0)).unwrap();
-    let entries = losses.iter().map(|loss| (&*loss.link, &*loss.reason, loss.lines)).collect::<Vec<_>>();
+    let entries = losses
+        .iter()
+        .map(|loss| (&*loss.link, &*loss.reason, loss.lines))
+        .collect::<Vec<_>>();
     assert_eq!(entries, [("eu", "corrupt", 2), ("eu", "spool_limit", 2)]);
     assert_eq!((losses[0].accepted_first_ms, losses[0].accepted_last_ms), (WallTime(2000), WallTime(2500)));
 }

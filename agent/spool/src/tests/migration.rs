@@ -28,7 +28,12 @@ fn create_v1_file(schema_sql: &str, batches: i64) -> TempDir {
     let id = schema::APPLICATION_ID;
     let checksum = crc32c(LINE);
     let epoch = Epoch([7; 16]);
-    let tables = schema_sql.lines().skip(1).map(str::trim).collect::<Vec<_>>().join(" ");
+    let tables = schema_sql
+        .lines()
+        .skip(1)
+        .map(str::trim)
+        .collect::<Vec<_>>()
+        .join(" ");
 
     let db = open_database(&dir);
     db.execute_batch(&format!(
@@ -80,11 +85,19 @@ fn open_database(dir: &TempDir) -> Connection {
 }
 
 fn query_strings(db: &Connection, sql: &str) -> Vec<String> {
-    db.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+    db.prepare(sql)
+        .unwrap()
+        .query_map([], |row| row.get(0))
+        .unwrap()
+        .map(Result::unwrap)
+        .collect()
 }
 
 fn corrupt_file_at(dir: &TempDir, offset: u64) {
-    let file = fs::File::options().write(true).open(dir.path().join("spool.db")).unwrap();
+    let file = fs::File::options()
+        .write(true)
+        .open(dir.path().join("spool.db"))
+        .unwrap();
     file.write_all_at(&[0xa5; 3000], offset).unwrap();
 }
 
@@ -100,7 +113,9 @@ fn drain_backlog(spool: &mut Spool) -> usize {
 
 fn deduplicates_peer_batch(spool: &mut Spool) -> bool {
     let duplicate = peer_batches::peer_batch("web", true);
-    spool.transact(|transaction| transaction.append_peer_batch(&duplicate)).unwrap()
+    spool
+        .transact(|transaction| transaction.append_peer_batch(&duplicate))
+        .unwrap()
         == InsertOutcome::Duplicate
 }
 
@@ -114,7 +129,13 @@ fn assert_opens_intact(dir: &TempDir, batches: usize) -> Spool {
 
     let report = spool.report().unwrap();
     assert_eq!((report.dead_letters, report.links[1].set_aside.lines), (1, 1));
-    assert_eq!(ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().verify().unwrap(), [""; 0]);
+    assert_eq!(
+        ReadOnlySpool::open_in_owner_process(dir.path())
+            .unwrap()
+            .verify()
+            .unwrap(),
+        [""; 0]
+    );
     spool
 }
 
@@ -146,7 +167,12 @@ fn create_v2_or_v3_file(version: i32, batches: i64) -> TempDir {
     migrate(&mut open_database(&migrated_dir)).unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let tables = V2_SCHEMA.lines().skip(1).flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+    let tables = V2_SCHEMA
+        .lines()
+        .skip(1)
+        .flat_map(str::split_whitespace)
+        .collect::<Vec<_>>()
+        .join(" ");
     let db = open_database(&dir);
     let id = schema::APPLICATION_ID;
     db.execute_batch(&format!(
@@ -160,7 +186,8 @@ fn create_v2_or_v3_file(version: i32, batches: i64) -> TempDir {
     for table in query_strings(&db, "SELECT name FROM main.sqlite_schema WHERE type = 'table'") {
         let columns =
             query_strings(&db, &format!("SELECT name FROM pragma_table_info('{table}', 'main')")).join(", ");
-        db.execute(&format!("INSERT INTO main.{table} SELECT {columns} FROM present.{table}"), []).unwrap();
+        db.execute(&format!("INSERT INTO main.{table} SELECT {columns} FROM present.{table}"), [])
+            .unwrap();
     }
     dir
 }
@@ -168,7 +195,9 @@ fn create_v2_or_v3_file(version: i32, batches: i64) -> TempDir {
 #[test]
 fn the_backlog_of_each_version_is_compacted() {
     for dir in OLD_FILE_BUILDERS.map(|create_file| create_file(3000)) {
-        Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap().compact_all();
+        Spool::open(one_link_config(dir.path()), WallTime(0))
+            .unwrap()
+            .compact_all();
         assert_eq!(
             query_strings(&open_database(&dir), "SELECT concat(id) FROM body"),
             ["1"],

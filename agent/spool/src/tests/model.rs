@@ -246,8 +246,10 @@ impl SpoolModel {
             let mut expected = String::new();
             let mut numbers = Vec::new();
             while expected.len() < actual.len() {
-                let (number, body) =
-                    self.links[link].queued.pop_first().expect("more batches were leased than waited");
+                let (number, body) = self.links[link]
+                    .queued
+                    .pop_first()
+                    .expect("more batches were leased than waited");
                 expected.push_str(&body);
                 numbers.push(number);
             }
@@ -259,7 +261,11 @@ impl SpoolModel {
 
     fn take_lease(&mut self, link: usize, nth: usize) -> Option<ModelLease> {
         let leases = &mut self.links[link].leases;
-        if nth < leases.len() { Some(leases.remove(nth)) } else { None }
+        if nth < leases.len() {
+            Some(leases.remove(nth))
+        } else {
+            None
+        }
     }
 
     fn finish_nth_lease(&mut self, link: usize, nth: usize, outcome: &DeliveryOutcome) {
@@ -315,7 +321,9 @@ impl SpoolModel {
         finish_salvage(self.spool());
 
         if self.links[0].held.pop_first().is_some() {
-            self.spool().transact(|transaction| transaction.evict_held(1)).unwrap();
+            self.spool()
+                .transact(|transaction| transaction.evict_held(1))
+                .unwrap();
             return;
         }
 
@@ -338,7 +346,9 @@ impl SpoolModel {
         }
 
         let now_ms = self.now_ms;
-        self.spool().transact(|transaction| transaction.drop_oldest(1, WallTime(now_ms))).unwrap();
+        self.spool()
+            .transact(|transaction| transaction.drop_oldest(1, WallTime(now_ms)))
+            .unwrap();
     }
 
     fn release(&mut self, link: usize, nth: usize) {
@@ -442,7 +452,10 @@ impl SpoolModel {
                 &mut accounted_seqs
             };
             for (epoch, chunks) in epochs {
-                let seqs = chunks.iter().flat_map(SeqChunks::ranges).flat_map(|(first, last)| first..=last);
+                let seqs = chunks
+                    .iter()
+                    .flat_map(SeqChunks::ranges)
+                    .flat_map(|(first, last)| first..=last);
                 target.extend(seqs.map(|seq| (epoch.clone(), seq)));
             }
         }

@@ -20,7 +20,12 @@ fn generate_batch(number: usize) -> String {
 }
 
 fn expected_lines(numbers: impl Iterator<Item = usize>) -> BTreeSet<String> {
-    numbers.map(generate_batch).collect::<String>().lines().map(str::to_owned).collect()
+    numbers
+        .map(generate_batch)
+        .collect::<String>()
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// A spool with batches of two origins. `archive` gets all of them, and `eu` those with even numbers.
@@ -83,7 +88,8 @@ fn describe_page(db: &Connection, page: usize) -> (String, i64) {
     let sql =
         "SELECT name, (name = 'body') * CASE pagetype WHEN 'leaf' THEN ncell ELSE pagetype = 'overflow' END
                FROM dbstat WHERE pageno = ?1";
-    db.query_row(sql, [page], |row| Ok((row.get(0)?, row.get(1)?))).unwrap_or_default()
+    db.query_row(sql, [page], |row| Ok((row.get(0)?, row.get(1)?)))
+        .unwrap_or_default()
 }
 
 #[test]
@@ -114,7 +120,11 @@ fn each_page_costs_only_the_lines_that_it_holds() {
             let missing_lines = expected.difference(&actual).count();
             let extra_lines = actual.difference(&expected).count();
 
-            let loss = spool.losses(WallTime(0)).unwrap().into_iter().find(|loss| loss.link == name);
+            let loss = spool
+                .losses(WallTime(0))
+                .unwrap()
+                .into_iter()
+                .find(|loss| loss.link == name);
             let (lost_batches, lost_lines) = loss.map_or((0, 0), |loss| (loss.batches, loss.lines));
 
             let is_miscounted = usize::try_from(lost_lines) != Ok(missing_lines);
@@ -150,7 +160,9 @@ fn a_loss_that_nothing_counts_any_more_is_listed() {
     }
     replace_and_salvage(&mut spool);
 
-    let [loss] = &spool.losses(WallTime(0)).unwrap()[..] else { panic!("no loss is listed") };
+    let [loss] = &spool.losses(WallTime(0)).unwrap()[..] else {
+        panic!("no loss is listed")
+    };
     assert_eq!((&*loss.reason, loss.lines), ("corrupt", 0));
 }
 
@@ -159,12 +171,16 @@ fn a_corrupt_loss_list_is_restored_from_the_counters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_text(&mut spool, "a 1 1\nb 1 1\n");
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(NOW_MS))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(NOW_MS)))
+        .unwrap();
 
     corrupt_table(&spool, dir.path(), "loss");
     replace_and_salvage(&mut spool);
 
-    let [loss] = &spool.losses(WallTime(0)).unwrap()[..] else { panic!("no loss is listed") };
+    let [loss] = &spool.losses(WallTime(0)).unwrap()[..] else {
+        panic!("no loss is listed")
+    };
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("eu", "spool_limit", 2));
 }
 
@@ -173,7 +189,10 @@ fn a_corrupt_loss_list_is_restored_from_the_counters() {
 async fn commits_that_a_corrupt_wal_loses_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    spool
+        .db
+        .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
+        .unwrap();
 
     with_spool_thread(spool, async |handle| {
         append_via_handle(&handle, "a 1 1\n").await;
@@ -183,9 +202,15 @@ async fn commits_that_a_corrupt_wal_loses_are_listed() {
         handle.run_on_thread(replace_and_salvage).await.unwrap();
         handle.tick().await.unwrap();
 
-        let losses = handle.run_on_thread(|spool| spool.losses(WallTime(0)).unwrap()).await.unwrap();
+        let losses = handle
+            .run_on_thread(|spool| spool.losses(WallTime(0)).unwrap())
+            .await
+            .unwrap();
         assert_eq!(
-            losses.iter().map(|loss| (&*loss.reason, loss.lines)).collect::<Vec<_>>(),
+            losses
+                .iter()
+                .map(|loss| (&*loss.reason, loss.lines))
+                .collect::<Vec<_>>(),
             [("corrupt", 0)]
         );
     })
@@ -228,7 +253,10 @@ fn a_wal_that_is_corrupt_after_a_kill_is_listed_once() {
     assert_loss_count(Some(last_commit_offset), 0);
 
     // The WAL starts over, leaving stale frames after the new ones.
-    spool.db.pragma(None, "wal_checkpoint", "RESTART", |_| Ok(())).unwrap();
+    spool
+        .db
+        .pragma(None, "wal_checkpoint", "RESTART", |_| Ok(()))
+        .unwrap();
     append_text(&mut spool, "b 1 1\n");
     assert_loss_count(None, 0);
 }
@@ -247,9 +275,15 @@ fn batches_with_corrupt_deliveries_follow_match() {
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         drop(spool);
 
-        let mut spool =
-            Spool::open(if is_removed { one_link_config(dir.path()) } else { both_links }, WallTime(0))
-                .unwrap();
+        let mut spool = Spool::open(
+            if is_removed {
+                one_link_config(dir.path())
+            } else {
+                both_links
+            },
+            WallTime(0),
+        )
+        .unwrap();
         corrupt_table(&spool, dir.path(), "delivery");
         replace_and_salvage(&mut spool);
 
@@ -264,9 +298,11 @@ fn the_size_of_a_batch_in_the_file_is_roughly_known() {
     const ROWS: i64 = 500;
     for bytes in [90, 700, 1300, 2100, 4050, 4100, 6000, 20_000] {
         let db = Connection::open_in_memory().unwrap();
-        db.execute("CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL)", []).unwrap();
+        db.execute("CREATE TABLE body (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL)", [])
+            .unwrap();
         for _ in 0..ROWS {
-            db.execute("INSERT INTO body (bytes) VALUES (zeroblob(?1))", [bytes]).unwrap();
+            db.execute("INSERT INTO body (bytes) VALUES (zeroblob(?1))", [bytes])
+                .unwrap();
         }
 
         // The rows of a batch in the other tables have about 120 bytes.

@@ -30,7 +30,9 @@ fn count_accepted_batches(peer_batches: &[PeerBatch]) -> i64 {
     let dir = tempfile::tempdir().unwrap();
     for peer_batch in peer_batches {
         let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-        spool.transact(|transaction| transaction.append_peer_batch(peer_batch)).unwrap();
+        spool
+            .transact(|transaction| transaction.append_peer_batch(peer_batch))
+            .unwrap();
     }
 
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();

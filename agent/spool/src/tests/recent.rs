@@ -77,7 +77,9 @@ fn dropped_batches_are_not_leased() {
     append_text(&mut spool, "a 1 1\n");
     append_text(&mut spool, "b 2 2\n");
 
-    spool.transact(|transaction| transaction.drop_oldest(1, WallTime(0))).unwrap();
+    spool
+        .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
+        .unwrap();
     assert_eq!(lease_all_lines(&mut spool, 0), "b 2 2\n");
 }
 

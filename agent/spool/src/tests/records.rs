@@ -4,8 +4,11 @@ use super::*;
 
 /// The first batch of one of a peer's epochs.
 fn first_batch_of_epoch(origin: &str, start: u32) -> PeerBatch {
-    let number =
-        GlobalBatchId { origin: origin.into(), epoch: Epoch(u128::from(start).to_le_bytes()), seq: 1 };
+    let number = GlobalBatchId {
+        origin: origin.into(),
+        epoch: Epoch(u128::from(start).to_le_bytes()),
+        seq: 1,
+    };
     PeerBatch { id: number, ..peer_batches::peer_batch(origin, true) }
 }
 
@@ -28,11 +31,16 @@ fn accept_batches(
 
 fn accept_and_deliver(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>) {
     let rows = accept_batches(spool, batches);
-    spool.transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(LINK, rows, &DeliveryOutcome::Delivered))
+        .unwrap();
 }
 
 fn count_rows(spool: &Spool, from: &str) -> u32 {
-    spool.db.query_row(&format!("SELECT count(*) FROM {from}"), [], |row| row.get(0)).unwrap()
+    spool
+        .db
+        .query_row(&format!("SELECT count(*) FROM {from}"), [], |row| row.get(0))
+        .unwrap()
 }
 
 #[test]
@@ -75,7 +83,9 @@ fn only_the_identities_of_the_backlog_stay() {
 
     spool.clear_batch_cache();
     let leases = spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap();
-    let epochs = leases.into_iter().map(|lease| u128::from_le_bytes(lease.batch.origin.unwrap().epoch.0));
+    let epochs = leases
+        .into_iter()
+        .map(|lease| u128::from_le_bytes(lease.batch.origin.unwrap().epoch.0));
     assert!(epochs.eq(0..260));
 }
 
@@ -102,5 +112,11 @@ async fn a_removed_peer_is_forgotten_and_the_counters_stay() {
         (report.accepted.lines, report.links[0].delivered.lines, report.links[0].backlog.lines),
         (3, 2, 1)
     );
-    assert_eq!(ReadOnlySpool::open_in_owner_process(dir.path()).unwrap().verify().unwrap(), [""; 0]);
+    assert_eq!(
+        ReadOnlySpool::open_in_owner_process(dir.path())
+            .unwrap()
+            .verify()
+            .unwrap(),
+        [""; 0]
+    );
 }

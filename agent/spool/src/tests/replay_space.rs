@@ -8,7 +8,10 @@ use super::*;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
 fn spool_with_held_batches(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) {
-    let mut config = SpoolConfig { max_size_bytes: Some(1 << 20), ..with_hold(two_link_config(dir)) };
+    let mut config = SpoolConfig {
+        max_size_bytes: Some(1 << 20),
+        ..with_hold(two_link_config(dir))
+    };
     config.link_sets.truncate(1);
     config.links[1].hold = config.links[0].hold;
     for link in &mut config.links {
@@ -29,7 +32,11 @@ pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
         only_once: true,
         until_now: false,
     };
-    SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false }
+    SpoolChange {
+        selection: BatchSelection::default(),
+        action,
+        is_dry_run: false,
+    }
 }
 
 #[test]
@@ -106,7 +113,12 @@ fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
 
     for (now_ms, expected) in [(0, true), (3_599_000, true), (3_600_000, false)] {
         run_maintenance(&mut spool, clock_at(now_ms));
-        let is_complete = spool.report().unwrap().links.iter().all(|link| link.held.lines == held_lines);
+        let is_complete = spool
+            .report()
+            .unwrap()
+            .links
+            .iter()
+            .all(|link| link.held.lines == held_lines);
         assert_eq!(is_complete, expected, "at {now_ms} ms");
     }
 }

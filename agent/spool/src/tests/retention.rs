@@ -16,7 +16,9 @@ fn with_end_to_end_acks(mut config: SpoolConfig) -> SpoolConfig {
 }
 
 fn with_second_link(mut config: SpoolConfig) -> SpoolConfig {
-    config.links.push(LinkConfig { name: "copy".to_owned(), ..config.links[0].clone() });
+    config
+        .links
+        .push(LinkConfig { name: "copy".to_owned(), ..config.links[0].clone() });
     config.link_sets[0].links = vec![LINK, LinkIndex(1)];
     config
 }
@@ -67,7 +69,12 @@ fn line_counts(spool: &Spool) -> [i64; 4] {
     assert_consistent(spool.dir());
 
     let link = &spool.report().unwrap().links[0];
-    let unverified_lines: i64 = spool.unverified_metrics().unwrap().iter().map(|entry| entry.lines).sum();
+    let unverified_lines: i64 = spool
+        .unverified_metrics()
+        .unwrap()
+        .iter()
+        .map(|entry| entry.lines)
+        .sum();
     [link.backlog.lines, link.unacknowledged.lines, link.held.lines, link.evicted_lines + unverified_lines]
 }
 
@@ -119,8 +126,10 @@ async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark()
     for last in [199, 200] {
         receive_replies(&mut spool, &processed_reply(1..=last), 20).await;
         assert_eq!(line_counts(&spool), [0, 200 - last.cast_signed(), last.cast_signed(), 0]);
-        let unsent =
-            spool.continue_backlog_scan(spool.begin_backlog_scan("eu").unwrap().unwrap()).unwrap().unwrap();
+        let unsent = spool
+            .continue_backlog_scan(spool.begin_backlog_scan("eu").unwrap().unwrap())
+            .unwrap()
+            .unwrap();
         assert_eq!(unsent.accept_times.unknown_site.is_some(), last < 200);
     }
 }
@@ -167,7 +176,11 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
 
         assert_eq!(line_counts(&spool), [queued_lines, 0, 0, 0]);
         assert_eq!(
-            spool.confirmed_send_seqs("eu", &["eu /queue/graphite".to_owned()]).unwrap().0.count(),
+            spool
+                .confirmed_send_seqs("eu", &["eu /queue/graphite".to_owned()])
+                .unwrap()
+                .0
+                .count(),
             issued_seqs
         );
     }
@@ -199,7 +212,10 @@ fn format_4_file(tallied: i64) -> tempfile::TempDir {
          INSERT INTO tally VALUES (1, '', 'unacknowledged', {tallied}, {tallied}, 0),
                                   (1, '', 'unacknowledged_offset', -{tallied}, -{tallied}, 0)"
     );
-    Connection::open(dir.path().join("spool.db")).unwrap().execute_batch(&sql).unwrap();
+    Connection::open(dir.path().join("spool.db"))
+        .unwrap()
+        .execute_batch(&sql)
+        .unwrap();
     dir
 }
 
@@ -207,7 +223,12 @@ fn format_4_file(tallied: i64) -> tempfile::TempDir {
 async fn the_markers_of_format_4_survive_a_migration_and_a_downgrade() {
     let dir = format_4_file(2);
     assert_consistent(dir.path());
-    assert_eq!(ReadOnlySpool::open(dir.path()).unwrap().link_reports().unwrap()[0].unacknowledged.lines, 2);
+    assert_eq!(
+        ReadOnlySpool::open(dir.path()).unwrap().link_reports().unwrap()[0]
+            .unacknowledged
+            .lines,
+        2
+    );
 
     let mut spool =
         Spool::open(with_hold(with_end_to_end_acks(one_link_config(dir.path()))), WallTime(0)).unwrap();
@@ -247,7 +268,11 @@ fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
         until_now: true,
     };
     let mut progress = spool
-        .begin_change(SpoolChange { selection: BatchSelection::default(), action, is_dry_run: false })
+        .begin_change(SpoolChange {
+            selection: BatchSelection::default(),
+            action,
+            is_dry_run: false,
+        })
         .unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(60_000)).unwrap() {}
 
@@ -310,7 +335,9 @@ fn the_limit_of_a_link_or_queue_includes_its_unacknowledged_batches() {
 #[test]
 fn small_unacknowledged_batches_take_about_as_much_space_as_a_backlog() {
     let [backlog_bytes, unacked_bytes] = [false, true].map(|is_sent| {
-        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let dir = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
         let mut spool = spool_with_sent_messages(with_end_to_end_acks(one_link_config(dir.path())), 0);
         let empty_bytes = spool.report().unwrap().used_bytes;
 
@@ -341,8 +368,10 @@ async fn a_removed_link_waits_for_its_last_acknowledgements() {
     new_config.links[0].name = "copy".to_owned();
     spool.reconfigure(new_config, &[]).unwrap();
     receive_replies(&mut spool, &Acknowledgement::default(), 5).await;
-    let unsent =
-        spool.continue_backlog_scan(spool.begin_backlog_scan("copy").unwrap().unwrap()).unwrap().unwrap();
+    let unsent = spool
+        .continue_backlog_scan(spool.begin_backlog_scan("copy").unwrap().unwrap())
+        .unwrap()
+        .unwrap();
     assert!(unsent.accept_times.unknown_site.is_some());
 
     receive_replies(&mut spool, &processed_reply(1..=2), 30).await;

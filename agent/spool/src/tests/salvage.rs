@@ -193,7 +193,10 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_backlog(dir.path());
 
-    spool.db.execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally").unwrap();
+    spool
+        .db
+        .execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally")
+        .unwrap();
     replace_and_salvage(&mut spool);
 
     let lost_lines: i64 = spool.losses(WallTime(0)).unwrap().iter().map(|loss| loss.lines).sum();
@@ -206,14 +209,18 @@ fn a_batch_lost_here_is_accepted_again() {
     for peer_batch in [peer_batches::peer_batch("hub", true), peer_batches::peer_batch("new", false)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-        spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap();
+        spool
+            .transact(|transaction| transaction.append_peer_batch(&peer_batch))
+            .unwrap();
 
         spool.db.execute("DELETE FROM body", []).unwrap();
         replace_and_salvage(&mut spool);
 
         for expected in [InsertOutcome::New, InsertOutcome::Duplicate] {
             assert_eq!(
-                spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap(),
+                spool
+                    .transact(|transaction| transaction.append_peer_batch(&peer_batch))
+                    .unwrap(),
                 expected
             );
         }
@@ -233,7 +240,10 @@ fn corrupt_counters_are_found_at_the_start() {
         .query_row("SELECT rootpage FROM sqlite_schema WHERE name = 'tally'", [], |row| row.get(0))
         .unwrap();
     drop(spool);
-    let file = fs::File::options().write(true).open(dir.path().join("spool.db")).unwrap();
+    let file = fs::File::options()
+        .write(true)
+        .open(dir.path().join("spool.db"))
+        .unwrap();
     file.write_all_at(&[0xa5; 4096], (page - 1) * 4096).unwrap();
 
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
@@ -249,7 +259,9 @@ fn a_batch_lost_here_does_not_count_as_missing() {
     for seq in 1..=3 {
         let mut peer_batch = peer_batches::peer_batch("web", true);
         peer_batch.id.seq = seq;
-        spool.transact(|transaction| transaction.append_peer_batch(&peer_batch)).unwrap();
+        spool
+            .transact(|transaction| transaction.append_peer_batch(&peer_batch))
+            .unwrap();
     }
 
     spool.db.execute("DELETE FROM body WHERE id = 2", []).unwrap();

@@ -51,7 +51,10 @@ fn is_empty(spool: &Spool) -> bool {
 #[test]
 fn a_batch_that_two_shards_share_stays_for_both() {
     let dir = tempfile::tempdir().unwrap();
-    let config = SpoolConfig { link_sets: two_link_config(dir.path()).link_sets, ..ring_config(dir.path()) };
+    let config = SpoolConfig {
+        link_sets: two_link_config(dir.path()).link_sets,
+        ..ring_config(dir.path())
+    };
     let mut spool = Spool::open(with_hold(config), WallTime(0)).unwrap();
     let sent_text = append_to_both_shards(&mut spool, 0..20, 4);
 
@@ -152,7 +155,9 @@ fn outcomes_of_one_transaction_delete_only_their_own_batches() {
         let outcome = if row == 4 { &rejection } else { &delivery };
         (link, row_ids(row..=row), outcome)
     });
-    spool.transact(|transaction| transaction.settle_all(outcomes)).unwrap();
+    spool
+        .transact(|transaction| transaction.settle_all(outcomes))
+        .unwrap();
 
     for table in ["batch", "body"] {
         let remaining_ids: Vec<(i64,)> =

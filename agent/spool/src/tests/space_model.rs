@@ -55,10 +55,18 @@ impl SpaceModel {
         for link in &mut config.links {
             link.fresh_first = false;
         }
-        config.link_sets = (0..4).map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] }).collect();
+        config.link_sets = (0..4)
+            .map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] })
+            .collect();
 
         let spool = Spool::open(adjust(config), WallTime(0)).unwrap();
-        Self { spool: Some(spool), dir, random: Rng::with_seed(seed), generated_lines: 0, inherited_bytes: 0 }
+        Self {
+            spool: Some(spool),
+            dir,
+            random: Rng::with_seed(seed),
+            generated_lines: 0,
+            inherited_bytes: 0,
+        }
     }
 
     fn spool(&mut self) -> &mut Spool {
@@ -77,7 +85,13 @@ impl SpaceModel {
     }
 
     fn sum_lines(&mut self, select: impl Fn(&LinkReport) -> BatchTotals) -> i64 {
-        self.spool().report().unwrap().links.iter().map(|link| select(link).lines).sum()
+        self.spool()
+            .report()
+            .unwrap()
+            .links
+            .iter()
+            .map(|link| select(link).lines)
+            .sum()
     }
 
     fn dropped_lines(&mut self) -> DroppedLineCounts {
@@ -139,7 +153,9 @@ impl SpaceModel {
     }
 
     fn assert_fits_on_disk(&mut self) {
-        let Some(disk_bytes) = small_disk::SIZE.get() else { return };
+        let Some(disk_bytes) = small_disk::SIZE.get() else {
+            return;
+        };
 
         let reserve_bytes =
             std::fs::metadata(self.dir.path().join("spool.reserve")).map_or(0, |file| file.len());
@@ -178,7 +194,9 @@ impl SpaceModel {
             return false;
         }
 
-        let batches: Vec<_> = (0..3000 / batch_lines).map(|_| self.generate_batch(batch_lines)).collect();
+        let batches: Vec<_> = (0..3000 / batch_lines)
+            .map(|_| self.generate_batch(batch_lines))
+            .collect();
         self.run_and_check(|spool| append_in_one_commit(spool, batches));
         true
     }
@@ -233,7 +251,10 @@ impl SpaceModel {
 
     fn reload(&mut self, max_size_bytes: u64) {
         self.inherited_bytes = self.used_bytes() + self.spool().budget.limits.headroom_bytes();
-        let config = SpoolConfig { max_size_bytes: Some(max_size_bytes), ..self.spool().config.clone() };
+        let config = SpoolConfig {
+            max_size_bytes: Some(max_size_bytes),
+            ..self.spool().config.clone()
+        };
         self.run_and_check(|spool| spool.reconfigure(config, &[]).unwrap());
     }
 
@@ -373,7 +394,10 @@ fn a_lower_limit_drops_about_what_an_inspection_predicts() {
         model.spool().compact_all();
     }
 
-    let usage = ReadOnlySpool::open_in_owner_process(model.dir.path()).unwrap().usage().unwrap();
+    let usage = ReadOnlySpool::open_in_owner_process(model.dir.path())
+        .unwrap()
+        .usage()
+        .unwrap();
     let limits = SpoolLimits::with_max_size(MAX_SPOOL_BYTES / 2, OverflowPolicy::DropOldest);
     let prediction =
         model.generated_lines as u64 * limits.excess_bytes(usage) / limits.unevictable_bytes(usage);

@@ -48,7 +48,9 @@ impl SpoolTransaction<'_> {
         ids: &[BatchRowId],
     ) -> Result<(), rusqlite::Error> {
         for &id in ids {
-            let Some(body) = self.records.body_readers.expansion.read_by_id(self.tx, id)? else { continue };
+            let Some(body) = self.records.body_readers.expansion.read_by_id(self.tx, id)? else {
+                continue;
+            };
             bodies::insert_body(self.tx, id, &body.bytes)?;
             self.update_batch_storage(
                 id,
@@ -85,7 +87,10 @@ impl SpoolTransaction<'_> {
 
             for (link, identity, old_bytes) in compaction::batch_deliveries(self.tx, id, state)? {
                 let OriginEpoch { origin, .. } = self.records.names.look_up_identity(self.tx, identity)?;
-                let change = BatchTotals { bytes: bytes.cast_signed() - old_bytes, ..BatchTotals::default() };
+                let change = BatchTotals {
+                    bytes: bytes.cast_signed() - old_bytes,
+                    ..BatchTotals::default()
+                };
                 for &account in accounts {
                     self.tallies.add(link, &origin, account, change);
                 }

@@ -17,8 +17,11 @@ impl SpoolTransaction<'_> {
             let mut needed_ids = deliveries::batches_with_deliveries(self.tx, &rows)?;
             needed_ids.sort_unstable();
 
-            let unneeded_ids: Vec<_> =
-                cluster.iter().copied().filter(|id| needed_ids.binary_search(id).is_err()).collect();
+            let unneeded_ids: Vec<_> = cluster
+                .iter()
+                .copied()
+                .filter(|id| needed_ids.binary_search(id).is_err())
+                .collect();
             for run in unneeded_ids.chunk_by(|id, next| id.next() == *next) {
                 self.delete_batches(run[0], run[run.len() - 1])?;
             }

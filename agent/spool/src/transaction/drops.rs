@@ -72,7 +72,9 @@ impl SpoolTransaction<'_> {
     ) -> Result<Option<BatchRowId>, rusqlite::Error> {
         let mut oldest: Option<BatchRowId> = None;
         for &link in links {
-            let Some(id) = deliveries::next_queued_batch(self.tx, link, after)? else { continue };
+            let Some(id) = deliveries::next_queued_batch(self.tx, link, after)? else {
+                continue;
+            };
             if oldest.is_none_or(|oldest| id < oldest) {
                 oldest = Some(id);
             }
@@ -94,7 +96,9 @@ impl SpoolTransaction<'_> {
         for pass in [DropPass::NotInFlight, DropPass::Queued] {
             let mut cursor = BatchRowId::NONE;
             while should_drop_more(freed_amount, bytes) {
-                let Some(id) = deliveries::next_queued_batch(self.tx, *link_id, cursor)? else { break };
+                let Some(id) = deliveries::next_queued_batch(self.tx, *link_id, cursor)? else {
+                    break;
+                };
                 cursor = id;
 
                 if pass == DropPass::NotInFlight && leases.is_in_flight(id) {
@@ -115,8 +119,10 @@ impl SpoolTransaction<'_> {
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         for link_id in links::all_ids(self.tx)? {
-            let is_in_memory =
-                self.links.iter().any(|link| link.id == link_id && link.leases.is_in_memory(id));
+            let is_in_memory = self
+                .links
+                .iter()
+                .any(|link| link.id == link_id && link.leases.is_in_memory(id));
             if !is_in_memory {
                 self.drop_delivery(link_id, id, DropReason::Corrupt, now)?;
             }
@@ -174,8 +180,10 @@ impl SpoolTransaction<'_> {
 
     /// Records metrics that were never accepted in the node's tallies and the loss list.
     pub(crate) fn record_loss(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
-        let OriginEpoch { origin, .. } =
-            self.records.names.look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
+        let OriginEpoch { origin, .. } = self
+            .records
+            .names
+            .look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
         self.record_loss_at(loss, origin, loss.arrived_at.last)
     }
 
@@ -187,10 +195,13 @@ impl SpoolTransaction<'_> {
         at: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let &InputLoss { reason, lines, arrived_at: came_at } = loss;
-        let amount =
-            BatchTotals { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..BatchTotals::default() };
+        let amount = BatchTotals {
+            lines: i64::try_from(lines).unwrap_or(i64::MAX),
+            ..BatchTotals::default()
+        };
 
-        self.tallies.add(LinkRowId::NODE, &origin, TallyAccount::Dropped(reason), amount);
+        self.tallies
+            .add(LinkRowId::NODE, &origin, TallyAccount::Dropped(reason), amount);
         losses::record_drop(
             self.tx,
             LinkRowId::NODE,
@@ -208,7 +219,9 @@ impl SpoolTransaction<'_> {
         let mut freed_amount = BatchTotals::default();
 
         while should_drop_more(freed_amount, bytes) {
-            let Some((id, link)) = self.oldest_set_aside(&links)? else { break };
+            let Some((id, link)) = self.oldest_set_aside(&links)? else {
+                break;
+            };
             freed_amount = freed_amount.plus(batches::batch_size(self.tx, id)?);
             self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
         }
@@ -241,8 +254,11 @@ impl SpoolTransaction<'_> {
         is_delivered: bool,
     ) -> Result<(), rusqlite::Error> {
         let key = (link, id);
-        let loss =
-            self.effects.dropped_while_leased.get(&key).or_else(|| self.dropped_while_leased.get(&key));
+        let loss = self
+            .effects
+            .dropped_while_leased
+            .get(&key)
+            .or_else(|| self.dropped_while_leased.get(&key));
         let Some(loss) = loss else { return Ok(()) };
 
         let is_first_response = self.effects.settled_dropped.insert(key);

@@ -99,7 +99,8 @@ impl SpoolTransaction<'_> {
         if keeps_tombstone {
             evicted::insert_tombstone(self.tx, link, first, metrics)?;
             let tombstone = BatchTotals { batches: 1, lines: amount.lines, bytes: 0 };
-            self.tallies.add(link, &Arc::default(), TallyAccount::Evicted, tombstone);
+            self.tallies
+                .add(link, &Arc::default(), TallyAccount::Evicted, tombstone);
         } else {
             losses::record_unverified(self.tx, link, metrics)?;
         }

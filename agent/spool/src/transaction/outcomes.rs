@@ -61,7 +61,12 @@ impl SpoolTransaction<'_> {
         outcome: &DeliveryOutcome,
     ) -> Result<(), rusqlite::Error> {
         // The rows are still in a corrupt file, so the outcome has to wait until they are copied.
-        if self.records.salvages.iter().any(|salvage| salvage.has_uncopied_rows_in(&rows)) {
+        if self
+            .records
+            .salvages
+            .iter()
+            .any(|salvage| salvage.has_uncopied_rows_in(&rows))
+        {
             self.effects.postponed_outcomes.push((link, rows, outcome.clone()));
             return Ok(());
         }
@@ -191,7 +196,9 @@ impl SpoolTransaction<'_> {
         if count > 0 {
             let name = &self.config.links[link].name;
             tracing::debug!(first = %rows.start(), last = %rows.end(), link = name, reason, "batches set aside");
-            self.effects.set_aside_changes.push((link, SetAsideChange::SetAside(reason.to_owned())));
+            self.effects
+                .set_aside_changes
+                .push((link, SetAsideChange::SetAside(reason.to_owned())));
         }
         Ok(count)
     }
@@ -220,13 +227,16 @@ impl SpoolTransaction<'_> {
             }
 
             let record = SeqRecordKind::ConfirmedBy(&self.config.links[link].downstream_nodes);
-            self.seq_records.add_with_accept_time(record, epoch, seqs, TimeRange::from_instant(earliest));
+            self.seq_records
+                .add_with_accept_time(record, epoch, seqs, TimeRange::from_instant(earliest));
         }
 
         // A retry has succeeded, so the other batches with the same reason can return to the backlog.
         if state == SetAside {
             for reason in set_aside::reasons_in_range(self.tx, link_id, rows)? {
-                self.effects.set_aside_changes.push((link, SetAsideChange::Delivered(reason)));
+                self.effects
+                    .set_aside_changes
+                    .push((link, SetAsideChange::Delivered(reason)));
             }
         }
         Ok(())

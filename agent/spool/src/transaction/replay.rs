@@ -59,8 +59,16 @@ impl SpoolTransaction<'_> {
             return Ok(ReplayedBatch { lines: 0, is_in_place: false });
         }
 
-        let replayed_at = if is_by_spool_command { Some(now) } else { delivery.replayed_at };
-        let mut history = ReplayHistory { requeued_at: Some(now), replayed_at, ..ReplayHistory::default() };
+        let replayed_at = if is_by_spool_command {
+            Some(now)
+        } else {
+            delivery.replayed_at
+        };
+        let mut history = ReplayHistory {
+            requeued_at: Some(now),
+            replayed_at,
+            ..ReplayHistory::default()
+        };
         if let Some(pattern) = pattern {
             history.copy_of = Some(id);
             let lines = self.copy_lines(
@@ -79,7 +87,11 @@ impl SpoolTransaction<'_> {
 
         // A held batch counts as accepted now, so that no later hop drops it for its age. An unacknowledged batch must
         // keep holding back the watermark.
-        let accepted_at = if state == Held { TimeRange::from_instant(now) } else { delivery.accepted_at };
+        let accepted_at = if state == Held {
+            TimeRange::from_instant(now)
+        } else {
+            delivery.accepted_at
+        };
         history.sent_at = Some(delivery.delivered_at.first);
 
         if held::is_used_by_other_link(self.tx, link_id, id)? {
@@ -137,7 +149,9 @@ impl SpoolTransaction<'_> {
     ) -> Result<u64, rusqlite::Error> {
         let CachedTableState { names, body_readers: readers, .. } = &mut *self.records;
         let lines = HeldLines::read(self.tx, names, &mut readers.general, delivery, pattern)?;
-        let Some(HeldLines { global_id: number, hops, batch }) = lines else { return Ok(0) };
+        let Some(HeldLines { global_id: number, hops, batch }) = lines else {
+            return Ok(0);
+        };
         let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.link_set_index(link));
 
         let label = self.allocate_replay_seq(numbers)?;
@@ -157,13 +171,16 @@ impl SpoolTransaction<'_> {
         &mut self,
         numbers: &mut ReplaySequence,
     ) -> Result<BatchIdentity<'static>, rusqlite::Error> {
-        let OriginEpoch { origin, .. } =
-            self.records.names.look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
+        let OriginEpoch { origin, .. } = self
+            .records
+            .names
+            .look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
         let identity = NameTables::find_or_insert_identity(self.tx, &origin, numbers.epoch)?;
 
         let seq = numbers.next_seq;
         numbers.next_seq += 1;
-        self.seq_records.add(SeqRecordKind::NumberedBy(&origin), numbers.epoch, [seq]);
+        self.seq_records
+            .add(SeqRecordKind::NumberedBy(&origin), numbers.epoch, [seq]);
 
         Ok(BatchIdentity {
             identity_id: identity,

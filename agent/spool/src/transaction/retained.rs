@@ -82,7 +82,8 @@ impl<'a> SpoolTransaction<'a> {
         }
 
         for DeliveryGroup { origin, amount, .. } in self.list_deliveries(link, Unacknowledged, &(id..=id))? {
-            self.tallies.transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Held, amount);
+            self.tallies
+                .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Held, amount);
         }
         unacknowledged::mark_held(self.tx, link, id, now)
     }
@@ -99,7 +100,8 @@ impl<'a> SpoolTransaction<'a> {
         };
 
         unacknowledged::requeue(self.tx, link, id)?;
-        self.tallies.transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Backlog, amount);
+        self.tallies
+            .transfer(link, &origin, TallyAccount::Unacknowledged, TallyAccount::Backlog, amount);
         self.tallies.add(link, &origin, TallyAccount::Accepted, amount);
 
         // The link rewinds to this batch, and later batches in the cache may already be delivered.
@@ -129,8 +131,11 @@ impl<'a> SpoolTransaction<'a> {
                 AckOutcome::Acknowledged => links::record_purge(self.tx, link, now)?,
                 AckOutcome::Lost => {
                     let lines = metrics.lines.unsigned_abs();
-                    let loss =
-                        InputLoss { reason: DropReason::AtBroker, lines, arrived_at: metrics.accepted_at };
+                    let loss = InputLoss {
+                        reason: DropReason::AtBroker,
+                        lines,
+                        arrived_at: metrics.accepted_at,
+                    };
                     self.record_loss_at(&loss, self.config.node.as_str().into(), now)?;
                 }
                 AckOutcome::Unreported | AckOutcome::Unawaited => losses::record_unverified(

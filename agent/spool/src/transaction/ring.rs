@@ -77,7 +77,9 @@ impl SpoolTransaction<'_> {
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
-        let Some(RingShard { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
+        let Some(RingShard { ring, .. }) = &config.links[shards[0]].ring else {
+            return Ok(());
+        };
 
         let mut shares: Vec<ShardBatches> = shards.iter().map(|_| ShardBatches::default()).collect();
         for &(id, accepted_at) in batches {
@@ -166,7 +168,8 @@ impl ShardBatches {
         timestamps: (i64, i64),
     ) -> &mut RawBatch {
         if !self.fits_in_last_batch(raw, lines, accepted_at) {
-            self.0.push(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+            self.0
+                .push(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
         }
 
         let last_index = self.0.len() - 1;

@@ -31,7 +31,11 @@ impl PendingSeqRecords {
         epoch: Epoch,
         seqs: impl IntoIterator<Item = u64>,
     ) {
-        self.numbers.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
+        self.numbers
+            .entry((record.to_string(), epoch))
+            .or_default()
+            .seqs
+            .extend(seqs);
     }
 
     /// Adds the sequence numbers of batches that were accepted within `accepted_at`.

@@ -68,8 +68,11 @@ impl<'a> AuditComparison<'a> {
         sender_records: &'a AuditRecordsByNode,
         receiver_records: &'a AuditRecordsByNode,
     ) -> Self {
-        let mut fetchers: HashMap<&str, BTreeSet<&str>> =
-            mesh.brokers.iter().map(|broker| (broker.name.as_str(), BTreeSet::new())).collect();
+        let mut fetchers: HashMap<&str, BTreeSet<&str>> = mesh
+            .brokers
+            .iter()
+            .map(|broker| (broker.name.as_str(), BTreeSet::new()))
+            .collect();
         for agent in &mesh.agents {
             for source in &agent.collect {
                 if let Some(readers) = fetchers.get_mut(source.from.as_str()) {
@@ -93,7 +96,12 @@ impl<'a> AuditComparison<'a> {
             receivers.insert(name.as_str(), receiver);
         }
 
-        Self { paths: LinkGraph::from_mesh(mesh), readers_by_broker: fetchers, sender_records, receivers }
+        Self {
+            paths: LinkGraph::from_mesh(mesh),
+            readers_by_broker: fetchers,
+            sender_records,
+            receivers,
+        }
     }
 
     /// Returns one finding per reachable agent and one per link.
@@ -125,8 +133,12 @@ impl<'a> AuditComparison<'a> {
         let mut next_hops: BTreeSet<_> = agent.forward.iter().map(|link| link.to.join(",")).collect();
         if agent.serve {
             for queue in &self.paths.mesh().queues {
-                let fetchers: Vec<_> =
-                    self.paths.subscribers(&agent.name, &queue.name).iter().map(|(name, _)| *name).collect();
+                let fetchers: Vec<_> = self
+                    .paths
+                    .subscribers(&agent.name, &queue.name)
+                    .iter()
+                    .map(|(name, _)| *name)
+                    .collect();
                 next_hops.insert(fetchers.join(","));
             }
         }
@@ -163,8 +175,14 @@ impl<'a> AuditComparison<'a> {
         let missing = missing.difference(&too_old);
 
         // Consumers from older releases keep records only while they have a ring.
-        let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|node| node.is_consumer));
-        let before_ring = if has_ring { missing.below_lowest_of(&accepted) } else { SeqRangeSet::default() };
+        let has_ring = to
+            .split(',')
+            .any(|name| self.paths.agent(name).is_some_and(|node| node.is_consumer));
+        let before_ring = if has_ring {
+            missing.below_lowest_of(&accepted)
+        } else {
+            SeqRangeSet::default()
+        };
 
         let (reason, unprovable) = if !all_responded {
             ("not provable, because a node cannot be reached", missing.clone())
@@ -210,15 +228,19 @@ impl<'a> AuditComparison<'a> {
         }
         names.remove(agent);
 
-        let receivers = names.iter().filter_map(|name| self.receivers.get(name.as_str())).collect();
+        let receivers = names
+            .iter()
+            .filter_map(|name| self.receivers.get(name.as_str()))
+            .collect();
         (receivers, all_responded)
     }
 
     /// Returns the reason if delivery to the next hops `to` cannot be verified. `receiver_names` lists those next hops, with
     /// each broker replaced by the nodes that consume from it.
     fn unprovable_reason(&self, to: &str, receiver_names: &[&str]) -> Option<String> {
-        let unknown_name =
-            receiver_names.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
+        let unknown_name = receiver_names
+            .iter()
+            .find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
         match unknown_name {
             Some(&"") => return Some("only nodes record sequence numbers".to_owned()),
             Some(name) => return Some(format!("`{name}` is not in the topology")),
@@ -231,7 +253,10 @@ impl<'a> AuditComparison<'a> {
 
         let has_records = receiver_names.iter().any(|name| {
             self.paths.agent(name).is_some()
-                || self.receivers.get(name).is_some_and(|receiver| !receiver.accepted.is_empty())
+                || self
+                    .receivers
+                    .get(name)
+                    .is_some_and(|receiver| !receiver.accepted.is_empty())
         });
         if has_records {
             return None;
@@ -248,7 +273,9 @@ impl<'a> AuditComparison<'a> {
     ) -> Vec<AuditFinding> {
         let mut findings = Vec::new();
         for to in self.next_hops(agent) {
-            let Some(receiver) = self.receivers.get(to.as_str()) else { continue };
+            let Some(receiver) = self.receivers.get(to.as_str()) else {
+                continue;
+            };
             let accepted = collect_seqs(receiver.records.records.get(&agent.name));
 
             let mut missing = accepted.gaps();
@@ -288,7 +315,11 @@ fn seqs_in_evicted_epochs(
 
     let origins = origins_by_epoch([sender]);
     missing.filter_epochs(|epoch| {
-        let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(WallTime::MIN);
+        let earliest = sender
+            .epochs
+            .get(epoch)
+            .and_then(|times| times.first_ms)
+            .unwrap_or(WallTime::MIN);
         let origin = origins.get(epoch).map(String::as_str);
         receivers
             .iter()
@@ -313,8 +344,11 @@ fn audit_agent(name: &str, account: &AuditRecords) -> AuditFinding {
     );
     let renumbered = collect_seqs(account.records.get(&SeqRecordKind::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
-    let forwarded =
-        accepted.intersection(&departed).difference(&dropped).difference(&in_spool).difference(&merged);
+    let forwarded = accepted
+        .intersection(&departed)
+        .difference(&dropped)
+        .difference(&in_spool)
+        .difference(&merged);
 
     let missing = accepted.difference(&in_spool).difference(&departed);
     let (reason, unprovable) = if account.is_salvaging {
@@ -334,7 +368,13 @@ fn audit_agent(name: &str, account: &AuditRecords) -> AuditFinding {
         (&unexplained, "UNEXPLAINED"),
     ];
     let summary = format!("{} accepted{}", format_batch_count(accepted.count()), format_breakdown(&parts));
-    AuditFinding { agent: name.to_owned(), to: None, summary, unexplained, not_provable }
+    AuditFinding {
+        agent: name.to_owned(),
+        to: None,
+        summary,
+        unexplained,
+        not_provable,
+    }
 }
 
 /// Maps every epoch in any agent's records to its origin.
@@ -355,7 +395,11 @@ pub(super) fn origins_by_epoch<'a>(
 /// Returns the union of the sequence numbers in `records`.
 fn collect_seqs<'a>(records: impl IntoIterator<Item = &'a SeqsByEpoch>) -> SeqRangeSet {
     let ranges = |chunks: &[SeqChunks]| chunks.iter().flat_map(SeqChunks::ranges).collect();
-    records.into_iter().flatten().map(|(epoch, chunks)| (epoch.clone(), ranges(chunks))).collect()
+    records
+        .into_iter()
+        .flatten()
+        .map(|(epoch, chunks)| (epoch.clone(), ranges(chunks)))
+        .collect()
 }
 
 fn record_category(record: &str) -> Option<AuditRecordCategory> {
@@ -392,11 +436,19 @@ fn evicted_records(
         }
         _ => false,
     };
-    account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
+    account
+        .records
+        .iter()
+        .filter(move |(record, _)| is_wanted(record))
+        .map(|(_, numbers)| numbers)
 }
 
 fn format_batch_count(count: u64) -> String {
-    if count == 1 { "1 batch".to_owned() } else { format!("{} batches", format_thousands(count)) }
+    if count == 1 {
+        "1 batch".to_owned()
+    } else {
+        format!("{} batches", format_thousands(count))
+    }
 }
 
 /// Formats counts as in `: 4,990 accepted, 10 UNEXPLAINED`, omitting empty sets.
@@ -406,7 +458,11 @@ fn format_breakdown(parts: &[(&SeqRangeSet, &str)]) -> String {
         .filter(|(numbers, _)| !numbers.is_empty())
         .map(|(numbers, label)| format!("{} {label}", format_thousands(numbers.count())))
         .collect();
-    if counts.is_empty() { String::new() } else { format!(": {}", counts.join(", ")) }
+    if counts.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", counts.join(", "))
+    }
 }
 
 #[cfg(test)]

@@ -90,13 +90,15 @@ impl ProducerSession {
         if self.in_flight.is_empty() {
             self.waiting_since = Instant::now();
         }
-        self.in_flight.insert(self.last_receipt_id, memchr_iter(b'\n', lines).count() as u64);
+        self.in_flight
+            .insert(self.last_receipt_id, memchr_iter(b'\n', lines).count() as u64);
 
         let receipt = self.last_receipt_id.to_string();
         let headers = [("receipt", receipt.as_str()), ("persistent", "true"), ("content-type", "text/plain")];
         // Consumers that write a body into Graphite's socket add the last LF themselves.
         let body = lines.strip_suffix(b"\n").unwrap_or(lines);
-        self.connection.send(&self.destination, headers.into_iter(), &Bytes::copy_from_slice(body));
+        self.connection
+            .send(&self.destination, headers.into_iter(), &Bytes::copy_from_slice(body));
     }
 
     /// Waits for the next receipt. If none is outstanding, it only keeps the session alive. Cancel-safe.
@@ -117,8 +119,12 @@ impl ProducerSession {
         let incoming = result.map_err(|error| anyhow!("{endpoint}: {error}"))?;
 
         // Ignore other frames, and receipts with an unknown ID.
-        let IncomingFrame::Receipt(receipt) = incoming else { return Ok(()) };
-        let Ok(id) = receipt.id.parse::<u64>() else { return Ok(()) };
+        let IncomingFrame::Receipt(receipt) = incoming else {
+            return Ok(());
+        };
+        let Ok(id) = receipt.id.parse::<u64>() else {
+            return Ok(());
+        };
         if let Some(sent_lines) = self.in_flight.remove(&id) {
             let rejected_lines = receipt.rejected_lines.min(sent_lines);
             self.accepted_lines += sent_lines - rejected_lines;
@@ -145,7 +151,9 @@ impl ProducerSession {
 fn remedy(error: &StompConnectError) -> &'static str {
     match error {
         StompConnectError::AllEndpointsFailed { failures }
-            if failures.iter().all(|(_, error)| matches!(error, EndpointConnectError::Tcp(_))) =>
+            if failures
+                .iter()
+                .all(|(_, error)| matches!(error, EndpointConnectError::Tcp(_))) =>
         {
             "; check that an agent is running there, or set the address with --to HOST:PORT"
         }

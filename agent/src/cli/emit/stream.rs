@@ -120,7 +120,8 @@ impl LineSender<'_> {
         bytes.extend_from_slice(chunk);
 
         let mut validated = ValidatedLines::default();
-        self.partial_line.validate_complete_lines(&bytes, now_seconds, &mut validated);
+        self.partial_line
+            .validate_complete_lines(&bytes, now_seconds, &mut validated);
 
         // Find the last whole line that is not blank.
         let whole_lines = bytes.rsplit(|byte| *byte == b'\n').skip(1);
@@ -190,7 +191,11 @@ impl LineCounts {
             self.rejected_locally[rejection.reason as usize] += 1;
             self.first_rejection.get_or_insert_with(|| rejection.clone());
         }
-        for (count, increment) in self.rejected_locally.iter_mut().zip(validated.unlisted_rejection_counts) {
+        for (count, increment) in self
+            .rejected_locally
+            .iter_mut()
+            .zip(validated.unlisted_rejection_counts)
+        {
             *count += u64::from(increment);
         }
     }

@@ -45,7 +45,10 @@ struct ScriptedStompPeer {
 
 impl ScriptedStompPeer {
     async fn new(script: PeerBehaviour) -> Self {
-        Self { listener: TcpListener::bind("127.0.0.1:0").await.unwrap(), script }
+        Self {
+            listener: TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            script,
+        }
     }
 
     fn address(&self) -> String {
@@ -110,7 +113,10 @@ struct RecordedFrame {
 
 impl RecordedFrame {
     fn header(&self, name: &str) -> &str {
-        let value = self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let value = self
+            .headers
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
     }
 }
@@ -122,7 +128,11 @@ async fn read_frame(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<Reco
             let (head, body) = text.trim_start_matches('\n').split_once("\n\n").unwrap();
             let (command, headers) = head.split_once('\n').unwrap();
             let body = body.trim_end_matches('\0').to_owned();
-            return Some(RecordedFrame { command: command.to_owned(), headers: headers.to_owned(), body });
+            return Some(RecordedFrame {
+                command: command.to_owned(),
+                headers: headers.to_owned(),
+                body,
+            });
         }
         if stream.read_buf(buffer).await.unwrap_or(0) == 0 {
             return None;
@@ -149,7 +159,9 @@ async fn a_metric_is_sent_under_the_host_name_with_a_receipt() {
 #[tokio::test]
 async fn the_host_prefix_can_be_left_out_or_replaced() {
     let peer = ScriptedStompPeer::new(PeerBehaviour::Receipts).await;
-    let (_, sends) = peer.run_emit(&["--no-host", "load;dc=us", "-1.5e-3"], io::empty()).await;
+    let (_, sends) = peer
+        .run_emit(&["--no-host", "load;dc=us", "-1.5e-3"], io::empty())
+        .await;
     assert_eq!(sends[0].body, "load;dc=us -1.5e-3 1700000000");
 
     let (_, sends) = peer
@@ -186,10 +198,18 @@ async fn invalid_metrics_are_not_sent() {
 
 #[tokio::test]
 async fn a_refused_connection_is_an_error_that_names_the_remedy() {
-    let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+    let port = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     let args = parse_args(&["a", "1", "--to", &format!("127.0.0.1:{port}")]).unwrap();
 
-    let error = emit(&args, "h", &Clock::system(), io::empty()).await.unwrap_err().to_string();
+    let error = emit(&args, "h", &Clock::system(), io::empty())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("--to HOST:PORT"), "{error}");
 }
 
@@ -207,8 +227,10 @@ async fn emit_fails_without_a_receipt_in_time() {
 
 #[tokio::test]
 async fn the_text_of_an_error_frame_is_shown() {
-    let (result, _) =
-        ScriptedStompPeer::new(PeerBehaviour::Error(0)).await.run_emit(&["a", "1"], io::empty()).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Error(0))
+        .await
+        .run_emit(&["a", "1"], io::empty())
+        .await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("the upstream reported: no more"), "{error}");
 }
@@ -216,8 +238,10 @@ async fn the_text_of_an_error_frame_is_shown() {
 #[tokio::test]
 async fn lines_of_standard_input_are_sent_as_they_are() {
     let input = "a 1 1700000001\r\n\nb\t2\nlast.without.lf 3 1700000000";
-    let (result, sends) =
-        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], Cursor::new(input))
+        .await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 3 of 3"));
     let bodies: Vec<&str> = sends.iter().map(|send| send.body.as_str()).collect();
     assert_eq!(bodies, ["a 1 1700000001\nb 2 1700000000", "last.without.lf 3 1700000000"]);
@@ -234,8 +258,10 @@ async fn lines_of_standard_input_are_sent_as_they_are() {
 #[tokio::test]
 async fn an_unfinished_last_line_is_rejected() {
     let input = "a 1 1700000001\nrequests 123";
-    let (result, sends) =
-        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], Cursor::new(input))
+        .await;
 
     let error = result.unwrap_err().to_string();
     assert!(error.contains("unfinished"), "{error}");
@@ -245,8 +271,10 @@ async fn an_unfinished_last_line_is_rejected() {
 #[tokio::test]
 async fn a_last_line_like_the_others_needs_no_line_end() {
     for input in ["a 1\nb 2", "a 1 1700000000\nb 2 1700000000"] {
-        let (result, _) =
-            ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
+        let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+            .await
+            .run_emit(&["-"], Cursor::new(input))
+            .await;
         assert_eq!(result.unwrap().as_deref(), Some("accepted 2 of 2"));
     }
 }
@@ -254,8 +282,10 @@ async fn a_last_line_like_the_others_needs_no_line_end() {
 #[tokio::test]
 async fn rejected_lines_are_counted_and_the_others_are_sent() {
     let input = "a 1 1700000001\nb x 1\nc\nd nan 1700000001\ne 5 1700000005\n";
-    let (result, sends) =
-        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], Cursor::new(input)).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], Cursor::new(input))
+        .await;
     let error = result.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -269,21 +299,28 @@ async fn rejected_lines_are_counted_and_the_others_are_sent() {
         .await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 1 of 2, skipped 1 nan"));
 
-    let (result, sends) =
-        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], io::empty()).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], io::empty())
+        .await;
     assert_eq!(result.unwrap().as_deref(), Some("accepted 0 of 0"));
     assert_eq!(sends.len(), 0);
 }
 
 #[tokio::test]
 async fn lines_that_the_agent_rejects_are_reported() {
-    let (result, _) =
-        ScriptedStompPeer::new(PeerBehaviour::Rejects).await.run_emit(&["a", "1"], io::empty()).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Rejects)
+        .await
+        .run_emit(&["a", "1"], io::empty())
+        .await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("rejected the metric; run `packetboat spool dead-letters`"), "{error}");
 
     let input = Cursor::new("a 1 1700000001\nb 1 1700000001\nc\n");
-    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Rejects).await.run_emit(&["-"], input).await;
+    let (result, _) = ScriptedStompPeer::new(PeerBehaviour::Rejects)
+        .await
+        .run_emit(&["-"], input)
+        .await;
     let error = result.unwrap_err().to_string();
     let expected = "accepted 1 of 3, 1 rejected by the agent (see `packetboat spool dead-letters` on its host), rejected 1 ";
     assert!(error.starts_with(expected), "{error}");
@@ -291,8 +328,9 @@ async fn lines_that_the_agent_rejects_are_reported() {
 
 #[tokio::test]
 async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
-    let lines: String =
-        (0..200_000).map(|line| format!("some.metric.name{line} {line} 1700000000\n")).collect();
+    let lines: String = (0..200_000)
+        .map(|line| format!("some.metric.name{line} {line} 1700000000\n"))
+        .collect();
     let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
         .await
         .run_emit(&["-"], Cursor::new(lines.clone()))
@@ -309,8 +347,10 @@ async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
 async fn a_lost_session_reports_how_many_lines_were_accepted() {
     let lines: String = (0..50_000).map(|line| format!("m{line} 1 1700000000\n")).collect();
     for script in [PeerBehaviour::Error(2), PeerBehaviour::HangUp(2)] {
-        let (result, sends) =
-            ScriptedStompPeer::new(script).await.run_emit(&["-"], Cursor::new(lines.clone())).await;
+        let (result, sends) = ScriptedStompPeer::new(script)
+            .await
+            .run_emit(&["-"], Cursor::new(lines.clone()))
+            .await;
         let acknowledged_lines: usize = sends[..2].iter().map(|send| send.body.lines().count()).sum();
         let error = result.unwrap_err().to_string();
         assert!(error.starts_with(&format!("accepted {acknowledged_lines} of ")), "{error}");
@@ -337,8 +377,10 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_accepted() {
         }
     }
 
-    let (result, sends) =
-        ScriptedStompPeer::new(PeerBehaviour::Receipts).await.run_emit(&["-"], FailingInput(false)).await;
+    let (result, sends) = ScriptedStompPeer::new(PeerBehaviour::Receipts)
+        .await
+        .run_emit(&["-"], FailingInput(false))
+        .await;
     assert_eq!(
         result.unwrap_err().to_string(),
         "accepted 1 of 1: cannot read standard input: the disk is gone"

@@ -40,8 +40,10 @@ pub(super) fn parse_log_filter(text: &str) -> Option<EnvFilter> {
 
 /// Returns the directives that make `filter` treat the module `current` like `released`. Each ends with a comma.
 fn translate_directives(filter: &str, released: &str, current: &str) -> String {
-    let mut directives: Vec<(&str, &str)> =
-        filter.split(',').filter_map(|directive| directive.trim().split_once('=')).collect();
+    let mut directives: Vec<(&str, &str)> = filter
+        .split(',')
+        .filter_map(|directive| directive.trim().split_once('='))
+        .collect();
     // A module's directive must follow its parent's, because both can translate to `current`.
     directives.sort_by_key(|(target, _)| target.len());
 

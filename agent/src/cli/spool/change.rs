@@ -102,14 +102,25 @@ impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), CliError> {
         if self.unacknowledged {
             let selection = BatchSelection { link: self.link.clone(), ..BatchSelection::default() };
-            let change = SpoolChange { selection, action: ChangeAction::Requeue, is_dry_run: self.dry_run };
+            let change = SpoolChange {
+                selection,
+                action: ChangeAction::Requeue,
+                is_dry_run: self.dry_run,
+            };
             run_change(&self.spool, &change, "to be queued again")?;
             return Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?);
         }
 
-        let selection =
-            BatchSelection { link: self.link.clone(), set_aside: true, ..BatchSelection::default() };
-        let change = SpoolChange { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run };
+        let selection = BatchSelection {
+            link: self.link.clone(),
+            set_aside: true,
+            ..BatchSelection::default()
+        };
+        let change = SpoolChange {
+            selection,
+            action: ChangeAction::Retry,
+            is_dry_run: self.dry_run,
+        };
         run_change(&self.spool, &change, "to be retried")
     }
 }
@@ -123,7 +134,11 @@ impl DiscardArguments {
             set_aside: !self.waiting,
             accepted_before_ms: self.older_than.map(|age| Clock::system().now() - age),
         };
-        let change = SpoolChange { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run };
+        let change = SpoolChange {
+            selection,
+            action: ChangeAction::Discard,
+            is_dry_run: self.dry_run,
+        };
         run_change(&self.spool, &change, "to be discarded")
     }
 }
@@ -229,7 +244,9 @@ fn apply_until_complete(dir: &Path, change: &SpoolChange, out: &mut impl Write) 
 }
 
 fn describe_batches(affected: &AffectedBatches) -> String {
-    let AffectedBatches { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = affected;
+    let AffectedBatches {
+        link, batches, lines, accepted_first_ms, accepted_last_ms, ..
+    } = affected;
     let accepted = format_time_range(*accepted_first_ms, *accepted_last_ms, "");
     let lines = format_thousands(*lines);
     let batches = format_thousands(*batches);

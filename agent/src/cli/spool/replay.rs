@@ -86,7 +86,9 @@ impl SpoolReplayArguments {
     fn ensure_range_covered(&self, horizons: Vec<ReplayHorizon>, from: WallTime) -> Result<()> {
         let mut shortfalls = Vec::new();
         for ReplayHorizon { link, keeps_batches, purged_until } in horizons {
-            let Some(purged_until) = purged_until.filter(|time| *time >= from) else { continue };
+            let Some(purged_until) = purged_until.filter(|time| *time >= from) else {
+                continue;
+            };
             match &self.link {
                 Some(selected) if *selected != link => {}
                 None if !keeps_batches => writeln!(io::stdout(), "skipped link {link}, which has no `hold`")?,
@@ -118,7 +120,10 @@ impl SpoolReplayArguments {
                 Some(link) => format!("link {link} does not"),
                 None => "the links do not".to_owned(),
             };
-            let links = spool.link_reports()?.into_iter().filter(|link| is_selected(&link.name));
+            let links = spool
+                .link_reports()?
+                .into_iter()
+                .filter(|link| is_selected(&link.name));
             match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
                 0 => bail!("{link} hold confirmed metrics: {ENABLE_HOLD_REMEDY}"),
                 lines => bail!(

@@ -30,7 +30,10 @@ pub(in crate::cli) struct NagiosResult {
 impl NagiosResult {
     /// Creates a result without performance data.
     pub(in crate::cli) fn new(state: NagiosState, text: impl Display) -> Self {
-        Self { state, text: format!("PACKETBOAT {state} - {}\n", escape_plugin_output(text)) }
+        Self {
+            state,
+            text: format!("PACKETBOAT {state} - {}\n", escape_plugin_output(text)),
+        }
     }
 
     /// Creates the result for `target` from its `problems`, which must be sorted most severe first. The problems and
@@ -40,7 +43,9 @@ impl NagiosResult {
         problems: impl Iterator<Item = &'a Problem>,
         backlog: Option<i64>,
     ) -> Self {
-        let urgent_problems: Vec<_> = problems.filter(|problem| problem.severity != Severity::Info).collect();
+        let urgent_problems: Vec<_> = problems
+            .filter(|problem| problem.severity != Severity::Info)
+            .collect();
         let (state, summary) = match urgent_problems.first() {
             None => (NagiosState::Ok, "no problems".to_owned()),
             Some(Problem { severity, subject, text, .. }) => {
@@ -75,8 +80,11 @@ impl NagiosResult {
         }
 
         let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
-        let unseen_agents: Vec<_> =
-            agents.clone().filter(|agent| agent.is_unobserved()).map(|agent| &agent.name).collect();
+        let unseen_agents: Vec<_> = agents
+            .clone()
+            .filter(|agent| agent.is_unobserved())
+            .map(|agent| &agent.name)
+            .collect();
         if problems.is_empty() && !unseen_agents.is_empty() {
             return Self::new(
                 NagiosState::Unknown,

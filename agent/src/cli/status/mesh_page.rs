@@ -39,13 +39,19 @@ impl MeshStatus {
 
         let problems: Vec<_> = problems.iter().map(|entry| &entry.problem).collect();
         let rows: Vec<_> = nodes.iter().map(|node| node_row(node, *now)).collect();
-        let mut table = if problems.is_empty() { String::new() } else { screen.separator() };
+        let mut table = if problems.is_empty() {
+            String::new()
+        } else {
+            screen.separator()
+        };
         table += &screen.format_table(
             &["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"],
             &rows,
         );
 
-        let free_rows = max_rows.unwrap_or(usize::MAX).saturating_sub(screen.text_height(&title));
+        let free_rows = max_rows
+            .unwrap_or(usize::MAX)
+            .saturating_sub(screen.text_height(&title));
         title
             + &screen.fit_section_and_table(
                 |rows| format_problem_list(&problems, *now, screen, rows),

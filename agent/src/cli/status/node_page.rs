@@ -54,7 +54,10 @@ pub(in crate::cli) fn render_node_status(
     max_rows: Option<usize>,
 ) -> String {
     let NodeStatus { kind, name, mesh, version, revision, now_ms: now, .. } = status;
-    let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
+    let revision = revision
+        .as_ref()
+        .map(|revision| format!(" ({revision})"))
+        .unwrap_or_default();
     let title = format!(
         "{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC",
         format_date_time(*now)
@@ -160,8 +163,13 @@ fn backlog_row(
     rate: TableCell,
     now: WallTime,
 ) -> Vec<TableCell> {
-    let nonzero_cell =
-        |lines: i64| if lines > 0 { number_cell(non_negative(lines)) } else { TableCell::default() };
+    let nonzero_cell = |lines: i64| {
+        if lines > 0 {
+            number_cell(non_negative(lines))
+        } else {
+            TableCell::default()
+        }
+    };
     let oldest = report.oldest_ms.map(|oldest| age(now, oldest).to_string());
     let drain_time = match drain_seconds {
         Some(seconds) if oldest.is_some() => format_seconds(seconds.max(1)),
@@ -197,7 +205,10 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
             TableCell::text(watermark.waits_for.as_deref().unwrap_or_default()),
         ]);
     }
-    StatusTable { headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"], rows }
+    StatusTable {
+        headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"],
+        rows,
+    }
 }
 
 /// Formats the age of a watermark.
@@ -205,7 +216,11 @@ pub(super) fn watermark_age_cell(until: Option<WallTime>, now: WallTime) -> Tabl
     match until {
         None => TableCell::number("unknown").with_tone(TextTone::Faint),
         Some(until) => {
-            let tone = if now.since(until) >= LATE_THRESHOLD { TextTone::Warning } else { TextTone::Plain };
+            let tone = if now.since(until) >= LATE_THRESHOLD {
+                TextTone::Warning
+            } else {
+                TextTone::Plain
+            };
             TableCell::number(format!("{} ago", age(now, until))).with_tone(tone)
         }
     }
@@ -227,7 +242,9 @@ fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
         "not yet".to_owned()
     };
     let tone = if is_silent { TextTone::Bad } else { TextTone::Plain };
-    let oldest = peer.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
+    let oldest = peer
+        .backlog_oldest_ms
+        .map(|oldest| age(status.now_ms, oldest).to_string());
 
     let health = status.peer_health.iter().find(|health| health.name == peer.name);
     let worst_problem = match health.and_then(|health| health.problems.first()) {
@@ -238,7 +255,8 @@ fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
     vec![
         TableCell::text(&peer.name),
         TableCell::text(last_seen).with_tone(tone),
-        peer.backlog_metrics.map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
+        peer.backlog_metrics
+            .map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
         TableCell::number(oldest.unwrap_or_default()),
         TableCell::text(worst_problem).with_tone(TextTone::Warning),
     ]
@@ -257,7 +275,10 @@ fn producer_table(status: &NodeStatus) -> StatusTable {
             TableCell::text(&producer.example),
         ]);
     }
-    StatusTable { headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], rows }
+    StatusTable {
+        headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"],
+        rows,
+    }
 }
 
 /// The clients and prefixes with the highest or fastest-growing cardinality.
@@ -273,8 +294,11 @@ fn cardinality_table(status: &NodeStatus) -> StatusTable {
 }
 
 fn cardinality_row(kind: &str, counts: &SeriesTallyView) -> Vec<TableCell> {
-    let new_series =
-        if counts.new_series > 0 { number_cell(counts.new_series.into()) } else { TableCell::default() };
+    let new_series = if counts.new_series > 0 {
+        number_cell(counts.new_series.into())
+    } else {
+        TableCell::default()
+    };
     vec![
         TableCell::text(format!("{kind} {}", counts.name)),
         number_cell(counts.series.into()),
@@ -308,7 +332,11 @@ fn render_spool_usage(status: &NodeStatus, screen: &OutputScreen) -> String {
     if let Some(seconds) = forecast.capacity_seconds
         && status.kind != NodeKind::Consumer
     {
-        let qualifier = if seconds > MAX_DISPLAYED_CAPACITY_SECONDS { "more than " } else { "" };
+        let qualifier = if seconds > MAX_DISPLAYED_CAPACITY_SECONDS {
+            "more than "
+        } else {
+            ""
+        };
         let capacity = format_seconds(seconds.min(MAX_DISPLAYED_CAPACITY_SECONDS));
         _ = write!(text, "; capacity is {qualifier}{capacity} at the last day's rate");
     }
@@ -397,7 +425,11 @@ mod tests {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
-            oldest_ms: if backlog > 0 { Some(WallTime(NOW_MS - 2 * HOUR_MS)) } else { None },
+            oldest_ms: if backlog > 0 {
+                Some(WallTime(NOW_MS - 2 * HOUR_MS))
+            } else {
+                None
+            },
             delivered: amount(9_000_000),
             held: amount(held),
             ..LinkReport::default()

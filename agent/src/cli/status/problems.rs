@@ -15,8 +15,10 @@ pub(super) fn format_problem_list(
     screen: &OutputScreen,
     max_rows: usize,
 ) -> String {
-    let mut paragraphs: Vec<_> =
-        problems.iter().map(|problem| format_problem_with_remedy(problem, now, screen)).collect();
+    let mut paragraphs: Vec<_> = problems
+        .iter()
+        .map(|problem| format_problem_with_remedy(problem, now, screen))
+        .collect();
     let mut rows: usize = paragraphs.iter().map(|text| screen.text_height(text)).sum();
 
     // Omit remedies, starting with the least severe problem.

@@ -68,7 +68,10 @@ impl OutputScreen {
 
         let is_colour_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_some_and(|terminal| terminal == "dumb");
-        Self { size: Some(size), is_coloured: !is_colour_disabled && !is_dumb }
+        Self {
+            size: Some(size),
+            is_coloured: !is_colour_disabled && !is_dumb,
+        }
     }
 
     /// The number of characters per row, which is unlimited if the output is not a terminal.
@@ -182,7 +185,11 @@ impl OutputScreen {
 
             let padding = " ".repeat(column.width - cell.width());
             let text = self.paint(cell.tone, &cell.text);
-            let aligned_text = if cell.is_number { padding + &text } else { text + &padding };
+            let aligned_text = if cell.is_number {
+                padding + &text
+            } else {
+                text + &padding
+            };
             line += &aligned_text;
             line += COLUMN_GAP;
             used_width += column.width + COLUMN_GAP.len();
@@ -197,7 +204,9 @@ impl OutputScreen {
 
     /// The number of rows that `text` occupies, including lines that the terminal wraps.
     pub(in crate::cli) fn text_height(&self, text: &str) -> usize {
-        text.lines().map(|line| visible_width(line).div_ceil(self.width()).max(1)).sum()
+        text.lines()
+            .map(|line| visible_width(line).div_ceil(self.width()).max(1))
+            .sum()
     }
 
     /// Puts a section above a `table`, within `max_rows` rows. `format_section` is called with the available height,
@@ -248,7 +257,9 @@ impl OutputScreen {
 
     /// Returns output that redraws the terminal with as much of `page` as fits. Without a terminal, it appends `page`.
     pub(in crate::cli) fn format_redraw(&self, page: &str) -> String {
-        let Some(rows) = self.usable_rows() else { return format!("{page}\n") };
+        let Some(rows) = self.usable_rows() else {
+            return format!("{page}\n");
+        };
         let lines = self.first_lines(page, rows);
         // Erase each line before writing it. Erasing after a full-width line would delete its last character.
         format!("\x1b[H\x1b[K{}\n\x1b[J", lines.join("\n\x1b[K"))

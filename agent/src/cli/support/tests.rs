@@ -16,8 +16,10 @@ const SECRET: &str = "hunter2";
 /// Logs `error` as a message, as an unquoted field and as a quoted field.
 fn format_log_lines(error: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let subscriber =
-        escape::subscriber_builder().with_writer(file.reopen().unwrap()).with_ansi(false).finish();
+    let subscriber = escape::subscriber_builder()
+        .with_writer(file.reopen().unwrap())
+        .with_ansi(false)
+        .finish();
 
     tracing::subscriber::with_default(subscriber, || {
         tracing::warn!("{error}");

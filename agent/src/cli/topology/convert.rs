@@ -40,9 +40,17 @@ pub(in crate::cli) struct ConvertArguments {
 
 pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     let ConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
-    let output = if output == Path::new("-") { None } else { Some(path::absolute(output)?) };
+    let output = if output == Path::new("-") {
+        None
+    } else {
+        Some(path::absolute(output)?)
+    };
 
-    let choices = ConversionOptions { mesh, agent, spool_dir: &init::spool_dir(output.as_deref(), agent) };
+    let choices = ConversionOptions {
+        mesh,
+        agent,
+        spool_dir: &init::spool_dir(output.as_deref(), agent),
+    };
     let conversion = convert_relay_config(file, &LocalHostEnvironment, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
         writeln!(io::stderr(), "{note}")?;
@@ -85,7 +93,9 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
     };
     result.with_context(|| format!("cannot read {}", names_file.display()))?;
 
-    let report = conversion.verify(mesh, &String::from_utf8_lossy(&bytes)).map_err(Error::msg)?;
+    let report = conversion
+        .verify(mesh, &String::from_utf8_lossy(&bytes))
+        .map_err(Error::msg)?;
     for line in report.differences.iter().chain(&report.summary) {
         writeln!(io::stdout(), "{line}")?;
     }
@@ -105,7 +115,9 @@ impl RelayHost for LocalHostEnvironment {
     /// Decodes lossily, because only comments are likely to contain invalid UTF-8.
     fn read_file(&self, file: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();
-        File::open(file)?.take(MAX_FILE_SIZE_BYTES + 1).read_to_end(&mut bytes)?;
+        File::open(file)?
+            .take(MAX_FILE_SIZE_BYTES + 1)
+            .read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_FILE_SIZE_BYTES {
             return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_SIZE_BYTES >> 20)));
         }
@@ -113,12 +125,19 @@ impl RelayHost for LocalHostEnvironment {
     }
 
     fn list_directory(&self, folder: &Path) -> Vec<String> {
-        let Ok(entries) = fs::read_dir(Path::new(".").join(folder)) else { return Vec::new() };
-        entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        let Ok(entries) = fs::read_dir(Path::new(".").join(folder)) else {
+            return Vec::new();
+        };
+        entries
+            .flatten()
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .collect()
     }
 
     fn resolve_host(&self, name: &str) -> Vec<IpAddr> {
-        let Ok(addresses) = (name, 0).to_socket_addrs() else { return Vec::new() };
+        let Ok(addresses) = (name, 0).to_socket_addrs() else {
+            return Vec::new();
+        };
         let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
         ips.dedup();
         ips

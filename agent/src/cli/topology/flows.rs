@@ -40,7 +40,10 @@ pub(super) fn run(arguments: &FlowsArguments) -> Result<(), CliError> {
         FlowOutputFormat::Nftables => {
             let mut dns_cache = HashMap::new();
             write_nftables(&mut out, &mesh.name, &flows, |host| {
-                dns_cache.entry(host.to_owned()).or_insert_with(|| resolve_host(host)).clone()
+                dns_cache
+                    .entry(host.to_owned())
+                    .or_insert_with(|| resolve_host(host))
+                    .clone()
             })?;
         }
     }
@@ -129,7 +132,9 @@ fn nftables_rules(flow: &NetworkFlow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]
 
     let mut rules = Vec::new();
     for (family, is_ipv4) in [("ip", true), ("ip6", false)] {
-        let Some(destinations) = format_address_set(to, is_ipv4) else { continue };
+        let Some(destinations) = format_address_set(to, is_ipv4) else {
+            continue;
+        };
         let Some(from) = from else {
             rules.push(format!("# {family} saddr ADD_THE_SOURCE {family} daddr {destinations} {suffix}"));
             continue;
@@ -155,8 +160,11 @@ fn nftables_rules(flow: &NetworkFlow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]
 
 /// Formats the addresses of one IP version in nftables syntax. Returns `None` if there are none.
 fn format_address_set(addresses: &[IpAddr], is_ipv4: bool) -> Option<String> {
-    let elements: Vec<_> =
-        addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4).map(IpAddr::to_string).collect();
+    let elements: Vec<_> = addresses
+        .iter()
+        .filter(|ip| ip.is_ipv4() == is_ipv4)
+        .map(IpAddr::to_string)
+        .collect();
     match elements.as_slice() {
         [] => None,
         [address] => Some(address.clone()),
@@ -167,7 +175,9 @@ fn format_address_set(addresses: &[IpAddr], is_ipv4: bool) -> Option<String> {
 /// Resolves a host name, returning an empty list on failure. Skips loopback addresses, because Debian maps the local
 /// host name to one.
 fn resolve_host(host: &str) -> Vec<IpAddr> {
-    let Ok(addresses) = (host, 0).to_socket_addrs() else { return Vec::new() };
+    let Ok(addresses) = (host, 0).to_socket_addrs() else {
+        return Vec::new();
+    };
 
     let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
     ips.retain(|ip| !ip.is_loopback());

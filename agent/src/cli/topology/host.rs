@@ -60,10 +60,12 @@ pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeRef<'_>) -> Result<(),
     all_checks.extend(build_reply_queue_checks(mesh, node));
 
     let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
-    let tasks = all_checks.into_iter().map(async |PreflightCheck { kind, subject, result }| {
-        let _permit = semaphore.acquire().await;
-        (kind, subject, result.await)
-    });
+    let tasks = all_checks
+        .into_iter()
+        .map(async |PreflightCheck { kind, subject, result }| {
+            let _permit = semaphore.acquire().await;
+            (kind, subject, result.await)
+        });
     let mut results = block_on(join_all(tasks))?;
     results.sort_by_key(|(.., result)| result.is_err());
 
@@ -124,7 +126,10 @@ fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
     };
 
     // The PID of the node's current or most recent process.
-    let pid = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
+    let pid = fs::read_to_string(dir.join("spool.lock"))
+        .unwrap_or_default()
+        .trim()
+        .to_owned();
     let mut checks =
         vec![PreflightCheck::new("spool", dir.display(), ready(check_spool_dir(&dir, max_size_bytes)))];
 
@@ -145,7 +150,9 @@ fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
     }
 
     for user in users {
-        let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
+        let Some(PasscodeHash::File(path)) = &user.passcode else {
+            continue;
+        };
         checks.push(PreflightCheck::new("user", path.display(), async move {
             check_hash_file(path).await?;
             Ok(format!("contains the passcode hash for `{}`", user.login))
@@ -153,7 +160,10 @@ fn build_host_checks(node: NodeRef<'_>) -> Vec<PreflightCheck<'_>> {
     }
 
     for OutboundConnection { server, purpose, .. } in node.outbound_connections() {
-        let via_proxy = server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
+        let via_proxy = server
+            .proxy()
+            .map(|proxy| format!(" through {proxy}"))
+            .unwrap_or_default();
         for endpoint in server.endpoints() {
             let result = check_upstream(server, endpoint.clone(), node.name);
             checks.push(PreflightCheck::new(
@@ -171,7 +181,11 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
     let view = mesh.view_for_node(node.name);
     let (links, sources) = match node.definition {
         NodeDefinition::Agent(agent) => {
-            let sources = agent.collect.iter().map(|source| (&source.from, &source.upstream)).collect();
+            let sources = agent
+                .collect
+                .iter()
+                .map(|source| (&source.from, &source.upstream))
+                .collect();
             (&*agent.forward, sources)
         }
         NodeDefinition::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
@@ -180,11 +194,15 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeRef<'m>) -> Vec<Preflight
     // The node receives acknowledgements on its own reply queue.
     let mut queues = BTreeMap::new();
     for link in links {
-        let is_acknowledged =
-            view.end_to_end_backlogs.keys().any(|backlog| is_same_or_parent_link(&link.name, backlog));
+        let is_acknowledged = view
+            .end_to_end_backlogs
+            .keys()
+            .any(|backlog| is_same_or_parent_link(&link.name, backlog));
         if is_acknowledged && let Upstream::Stomp(upstream) = &link.upstream {
             let queue = reply_queue_name(&mesh.name, node.name);
-            queues.entry((link.to.concat(), queue, ReplyDirection::Receive)).or_insert(upstream);
+            queues
+                .entry((link.to.concat(), queue, ReplyDirection::Receive))
+                .or_insert(upstream);
         }
     }
 
@@ -244,7 +262,10 @@ async fn check_reply_queue(
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.
 fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
-    let existing_dir = dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
+    let existing_dir = dir
+        .ancestors()
+        .find(|ancestor| ancestor.exists())
+        .unwrap_or(Path::new("/"));
     ensure!(
         existing_dir.is_dir(),
         "{} is not a directory; move it or choose another `spool.dir`",
@@ -278,7 +299,11 @@ fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
 /// Returns the total size of the files in a directory.
 fn used_bytes(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
-    entries.flatten().filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
+    entries
+        .flatten()
+        .filter_map(|entry| entry.metadata().ok())
+        .map(|metadata| metadata.len())
+        .sum()
 }
 
 /// Checks that a port is free or in use by this node.
@@ -331,8 +356,9 @@ fn is_listening(pid: &str, port: u16) -> bool {
         let table = fs::read_to_string(format!("/proc/{pid}/net/{protocol}")).unwrap_or_default();
         for line in table.lines() {
             let fields: Vec<_> = line.split_whitespace().collect();
-            let has_port =
-                fields.get(LOCAL_ADDRESS_COLUMN).is_some_and(|address| address.ends_with(&port_suffix));
+            let has_port = fields
+                .get(LOCAL_ADDRESS_COLUMN)
+                .is_some_and(|address| address.ends_with(&port_suffix));
             let is_own_socket = fields.get(INODE_COLUMN).is_some_and(|inode| inodes.contains(*inode));
             if has_port && is_own_socket {
                 return true;
@@ -345,7 +371,9 @@ fn is_listening(pid: &str, port: u16) -> bool {
 /// Returns the inodes of the sockets that a process has open.
 fn read_socket_inodes(pid: &str) -> HashSet<String> {
     let mut inodes = HashSet::new();
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return inodes };
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return inodes;
+    };
 
     for descriptor in descriptors.flatten() {
         if let Ok(target) = fs::read_link(descriptor.path())
@@ -366,7 +394,10 @@ async fn check_certificate(tls: &TlsServerSettings) -> Result<String> {
         TrustStore::from_file(client_ca).await?;
     }
 
-    if let Some(error) = identity.certificate().validity_period_error(Clock::system().now_seconds()) {
+    if let Some(error) = identity
+        .certificate()
+        .validity_period_error(Clock::system().now_seconds())
+    {
         bail!("{error}; replace it");
     }
     Ok(format!("is valid for {}", identity.certificate().format_hosts()))
@@ -379,7 +410,11 @@ async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str
         RemoteServer::Stomp(upstream) => {
             let single_upstream = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
             stomp::connect(&single_upstream, Some(node), &StompClientSettings::default()).await?;
-            let certificate = if single_upstream.tls.is_some() { "certificate is valid, " } else { "" };
+            let certificate = if single_upstream.tls.is_some() {
+                "certificate is valid, "
+            } else {
+                ""
+            };
             format!("{certificate}login succeeded")
         }
         // Graphite cannot be tested any further without sending a metric.
@@ -393,9 +428,9 @@ async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str
         RemoteServer::PollTarget(PollTarget::Munin { .. }) => {
             format!("is the munin-node for {}", MuninConnection::open(&endpoint).await?.host)
         }
-        RemoteServer::PollTarget(PollTarget::Prometheus(exporter)) => {
-            exporters::run_trial_scrape(exporter).await.with_context(|| exporter.url.path.clone())?
-        }
+        RemoteServer::PollTarget(PollTarget::Prometheus(exporter)) => exporters::run_trial_scrape(exporter)
+            .await
+            .with_context(|| exporter.url.path.clone())?,
     })
 }
 
@@ -403,10 +438,15 @@ async fn check_upstream(server: RemoteServer<'_>, endpoint: Endpoint, node: &str
 /// setting, it accepts samples up to one hour older than its newest sample.
 fn describe_backfill_window(window: Option<Duration>) -> String {
     const MIN_BACKFILL_WINDOW: Duration = Duration::from_secs(3600);
-    let Some(window) = window else { return "accepts remote write".to_owned() };
+    let Some(window) = window else {
+        return "accepts remote write".to_owned();
+    };
 
-    let setting =
-        if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::RoundedDuration(window)) };
+    let setting = if window.is_zero() {
+        "no".to_owned()
+    } else {
+        format!("{} of", forwarder::RoundedDuration(window))
+    };
     format!(
         "accepts remote write; with {setting} `out_of_order_time_window` it can backfill an outage of {}, and older \
          samples are set aside",

@@ -58,8 +58,11 @@ pub(in crate::cli) struct InitArguments {
 pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let stdin = io::stdin();
     let is_interactive = arguments.to.is_none() && stdin.is_terminal();
-    let mut prompter =
-        if is_interactive { Some(InitPrompter::new(stdin.lock(), io::stderr())) } else { None };
+    let mut prompter = if is_interactive {
+        Some(InitPrompter::new(stdin.lock(), io::stderr()))
+    } else {
+        None
+    };
 
     let is_stdout = arguments.output == Path::new("-");
     let old_contents = if is_stdout {
@@ -99,7 +102,12 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     write!(
         out,
         "{}",
-        InitNextSteps { mesh: &mesh, old_mesh: old_mesh.as_ref(), file: &output, uses_systemd: has_units }
+        InitNextSteps {
+            mesh: &mesh,
+            old_mesh: old_mesh.as_ref(),
+            file: &output,
+            uses_systemd: has_units
+        }
     )?;
     Ok(())
 }
@@ -177,7 +185,10 @@ fn settings_from_flags(arguments: &InitArguments) -> Result<StarterTopology> {
         "no destination given; pass one, such as --to graphite://HOST:2003, or run this in a terminal";
     Ok(StarterTopology {
         mesh: arguments.mesh.clone().unwrap_or_else(|| DEFAULT_MESH_NAME.to_owned()),
-        agent: arguments.agent.clone().unwrap_or_else(|| DEFAULT_AGENT_NAME.to_owned()),
+        agent: arguments
+            .agent
+            .clone()
+            .unwrap_or_else(|| DEFAULT_AGENT_NAME.to_owned()),
         next_hop: arguments.to.clone().context(no_destination)?,
         login: arguments.login.clone(),
         consumer_database: arguments.consumer.clone(),
@@ -213,7 +224,10 @@ fn generate_topology(settings: &StarterTopology, output: Option<&Path>) -> Resul
 
 /// Whether `host` is the name or an address of this machine. Does no DNS lookup.
 fn is_local_host(host: &str) -> bool {
-    let name = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
+    let name = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .to_ascii_lowercase();
     let host = host.to_ascii_lowercase();
     match host.parse::<IpAddr>() {
         Ok(ip) => UdpSocket::bind((ip, 0)).is_ok(),
@@ -223,7 +237,11 @@ fn is_local_host(host: &str) -> bool {
 
 /// Backs up `file`, which contains `old_contents`, in the same directory without overwriting a different backup.
 fn create_backup(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
-    let extension = if old_contents == EXAMPLE_TOPOLOGY.as_bytes() { "example" } else { "old" };
+    let extension = if old_contents == EXAMPLE_TOPOLOGY.as_bytes() {
+        "example"
+    } else {
+        "old"
+    };
     let mut backup = PathBuf::from(format!("{}.{extension}", file.display()));
     for number in 2.. {
         let is_unused = backup.symlink_metadata().is_err();

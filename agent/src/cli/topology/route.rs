@@ -47,7 +47,12 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), CliError> {
 
     let hops = RouteTracer::new(&mesh);
     let trace = |name: &str| {
-        hops.trace(agents.iter().map(|agent| RouteStop::Queue { node: &agent.name, queue }), name)
+        hops.trace(
+            agents
+                .iter()
+                .map(|agent| RouteStop::Queue { node: &agent.name, queue }),
+            name,
+        )
     };
 
     let mut out = io::stdout().lock();
@@ -91,7 +96,10 @@ fn accepted_name(line: &[u8]) -> Option<String> {
     let suffix: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
     let mut validated = ValidatedLines::default();
     line::validate_lines(&[line, suffix].concat(), Clock::system().now_seconds(), &mut validated);
-    validated.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
+    validated
+        .names()
+        .next()
+        .map(|name| String::from_utf8_lossy(name).into_owned())
 }
 
 /// Formats the machine-readable result. `route` is `None` for an invalid line, which every agent rejects.
@@ -108,7 +116,12 @@ fn format_route_as_tsv(name: &str, route: Option<&MetricRoute<'_>>) -> String {
     let mut new_names = Vec::new();
     if let Some(route) = route {
         ends.extend(route.destinations.iter().map(ToString::to_string));
-        new_names.extend(route.rule_effects.iter().filter_map(|effect| effect.new_name.as_deref()));
+        new_names.extend(
+            route
+                .rule_effects
+                .iter()
+                .filter_map(|effect| effect.new_name.as_deref()),
+        );
         for hop in &route.hops {
             if let HopKind::Link(link) = hop.kind {
                 links.push(format!("{}/{}", hop.from, link.name));
@@ -140,7 +153,11 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
     write_hops(out, queue, &route.hops)?;
 
     for NodeRuleEffect { node, rules, new_name: name } in &route.rule_effects {
-        let rules = rules.iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(", then ");
+        let rules = rules
+            .iter()
+            .map(|rule| format!("`{rule}`"))
+            .collect::<Vec<_>>()
+            .join(", then ");
         match name {
             Some(name) => writeln!(out, "RULE     on {node}: {rules} passes it on as {name}")?,
             None => writeln!(out, "DROPPED  by {node}: {rules}")?,
@@ -163,8 +180,10 @@ fn write_route(out: &mut impl Write, name: &str, queue: &str, route: &MetricRout
                 "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
             RouteStop::Dropped(node) => {
-                let is_explained =
-                    route.rule_effects.iter().any(|effect| effect.node == *node && effect.new_name.is_none());
+                let is_explained = route
+                    .rule_effects
+                    .iter()
+                    .any(|effect| effect.node == *node && effect.new_name.is_none());
                 if !is_explained {
                     writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
                 }
@@ -228,7 +247,8 @@ mod tests {
             .unwrap();
         let hops = RouteTracer::new(&mesh);
         let ends = |name: String| {
-            hops.trace([RouteStop::Queue { node: "a", queue: &mesh.queue }], &name).destinations
+            hops.trace([RouteStop::Queue { node: "a", queue: &mesh.queue }], &name)
+                .destinations
         };
 
         for number in 0..20 {

@@ -68,7 +68,10 @@ fn build_target_groups<'m>(
     mesh: &'m Mesh,
     arguments: &TargetsArguments,
 ) -> anyhow::Result<Vec<ScrapeTargetGroup<'m>>> {
-    let scraper = PrometheusScraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
+    let scraper = PrometheusScraper {
+        host: arguments.on.as_deref(),
+        prefers_tls: arguments.prefer_tls,
+    };
     let reporting_peers = reporting_peers_by_agent(mesh);
     let mut groups = Vec::new();
     let mut owners = BTreeMap::new();

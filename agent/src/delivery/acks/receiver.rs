@@ -42,7 +42,10 @@ impl AckReceiver {
         let mut sessions =
             ReplySessionConnector::new(connect, &self.acks, &self.broker, ReplyDirection::Receive);
         while let Some(mut connection) = stop.run_until_cancelled(sessions.open_session()).await {
-            match stop.run_until_cancelled(self.read_replies(&mut connection, &mut sessions)).await {
+            match stop
+                .run_until_cancelled(self.read_replies(&mut connection, &mut sessions))
+                .await
+            {
                 Some(Ok(())) | None => drop(connection.close(CLOSE_TIMEOUT).await),
                 Some(Err(error)) => sessions.on_session_failed(error),
             }
@@ -85,7 +88,8 @@ impl AckReceiver {
         }
         tracing::trace!(?reply, "reply received");
 
-        self.watermark_tracker.record_reader_spool(&reply.reader, reply.spool, self.clock.now());
+        self.watermark_tracker
+            .record_reader_spool(&reply.reader, reply.spool, self.clock.now());
         self.spool.acknowledge(&reply.messages);
         self.acks.on_reply(reply);
         for request in &reply.replays {

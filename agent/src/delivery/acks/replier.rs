@@ -143,8 +143,12 @@ impl AgentReplyState {
             arrived: self.latest_arrivals.each_mut().map(take_send_seqs),
         };
         let wants_watermark = now >= self.last_watermark_at + WATERMARK_TIMEOUT;
-        let mut reply =
-            AckReply { reader: reader.to_owned(), wants_watermark, messages, ..AckReply::default() };
+        let mut reply = AckReply {
+            reader: reader.to_owned(),
+            wants_watermark,
+            messages,
+            ..AckReply::default()
+        };
 
         // The agent ignores a reply that names none of its runs.
         if !reply.has_runs() {
@@ -227,7 +231,11 @@ impl AckReplier {
         let is_urgent = state
             .latest_urgent_seq
             .is_some_and(|urgent_seq| urgent_seq.run == send_seq.run && urgent_seq >= send_seq);
-        let interval = if is_urgent { URGENT_REPLY_INTERVAL } else { REPLY_INTERVAL };
+        let interval = if is_urgent {
+            URGENT_REPLY_INTERVAL
+        } else {
+            REPLY_INTERVAL
+        };
         state.schedule_reply_within(interval, &self.schedule_changed);
     }
 
@@ -251,8 +259,9 @@ impl AckReplier {
 
         let replies = async {
             let mut sessions = ReplySessionConnector::new(connect, acks, &self.broker, ReplyDirection::Send);
-            while let Some(connection) =
-                stop.run_until_cancelled(self.connect_when_needed(&mut sessions)).await
+            while let Some(connection) = stop
+                .run_until_cancelled(self.connect_when_needed(&mut sessions))
+                .await
             {
                 if let Err(error) = self.run_session(connection, &mut sessions, spool, clock, &stop).await {
                     sessions.on_session_failed(error);
@@ -297,8 +306,9 @@ impl AckReplier {
         clock: &Clock,
         stop: &CancellationToken,
     ) -> Result<(), StompSessionError> {
-        if let Some(result) =
-            stop.run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock)).await
+        if let Some(result) = stop
+            .run_until_cancelled(self.send_initial_replies(&mut connection, spool, clock))
+            .await
         {
             result?;
             sessions.on_accepted();
@@ -318,7 +328,9 @@ impl AckReplier {
         let receipt_timeout = CLOSE_TIMEOUT / 2;
         let deadline = Instant::now() + receipt_timeout;
         for _ in 0..expected_receipts {
-            let Ok(receipt) = timeout_at(deadline, connection.next_frame()).await else { break };
+            let Ok(receipt) = timeout_at(deadline, connection.next_frame()).await else {
+                break;
+            };
             receipt?;
         }
         connection.close(CLOSE_TIMEOUT).await
@@ -334,7 +346,8 @@ impl AckReplier {
     ) -> Result<(), StompSessionError> {
         let expected_receipts = self.send_to_all_agents(connection, spool, clock).await;
         for _ in 0..expected_receipts {
-            self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock).await?;
+            self.send_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
+                .await?;
         }
         Ok(())
     }
@@ -445,7 +458,10 @@ fn record_highest_seq(seqs_by_run: &mut BTreeMap<Epoch, u64>, send_seq: SendSeq)
 
 /// Empties `seqs_by_run` into a set.
 fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
-    std::mem::take(seqs_by_run).into_iter().map(|(run, number)| SendSeq { run, number }).collect()
+    std::mem::take(seqs_by_run)
+        .into_iter()
+        .map(|(run, number)| SendSeq { run, number })
+        .collect()
 }
 
 /// Adds the `processed_seqs` from the spool's records to a reply.
@@ -453,7 +469,10 @@ fn add_repeated_acks(messages: &mut Acknowledgement, processed_seqs: &SeqRangeSe
     messages.done = messages.done.union(processed_seqs);
 
     // A list that reaches the limit may be truncated, and the agent must not count the rest as lost.
-    for run in processed_seqs.lowest_per_epoch().filter_map(|(run, _)| Epoch::parse(run)) {
+    for run in processed_seqs
+        .lowest_per_epoch()
+        .filter_map(|(run, _)| Epoch::parse(run))
+    {
         if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_ACK_RANGES - 1) {
             let remainder = SeqRangeSet::from_ranges(run, vec![(first, MAX_SEND_SEQ)]);
             messages.pending = messages.pending.union(&remainder);

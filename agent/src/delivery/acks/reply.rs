@@ -63,7 +63,9 @@ impl AckReply {
 
     /// All runs that the reply names.
     pub(super) fn runs(&self) -> impl Iterator<Item = Epoch> {
-        self.messages.runs().chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
+        self.messages
+            .runs()
+            .chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
     }
 
     /// Whether the reply names any run.
@@ -80,7 +82,9 @@ impl AckReply {
         now: WallTime,
     ) {
         let json = serde_json::to_vec(self).unwrap_or_default();
-        let Ok(body) = zstd::bulk::compress(&json, ZSTD_LEVEL) else { return };
+        let Ok(body) = zstd::bulk::compress(&json, ZSTD_LEVEL) else {
+            return;
+        };
 
         let expires_at = (now + REPLY_TTL).0.to_string();
         let broker = connection.connected_frame();

@@ -100,7 +100,10 @@ impl AckRequester for AckedLink {
             return None;
         }
 
-        Some(AckRequest { is_urgent, oldest_unacked: self.spool.unacked_summary(self.backlog).oldest })
+        Some(AckRequest {
+            is_urgent,
+            oldest_unacked: self.spool.unacked_summary(self.backlog).oldest,
+        })
     }
 
     fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
@@ -130,7 +133,9 @@ impl<'a, S> AckPacedSource<'a, S> {
 
 impl<S: Source> Source for AckPacedSource<'_, S> {
     async fn lease(&mut self) -> Result<Lease, SourceError> {
-        let Some(link) = self.link else { return self.source.lease().await };
+        let Some(link) = self.link else {
+            return self.source.lease().await;
+        };
         link.wait_for_window(self.lane, self.is_sending_backlog).await;
 
         let lease = self.source.lease().await?;
@@ -146,7 +151,9 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
             let priority = lease.batch().lane();
             let bytes = lease.batch().weight();
             link.with_state(|state| {
-                state.window.on_confirmed(self.lane, send_seq.number, priority, bytes, Instant::now())
+                state
+                    .window
+                    .on_confirmed(self.lane, send_seq.number, priority, bytes, Instant::now())
             });
         }
 

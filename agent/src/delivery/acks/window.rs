@@ -112,12 +112,16 @@ impl AckWindow {
 
     /// Whether a delayed acknowledgement could slow the link down.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.unacked_bytes() > lane.limit_bytes / 2)
+        self.lanes
+            .iter()
+            .any(|lane| lane.unacked_bytes() > lane.limit_bytes / 2)
     }
 
     /// Whether the readers have recently kept the link from sending.
     pub(super) fn is_blocking(&self, now: Instant) -> bool {
-        self.last_blocked_at.is_some_and(|time| now - time < READER_STALL_TIMEOUT) && !self.has_timed_out()
+        self.last_blocked_at
+            .is_some_and(|time| now - time < READER_STALL_TIMEOUT)
+            && !self.has_timed_out()
     }
 
     /// Whether `lane` may send another batch.
@@ -148,7 +152,11 @@ impl AckWindow {
     }
 
     fn has_timed_out(&self) -> bool {
-        let timeout = if self.has_replies { REPLY_TIMEOUT } else { FIRST_REPLY_TIMEOUT };
+        let timeout = if self.has_replies {
+            REPLY_TIMEOUT
+        } else {
+            FIRST_REPLY_TIMEOUT
+        };
         self.blocked_for >= timeout
     }
 
@@ -158,8 +166,9 @@ impl AckWindow {
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
-        let has_old_message =
-            self.oldest_confirmation().is_some_and(|time| now - time >= READER_STALL_TIMEOUT);
+        let has_old_message = self
+            .oldest_confirmation()
+            .is_some_and(|time| now - time >= READER_STALL_TIMEOUT);
         let has_recent_ack = self.last_ack_at.is_some_and(|time| now - time < READER_STALL_TIMEOUT);
         has_old_message && !has_recent_ack
     }
@@ -171,7 +180,9 @@ impl AckWindow {
         let Some((&number, newest)) = newest_per_lane.max_by_key(|(number, _)| **number) else {
             return false;
         };
-        let Some(oldest_confirmed_at) = self.oldest_confirmation() else { return false };
+        let Some(oldest_confirmed_at) = self.oldest_confirmation() else {
+            return false;
+        };
 
         // Each probe becomes the newest message, which lengthens the next interval.
         let unacked_span = newest.confirmed_at - oldest_confirmed_at;
@@ -248,7 +259,9 @@ impl AckWindow {
             .iter()
             .rev()
             .find_map(|&(first, last)| window.messages.range(first..=last).next_back());
-        let Some((&latest_number, &message)) = latest_entry else { return };
+        let Some((&latest_number, &message)) = latest_entry else {
+            return;
+        };
         let acknowledged_bytes = window.remove_while(|number, _| number <= latest_number);
 
         let latency = now - message.confirmed_at;
@@ -378,7 +391,10 @@ mod tests {
 
     #[test]
     fn lost_messages_leave_the_window() {
-        let heartbeat = ReaderProgress { latest_arrivals: [None, Some(100)], ..ReaderProgress::default() };
+        let heartbeat = ReaderProgress {
+            latest_arrivals: [None, Some(100)],
+            ..ReaderProgress::default()
+        };
         assert_eq!(time_to_open(AckWindow::default(), Some(heartbeat)), Some(READER_STALL_TIMEOUT));
     }
 
@@ -407,8 +423,10 @@ mod tests {
     #[test]
     fn only_readers_that_all_reply_can_keep_the_window_closed() {
         let after_replies = AckWindow { has_replies: true, ..AckWindow::default() };
-        let beside_a_silent_reader =
-            ReaderProgress { has_competitor_without_replies: true, ..ReaderProgress::default() };
+        let beside_a_silent_reader = ReaderProgress {
+            has_competitor_without_replies: true,
+            ..ReaderProgress::default()
+        };
 
         assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
         assert_eq!(time_to_open(after_replies, None), Some(REPLY_TIMEOUT));

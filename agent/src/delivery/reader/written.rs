@@ -35,7 +35,9 @@ impl WrittenBatchCache {
     pub(crate) fn contains(&self, origin: &str, batch: DedupKey) -> bool {
         let hash = self.hasher.hash_one(batch);
         let origins = self.origins.lock();
-        let Some(generations) = origins.get(origin) else { return false };
+        let Some(generations) = origins.get(origin) else {
+            return false;
+        };
         generations.newer.contains(&hash) || generations.older.contains(&hash)
     }
 

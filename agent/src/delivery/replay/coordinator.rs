@@ -71,7 +71,9 @@ impl LinkUptime {
 impl ReplayCoordinator {
     pub(super) fn reconfigure(&mut self, plan: ReplayPlan) {
         self.uptimes.retain(|link, _| plan.graphite_links.contains_key(link));
-        self.state.delivered_ms.retain(|link, _| plan.graphite_links.contains_key(link));
+        self.state
+            .delivered_ms
+            .retain(|link, _| plan.graphite_links.contains_key(link));
         self.state.agent_spools.retain(|agent, _| plan.has_source(agent));
         self.plan = plan;
     }
@@ -85,8 +87,11 @@ impl ReplayCoordinator {
             return;
         }
 
-        let evidence =
-            if has_rebooted { RestartEvidence::WriterRebooted } else { RestartEvidence::WriterCrashed };
+        let evidence = if has_rebooted {
+            RestartEvidence::WriterRebooted
+        } else {
+            RestartEvidence::WriterCrashed
+        };
         for (link, servers) in self.state.delivered_ms.clone() {
             for server in servers.keys() {
                 self.record_restart(&link, server, evidence, now);
@@ -121,14 +126,23 @@ impl ReplayCoordinator {
 
     /// Does nothing if `server` has confirmed nothing since its last restart.
     fn record_restart(&mut self, link: &str, server: &str, evidence: RestartEvidence, now: WallTime) {
-        let Some(servers) = self.state.delivered_ms.get_mut(link) else { return };
-        let Some(delivered_at) = servers.remove(server) else { return };
-        let Some(settings) = self.plan.graphite_links.get(link) else { return };
+        let Some(servers) = self.state.delivered_ms.get_mut(link) else {
+            return;
+        };
+        let Some(delivered_at) = servers.remove(server) else {
+            return;
+        };
+        let Some(settings) = self.plan.graphite_links.get(link) else {
+            return;
+        };
         self.needs_saving = true;
 
         // A replay that has not started yet can cover this restart too.
-        let previous_restart =
-            self.state.restarts.iter_mut().find(|restart| restart.link == link && restart.server == server);
+        let previous_restart = self
+            .state
+            .restarts
+            .iter_mut()
+            .find(|restart| restart.link == link && restart.server == server);
         if let Some(restart) = previous_restart
             && restart.state == RestartState::Waiting
         {
@@ -161,8 +175,11 @@ impl ReplayCoordinator {
     /// Call this about once per second.
     pub(super) fn tick(&mut self, now: WallTime) {
         for replay in &mut self.state.replays {
-            let age =
-                if replay.is_manual() { now.since(replay.started_ms) } else { now.since(replay.first_ms) };
+            let age = if replay.is_manual() {
+                now.since(replay.started_ms)
+            } else {
+                now.since(replay.first_ms)
+            };
             if age > MAX_REPLAY_AGE {
                 replay.expire_pending_sources();
             }
@@ -192,12 +209,17 @@ impl ReplayCoordinator {
             restart.mark_unverified(obstacle.to_owned(), now);
             return;
         }
-        let Some(LinkReplaySettings { window: Some(window), sources }) = settings else { return };
+        let Some(LinkReplaySettings { window: Some(window), sources }) = settings else {
+            return;
+        };
 
         // If the previous replay may have been delivered within the range, the server has lost it again.
         let affected_starts = restart.first_ms - *window..=restart.last_ms;
-        let previous_replay =
-            self.state.replays.iter().find(|replay| replay.link.as_ref() == Some(&restart.link));
+        let previous_replay = self
+            .state
+            .replays
+            .iter()
+            .find(|replay| replay.link.as_ref() == Some(&restart.link));
         let failed_attempts = match previous_replay {
             Some(replay) if affected_starts.contains(&replay.started_ms) => replay.failed_attempts + 1,
             _ => 0,
@@ -229,15 +251,22 @@ impl ReplayCoordinator {
 
     fn finish_if_done(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
-        let Some(replay) = self.state.replays.iter().find(|replay| Some(replay.id) == restart.replay) else {
+        let Some(replay) = self
+            .state
+            .replays
+            .iter()
+            .find(|replay| Some(replay.id) == restart.replay)
+        else {
             return;
         };
         if replay.is_pending() {
             return;
         }
 
-        let mut failed_sources =
-            replay.sources.iter().filter(|source| source.state != ReplaySourceState::Done);
+        let mut failed_sources = replay
+            .sources
+            .iter()
+            .filter(|source| source.state != ReplaySourceState::Done);
         let Some(first_failure) = failed_sources.next() else {
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
             restart.state = RestartState::Replayed;
@@ -277,8 +306,11 @@ impl ReplayCoordinator {
         }
 
         // A site that is cut off keeps its replays pending, and must not prevent new ones.
-        let pending_replays =
-            self.state.replays.iter_mut().filter(|replay| replay.is_manual() && replay.is_pending());
+        let pending_replays = self
+            .state
+            .replays
+            .iter_mut()
+            .filter(|replay| replay.is_manual() && replay.is_pending());
         for replay in pending_replays.skip(MAX_MANUAL_REPLAYS - 1) {
             replay.expire_pending_sources();
         }
@@ -295,14 +327,20 @@ impl ReplayCoordinator {
         let clock_ms = if agent == self.plan.node {
             now
         } else {
-            let Some(clock) = self.clocks.get(agent) else { return Vec::new() };
+            let Some(clock) = self.clocks.get(agent) else {
+                return Vec::new();
+            };
             clock.time + clock.received_at.elapsed()
         };
 
         let mut requests = Vec::new();
         for replay in &self.state.replays {
             // An operator wants the range again even if it was replayed before.
-            let lost_at = if replay.is_manual() { replay.started_ms } else { replay.last_ms };
+            let lost_at = if replay.is_manual() {
+                replay.started_ms
+            } else {
+                replay.last_ms
+            };
 
             for source in &replay.sources {
                 if source.agent != agent || !source.state.is_pending() {
@@ -355,9 +393,13 @@ impl ReplayCoordinator {
         let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
 
         for replay in &mut self.state.replays {
-            let Some(progress) = reports.iter().find(|progress| progress.id == replay.id) else { continue };
-            let source =
-                replay.sources.iter_mut().find(|source| source.agent == agent && source.backlog == backlog);
+            let Some(progress) = reports.iter().find(|progress| progress.id == replay.id) else {
+                continue;
+            };
+            let source = replay
+                .sources
+                .iter_mut()
+                .find(|source| source.agent == agent && source.backlog == backlog);
             let Some(source) = source else { continue };
             if !source.state.is_pending() {
                 continue;
@@ -368,7 +410,9 @@ impl ReplayCoordinator {
             source.remaining = progress.remaining;
 
             // The source lacks what it has purged, and everything from before its spool was replaced.
-            let purged_until = progress.uncovered_ms.map(|ms| replay.first_ms + Duration::from_millis(ms));
+            let purged_until = progress
+                .uncovered_ms
+                .map(|ms| replay.first_ms + Duration::from_millis(ms));
             let missing_until = match (purged_until, spool_replaced_at) {
                 (Some(purged_until), Some(replaced_at)) => Some(purged_until.max(replaced_at)),
                 (time, None) | (None, time) => time,
@@ -423,7 +467,9 @@ fn obstacle_to_replay(
     restart: &DatabaseRestart,
     now: WallTime,
 ) -> Option<&'static str> {
-    let Some(link) = link else { return Some("the link is no longer in the topology") };
+    let Some(link) = link else {
+        return Some("the link is no longer in the topology");
+    };
 
     if link.window.is_none() {
         Some("'replay_window' is off")
@@ -440,7 +486,11 @@ fn new_replay(range: TimeRange, sources: &[ReplaySource], now: WallTime) -> Requ
     let initial_progress = |source: &ReplaySource| ReplaySourceProgress {
         agent: source.agent.clone(),
         backlog: source.backlog.clone(),
-        state: if source.can_replay { ReplaySourceState::Requested } else { ReplaySourceState::Unsupported },
+        state: if source.can_replay {
+            ReplaySourceState::Requested
+        } else {
+            ReplaySourceState::Unsupported
+        },
         metrics: 0,
         remaining: 0,
         covered_since_ms: None,

@@ -96,11 +96,17 @@ impl ReplayJobs {
     /// The progress of the most recently requested jobs of `backlog`.
     pub(super) fn progress(&self, backlog: &str) -> Vec<ReplayProgress> {
         let all_jobs = self.jobs.lock();
-        let mut jobs: Vec<_> =
-            all_jobs.iter().filter(|((name, _), _)| name == backlog).map(|(_, job)| job).collect();
+        let mut jobs: Vec<_> = all_jobs
+            .iter()
+            .filter(|((name, _), _)| name == backlog)
+            .map(|(_, job)| job)
+            .collect();
 
         jobs.sort_by_key(|job| Reverse(job.requested_at));
-        jobs.iter().take(MAX_JOBS_PER_WATERMARK).map(|job| job.progress).collect()
+        jobs.iter()
+            .take(MAX_JOBS_PER_WATERMARK)
+            .map(|job| job.progress)
+            .collect()
     }
 
     pub(super) fn is_advancing(&self) -> bool {
@@ -111,7 +117,9 @@ impl ReplayJobs {
     pub(super) async fn run(&self, spool: &SpoolHandle, clock: &Clock) {
         loop {
             sleep(TICK_INTERVAL).await;
-            self.jobs.lock().retain(|_, job| job.requested_at.elapsed() < JOB_IDLE_TIMEOUT);
+            self.jobs
+                .lock()
+                .retain(|_, job| job.requested_at.elapsed() < JOB_IDLE_TIMEOUT);
 
             // Work on copies, because the lock cannot be held while waiting for the spool.
             let jobs = self.jobs.lock().clone();
@@ -135,8 +143,9 @@ impl ReplayJobs {
 
 impl ReplayJob {
     fn is_advancing(&self) -> bool {
-        let has_shrunk_recently =
-            self.lowest_undelivered.is_some_and(|(_, time)| time.elapsed() < PROGRESS_TIMEOUT);
+        let has_shrunk_recently = self
+            .lowest_undelivered
+            .is_some_and(|(_, time)| time.elapsed() < PROGRESS_TIMEOUT);
         !self.progress.is_done && has_shrunk_recently
     }
 
@@ -163,7 +172,10 @@ impl ReplayJob {
             _ => 0,
         };
         self.progress.remaining = self.progress.metrics.min(undelivered_lines.unsigned_abs());
-        if self.lowest_undelivered.is_none_or(|(lowest, _)| undelivered_lines < lowest) {
+        if self
+            .lowest_undelivered
+            .is_none_or(|(lowest, _)| undelivered_lines < lowest)
+        {
             self.lowest_undelivered = Some((undelivered_lines, Instant::now()));
         }
 
@@ -201,7 +213,9 @@ impl ReplayJob {
         if let Some(pacer) = pacer
             && !self.is_throttled
         {
-            let dry_run = spool.apply_change(SpoolChange { is_dry_run: true, ..change.clone() }, now).await?;
+            let dry_run = spool
+                .apply_change(SpoolChange { is_dry_run: true, ..change.clone() }, now)
+                .await?;
             let lines = dry_run.iter().map(|link| link.lines).sum();
             let lines_per_second = MIN_LINES_PER_SECOND.max(lines / SPREAD_SECONDS);
             pacer.throttle_backlog(lines, lines_per_second);
@@ -222,8 +236,9 @@ impl ReplayJob {
         );
 
         // The horizon is read afterwards, so that it includes evictions during the replay.
-        let (horizons, last_batch) =
-            spool.read(|spool| Ok((spool.replay_horizons()?, spool.last_batch()))).await?;
+        let (horizons, last_batch) = spool
+            .read(|spool| Ok((spool.replay_horizons()?, spool.last_batch())))
+            .await?;
         let purged_until = match horizons.iter().find(|horizon| horizon.link == backlog) {
             Some(horizon) => horizon.purged_until,
             // The link is no longer in the topology.

@@ -43,9 +43,11 @@ impl ReplayManager {
         on_restart: impl Fn() + Send + Sync + 'static,
     ) -> Arc<RestartObserver> {
         let servers = match database.and_then(Database::graphite) {
-            Some(graphite) => {
-                graphite.endpoints.iter().map(|server| (server.clone(), Notify::new())).collect()
-            }
+            Some(graphite) => graphite
+                .endpoints
+                .iter()
+                .map(|server| (server.clone(), Notify::new()))
+                .collect(),
             None => Vec::new(),
         };
 
@@ -134,7 +136,9 @@ impl RestartObserver {
     /// Whether a restart of `server` could have lost anything.
     fn has_deliveries(&self, server: &Endpoint) -> bool {
         let coordinator = self.replays.coordinator.lock();
-        let Some(servers) = coordinator.state.delivered_ms.get(&self.link) else { return false };
+        let Some(servers) = coordinator.state.delivered_ms.get(&self.link) else {
+            return false;
+        };
         servers.contains_key(&server.to_string())
     }
 }

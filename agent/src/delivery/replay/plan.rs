@@ -43,8 +43,10 @@ impl ReplayPlan {
     pub(crate) fn for_consumer(mesh: &MeshView, consumer: &Consumer) -> Self {
         let mut graphite_links = BTreeMap::new();
         if let Some(graphite) = consumer.database.graphite() {
-            let link =
-                LinkReplaySettings { window: graphite.replay_window, sources: sources_from_feeds(mesh) };
+            let link = LinkReplaySettings {
+                window: graphite.replay_window,
+                sources: sources_from_feeds(mesh),
+            };
             graphite_links.insert(consumer.name.clone(), link);
         }
 
@@ -57,7 +59,11 @@ impl ReplayPlan {
     }
 
     pub(crate) fn for_agent(mesh: &MeshView, agent: &Agent) -> Self {
-        let mut plan = Self { mesh: mesh.name.clone(), node: agent.name.clone(), ..Self::default() };
+        let mut plan = Self {
+            mesh: mesh.name.clone(),
+            node: agent.name.clone(),
+            ..Self::default()
+        };
         for link in &agent.forward {
             let Some(graphite) = link.upstream.database().and_then(|database| database.graphite()) else {
                 continue;
@@ -83,8 +89,11 @@ impl ReplayPlan {
             if agent.is_consumer {
                 plan.manual_sources.clear();
             }
-            plan.manual_sources
-                .extend(sources_from_feeds(mesh).into_iter().filter(|source| source.can_replay));
+            plan.manual_sources.extend(
+                sources_from_feeds(mesh)
+                    .into_iter()
+                    .filter(|source| source.can_replay),
+            );
         }
         plan
     }

@@ -220,7 +220,8 @@ impl ReplayManager {
             if state.has_stopped_cleanly {
                 return;
             }
-            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.save_requested.notified())).await;
+            stop.run_until_cancelled(timeout(SAVE_INTERVAL, self.save_requested.notified()))
+                .await;
         }
     }
 }

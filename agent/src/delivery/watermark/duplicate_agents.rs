@@ -63,7 +63,10 @@ impl DuplicateAgentDetector {
             }
 
             let interleaved_processes = &recent[..index];
-            if interleaved_processes.iter().any(|other| sender.overlap_with(other) >= MIN_OVERLAP) {
+            if interleaved_processes
+                .iter()
+                .any(|other| sender.overlap_with(other) >= MIN_OVERLAP)
+            {
                 *overlapped_at = Some(now);
             }
             recent.remove(index);
@@ -78,7 +81,9 @@ impl DuplicateAgentDetector {
         self.0
             .iter()
             .filter(|(_, processes)| {
-                processes.overlapped_at.is_some_and(|time| now.since(time) < DUPLICATE_REPORT_DURATION)
+                processes
+                    .overlapped_at
+                    .is_some_and(|time| now.since(time) < DUPLICATE_REPORT_DURATION)
             })
             .map(|(name, _)| name.clone())
             .collect()
@@ -108,7 +113,11 @@ mod tests {
         let processes = detector_after(&[(0, 100), (105, 105), (0, 110), (105, 115)]);
 
         assert_eq!(processes.duplicate_names(WallTime(0)), ["us"]);
-        assert!(processes.duplicate_names(WallTime(0) + DUPLICATE_REPORT_DURATION).is_empty());
+        assert!(
+            processes
+                .duplicate_names(WallTime(0) + DUPLICATE_REPORT_DURATION)
+                .is_empty()
+        );
     }
 
     #[test]
@@ -117,6 +126,10 @@ mod tests {
         let clock_set_back = [(0, 500), (0, 510), (100, 100), (100, 110), (0, 510), (100, 120)];
 
         assert!(detector_after(&reordered).duplicate_names(WallTime(0)).is_empty());
-        assert!(detector_after(&clock_set_back).duplicate_names(WallTime(0)).is_empty());
+        assert!(
+            detector_after(&clock_set_back)
+                .duplicate_names(WallTime(0))
+                .is_empty()
+        );
     }
 }

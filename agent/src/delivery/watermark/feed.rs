@@ -86,8 +86,11 @@ impl FeedState {
     /// Returns the state to carry over when the feed is reconfigured as `new_config`.
     pub(super) fn into_checkpoint(mut self, new_config: &InboundFeed) -> FeedCheckpoint {
         // A competing consumer that is removed takes its records with it.
-        let loses_competitor =
-            self.config.competing_consumers.iter().any(|name| !new_config.competing_consumers.contains(name));
+        let loses_competitor = self
+            .config
+            .competing_consumers
+            .iter()
+            .any(|name| !new_config.competing_consumers.contains(name));
         if loses_competitor && let Some(sent_at) = self.checkpoint.latest_sent_at {
             self.mark_records_unavailable(sent_at + FEED_LAG_THRESHOLD);
         }
@@ -191,7 +194,9 @@ impl FeedState {
             watermarks.retain(|origin, _| is_planned(origin));
         } else if sent_at != checkpoint.effective_sent_at {
             // The parts of a split watermark share one send time, so they do not remove each other's origins.
-            checkpoint.watermarks.retain(|origin, _| is_planned(origin) || watermarks.contains_key(origin));
+            checkpoint
+                .watermarks
+                .retain(|origin, _| is_planned(origin) || watermarks.contains_key(origin));
             checkpoint.effective_sent_at = sent_at;
             checkpoint.effective_claim = claim;
         }
@@ -201,7 +206,9 @@ impl FeedState {
 
     /// Whether watermarks are arriving on this feed.
     pub(super) fn has_recent_watermark(&self, now: WallTime) -> bool {
-        self.checkpoint.latest_sent_at.is_some_and(|sent_at| now.since(sent_at) < LATE_THRESHOLD)
+        self.checkpoint
+            .latest_sent_at
+            .is_some_and(|sent_at| now.since(sent_at) < LATE_THRESHOLD)
     }
 
     /// Explains why the watermark of `origin` is late or unknown.

@@ -60,7 +60,9 @@ impl GapHistory {
         let mut previous_gaps = std::mem::take(&mut self.open);
         for view in watermarks {
             let key = SiteKey { origin: view.origin.clone(), database: view.database.clone() };
-            let is_late = view.until_ms.is_none_or(|watermark| now.since(watermark) >= LATE_THRESHOLD);
+            let is_late = view
+                .until_ms
+                .is_none_or(|watermark| now.since(watermark) >= LATE_THRESHOLD);
 
             match (previous_gaps.remove(&key), view.until_ms) {
                 (None, Some(watermark)) if is_late => {
@@ -71,9 +73,9 @@ impl GapHistory {
                     open_gap.fill_or_extend(watermark, now);
                     self.open.insert(key, open_gap);
                 }
-                (Some(open_gap), _) => {
-                    self.filled.push_front(DeliveryGap { filled_ms: Some(now), ..open_gap.gap })
-                }
+                (Some(open_gap), _) => self
+                    .filled
+                    .push_front(DeliveryGap { filled_ms: Some(now), ..open_gap.gap }),
                 (None, _) => {}
             }
         }
@@ -93,7 +95,13 @@ impl GapHistory {
 
 impl OpenGap {
     fn new(SiteKey { origin, database }: SiteKey, watermark: WallTime, now: WallTime) -> Self {
-        let gap = DeliveryGap { origin, database, first_ms: watermark, last_ms: now, filled_ms: None };
+        let gap = DeliveryGap {
+            origin,
+            database,
+            first_ms: watermark,
+            last_ms: now,
+            filled_ms: None,
+        };
         Self { gap, filled_until: watermark }
     }
 

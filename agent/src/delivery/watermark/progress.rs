@@ -163,14 +163,19 @@ impl SiteProgressTracker {
         consumers: u64,
         now: WallTime,
     ) {
-        let Some(traffic) = self.traffic.get_mut(origin) else { return };
+        let Some(traffic) = self.traffic.get_mut(origin) else {
+            return;
+        };
         let is_backlog = now.since(message.accepted_at) >= LATE_THRESHOLD;
         if !is_backlog {
             return;
         }
 
         self.backlog_written_at = Some(now);
-        if traffic.backlog_position.is_none_or(|position| message.accepted_at < position) {
+        if traffic
+            .backlog_position
+            .is_none_or(|position| message.accepted_at < position)
+        {
             traffic.backlog_position = Some(message.accepted_at);
         }
 
@@ -205,11 +210,14 @@ impl SiteProgressTracker {
         self.backlog_written_at = self.backlog_written_at.map(|time| time.min(now));
         let is_writing_backlog = self.is_writing_backlog(now);
 
-        let last_update =
-            self.last_update.replace(UpdateTimestamps { wall_time: now, queue_time: self.queue_time });
+        let last_update = self
+            .last_update
+            .replace(UpdateTimestamps { wall_time: now, queue_time: self.queue_time });
         let mut previous_sites = std::mem::take(&mut self.sites);
         for (key, watermark) in watermarks {
-            let mut site = previous_sites.remove(&key).unwrap_or_else(|| SiteProgress::new(watermark, now));
+            let mut site = previous_sites
+                .remove(&key)
+                .unwrap_or_else(|| SiteProgress::new(watermark, now));
             let traffic = self.traffic.entry(key.origin.clone()).or_default();
 
             // Behind a backlog, any sign of life is progress, and silence grows only with queue time.
@@ -236,9 +244,14 @@ impl SiteProgressTracker {
         watermark: Option<WallTime>,
         now: WallTime,
     ) -> SiteState {
-        let is_progressing =
-            self.sites.get(key).is_none_or(|site| now.since(site.last_progress_at) < STALL_TIMEOUT);
-        let last_arrival = self.traffic.get(&key.origin).and_then(|traffic| traffic.last_batch_at);
+        let is_progressing = self
+            .sites
+            .get(key)
+            .is_none_or(|site| now.since(site.last_progress_at) < STALL_TIMEOUT);
+        let last_arrival = self
+            .traffic
+            .get(&key.origin)
+            .and_then(|traffic| traffic.last_batch_at);
         let has_traffic = last_arrival.is_some_and(|time| now.since(time) < STALL_TIMEOUT);
 
         match watermark {
@@ -262,7 +275,8 @@ impl SiteProgressTracker {
     }
 
     fn is_writing_backlog(&self, now: WallTime) -> bool {
-        self.backlog_written_at.is_some_and(|time| now.since(time) < LATE_THRESHOLD)
+        self.backlog_written_at
+            .is_some_and(|time| now.since(time) < LATE_THRESHOLD)
     }
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
@@ -278,7 +292,13 @@ impl SiteProgress {
     /// A watermark restored after a restart is treated as not having advanced since its own timestamp.
     fn new(watermark: Option<WallTime>, now: WallTime) -> Self {
         let advanced_at = watermark.unwrap_or(now);
-        Self { watermark, last_progress_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
+        Self {
+            watermark,
+            last_progress_at: advanced_at,
+            advanced_at,
+            samples: VecDeque::new(),
+            eta: None,
+        }
     }
 
     fn update(&mut self, watermark: Option<WallTime>, traffic: &OriginTraffic, now: WallTime) {
@@ -290,7 +310,8 @@ impl SiteProgress {
 
         // The clock may have been set back.
         self.last_progress_at = self.last_progress_at.min(now);
-        self.samples.retain(|sample| now.since(sample.sampled_at) <= ETA_WINDOW);
+        self.samples
+            .retain(|sample| now.since(sample.sampled_at) <= ETA_WINDOW);
 
         // Written backlog shows progress even while the watermark stands still.
         let new_position = match traffic.backlog_position {

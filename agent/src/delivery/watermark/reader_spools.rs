@@ -122,7 +122,11 @@ mod tests {
     }
 
     fn ranges(spools: &ReaderSpoolTracker) -> Vec<(&str, i64, i64)> {
-        spools.unverified.iter().map(|range| (&*range.node, range.first_ms.0, range.last_ms.0)).collect()
+        spools
+            .unverified
+            .iter()
+            .map(|range| (&*range.node, range.first_ms.0, range.last_ms.0))
+            .collect()
     }
 
     #[test]

@@ -123,6 +123,9 @@ impl FeedState {
             return None;
         }
 
-        self.config.competing_consumers.iter().find_map(|competitor| query_errors.get_key_value(competitor))
+        self.config
+            .competing_consumers
+            .iter()
+            .find_map(|competitor| query_errors.get_key_value(competitor))
     }
 }

@@ -94,7 +94,10 @@ impl WatermarkTrackerState {
             database: database.clone(),
             until_ms: watermark,
             writers,
-            covers_all_writers: self.plan.written_by_one_group.contains(&(database.clone(), origin.clone())),
+            covers_all_writers: self
+                .plan
+                .written_by_one_group
+                .contains(&(database.clone(), origin.clone())),
             state: self.progress.classify_site(key, watermark, now),
             ..WatermarkView::default()
         };
@@ -119,7 +122,9 @@ impl WatermarkTrackerState {
         let mut silent_feeds = feeds
             .iter()
             .filter(|feed| feed.config.sender == delay.blocking_node && !feed.has_recent_watermark(now));
-        view.blocked_link = silent_feeds.find_map(|feed| feed.config.link_name()).map(str::to_owned);
+        view.blocked_link = silent_feeds
+            .find_map(|feed| feed.config.link_name())
+            .map(str::to_owned);
         view.blocked_at = Some(delay.blocking_node);
         view.waits_for = Some(delay.reason);
         view
@@ -129,8 +134,12 @@ impl WatermarkTrackerState {
     fn writer_counts(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writer_counts.clone();
         for outlet in &self.plan.outlets {
-            let OutletDestination::Database(database) = &outlet.destination else { continue };
-            let Some(watermarks) = self.outgoing_watermarks.get(&outlet.backlog) else { continue };
+            let OutletDestination::Database(database) = &outlet.destination else {
+                continue;
+            };
+            let Some(watermarks) = self.outgoing_watermarks.get(&outlet.backlog) else {
+                continue;
+            };
             for origin in watermarks.keys() {
                 writers.entry((database.clone(), origin.clone())).or_insert(1);
             }
@@ -173,7 +182,9 @@ impl WatermarkTrackerState {
         // A feed with an unknown watermark counts as the slowest, because `None` sorts first.
         let slowest_feed = feeds.iter().min_by_key(|feed| feed.effective_watermark(origin));
         if let Some(feed) = slowest_feed
-            && feed.effective_watermark(origin).is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
+            && feed
+                .effective_watermark(origin)
+                .is_none_or(|time| now.since(time) >= FEED_LAG_THRESHOLD)
         {
             let query_errors = &self.reconciliation.query_errors;
             return WatermarkDelay {

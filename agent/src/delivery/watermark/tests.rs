@@ -81,14 +81,20 @@ impl WatermarkTestNode {
         );
         watermark_tracker.finish_update(now);
 
-        watermark_tracker.subscribe(&outlet.backlog).next().now_or_never().unwrap()
+        watermark_tracker
+            .subscribe(&outlet.backlog)
+            .next()
+            .now_or_never()
+            .unwrap()
     }
 
     /// Runs one update, and sends the watermarks directly to `next_hop`.
     fn send_watermarks(&mut self, next_hop: &Self, now: WallTime) {
         let name = self.watermark_tracker.plan().node.clone();
         for watermark in self.update(&SeqRangeSet::default(), now).iter() {
-            next_hop.watermark_tracker.process_watermark(Some(&name), watermark, now);
+            next_hop
+                .watermark_tracker
+                .process_watermark(Some(&name), watermark, now);
         }
     }
 
@@ -101,13 +107,18 @@ impl WatermarkTestNode {
 
     fn query_competitor(&self, competitor: &Self, now: WallTime) {
         let response = serde_json::to_vec(&competitor.watermark_tracker.snapshot_for_competitors()).unwrap();
-        self.watermark_tracker.merge_snapshot(serde_json::from_slice(&response).unwrap(), now);
+        self.watermark_tracker
+            .merge_snapshot(serde_json::from_slice(&response).unwrap(), now);
     }
 
     /// Runs one update, and returns the watermark of `us`.
     fn update_and_view(&mut self, now: WallTime) -> WatermarkView {
         self.update(&SeqRangeSet::default(), now);
-        self.watermark_tracker.views(now).into_iter().find(|view| view.origin == "us").unwrap()
+        self.watermark_tracker
+            .views(now)
+            .into_iter()
+            .find(|view| view.origin == "us")
+            .unwrap()
     }
 }
 
@@ -146,7 +157,12 @@ fn only_the_sender_of_a_feed_is_trusted() {
         h1.watermark_tracker.process_watermark(peer, watermark, at_second(6));
     }
 
-    assert_eq!(h1.watermark_tracker.input_watermarks("/queue/graphite", at_second(7)).get("us"), None);
+    assert_eq!(
+        h1.watermark_tracker
+            .input_watermarks("/queue/graphite", at_second(7))
+            .get("us"),
+        None
+    );
 }
 
 #[test]
@@ -159,11 +175,16 @@ fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
         &us.update(&SeqRangeSet::default(), at_second(9000))[0],
         at_second(10),
     );
-    assert_eq!(h1.watermark_tracker.input_watermarks("/queue/graphite", at_second(500))["us"], at_second(9));
+    assert_eq!(
+        h1.watermark_tracker
+            .input_watermarks("/queue/graphite", at_second(500))["us"],
+        at_second(9)
+    );
 
     us.send_watermarks(&h1, at_second(600));
     assert_eq!(
-        h1.watermark_tracker.input_watermarks("/queue/graphite", at_second(700))["us"],
+        h1.watermark_tracker
+            .input_watermarks("/queue/graphite", at_second(700))["us"],
         at_second(599)
     );
 }
@@ -200,7 +221,11 @@ fn many_origins_need_several_watermarks() {
     }
     .encode();
 
-    assert!(watermarks.iter().all(|watermark| watermark.len() <= forwarder::wire::MAX_WATERMARK_BYTES));
+    assert!(
+        watermarks
+            .iter()
+            .all(|watermark| watermark.len() <= forwarder::wire::MAX_WATERMARK_BYTES)
+    );
     let decoded_times: OriginWatermarks = watermarks
         .iter()
         .flat_map(|watermark| WatermarkMessage::decode(watermark).unwrap().claim.times)
@@ -243,7 +268,11 @@ fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
                 let message = queue.swap_remove(rng.usize(..queue.len()));
                 consumer.processed_seqs = consumer.processed_seqs.union(&send_seqs([message.unsigned_abs()]));
             }
-            let watermark = if is_calm { watermarks.last() } else { rng.choice(&watermarks) };
+            let watermark = if is_calm {
+                watermarks.last()
+            } else {
+                rng.choice(&watermarks)
+            };
             if let Some(watermark) = watermark {
                 consumers[rng.usize(..3)].receive_from_broker(watermark, now);
             }
@@ -258,16 +287,20 @@ fn the_watermark_passes_no_message_silently_whatever_the_broker_does() {
                 // The consumer crashes, and may lose its state file.
                 if !is_calm && rng.u8(..50) == 0 {
                     let tracker = &mut consumers[index].watermark_tracker;
-                    let snapshot =
-                        if rng.bool() { tracker.snapshot_for_file() } else { WatermarkSnapshot::default() };
+                    let snapshot = if rng.bool() {
+                        tracker.snapshot_for_file()
+                    } else {
+                        WatermarkSnapshot::default()
+                    };
                     *tracker =
                         WatermarkTestNode::new(BROKER_TOPOLOGY, &format!("c{}", index + 1)).watermark_tracker;
                     tracker.merge_snapshot(snapshot, now);
                 }
 
                 let until = consumers[index].update_and_view(now).until_ms;
-                let passed_messages =
-                    queue.iter().filter(|&&message| until.is_some_and(|until| at_second(message) < until));
+                let passed_messages = queue
+                    .iter()
+                    .filter(|&&message| until.is_some_and(|until| at_second(message) < until));
                 for &message in passed_messages {
                     let send_seq = send_seqs([message.unsigned_abs()]);
                     let mut reports = consumers.iter().flat_map(|consumer| &consumer.overdue);
@@ -306,15 +339,25 @@ fn simulate_missing_messages(
         c1.update_and_view(sent_at + delay);
     }
 
-    let lost_lines = c1.overdue.iter().filter(|overdue| overdue.is_lost).map(|overdue| overdue.lines).sum();
-    let unverified_lines =
-        c1.watermark_tracker.unverified_ranges().iter().filter_map(|range| range.metrics).sum();
+    let lost_lines = c1
+        .overdue
+        .iter()
+        .filter(|overdue| overdue.is_lost)
+        .map(|overdue| overdue.lines)
+        .sum();
+    let unverified_lines = c1
+        .watermark_tracker
+        .unverified_ranges()
+        .iter()
+        .filter_map(|range| range.metrics)
+        .sum();
     [lost_lines, unverified_lines]
 }
 
 fn cut_off_from_c2() -> WatermarkTestNode {
     let c1 = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1");
-    c1.watermark_tracker.set_query_errors([("c2".to_owned(), "no route".to_owned())].into());
+    c1.watermark_tracker
+        .set_query_errors([("c2".to_owned(), "no route".to_owned())].into());
     c1
 }
 
@@ -340,7 +383,9 @@ fn nothing_is_lost_while_a_reader_or_a_long_queue_may_have_it() {
 
     for is_old_release in [false, true] {
         let [mut c1, c2] = ["c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-        let _writing = c2.watermark_tracker.mark_in_progress("us", SendSeq { run: RUN, number: 21 });
+        let _writing = c2
+            .watermark_tracker
+            .mark_in_progress("us", SendSeq { run: RUN, number: 21 });
         let mut snapshot = c2.watermark_tracker.snapshot_for_competitors();
         if is_old_release {
             snapshot.in_progress = None;
@@ -368,7 +413,9 @@ fn the_watermark_waits_for_an_unreachable_competitor_that_is_still_reading() {
 #[test]
 fn messages_are_unverified_if_a_reader_without_records_may_have_written_them() {
     let reinstalled = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1");
-    reinstalled.watermark_tracker.restore(WatermarkSnapshot::default(), at_second(55));
+    reinstalled
+        .watermark_tracker
+        .restore(WatermarkSnapshot::default(), at_second(55));
     let cases = [
         ("a dead competitor", cut_off_from_c2(), (21..=25).step_by(1)),
         ("a lost directory", reinstalled, (21..=25).step_by(1)),
@@ -393,14 +440,18 @@ fn messages_from_before_the_first_watermark_are_no_loss() {
 fn a_new_route_does_not_pass_the_messages_in_the_old_queue_silently() {
     let us = WatermarkTestNode::new(BROKER_TOPOLOGY, "us");
     let mut moved = WatermarkTestNode::new(&BROKER_TOPOLOGY.replace("mq", "other"), "us");
-    moved.watermark_tracker.restore(us.watermark_tracker.snapshot_for_file(), at_second(0));
+    moved
+        .watermark_tracker
+        .restore(us.watermark_tracker.snapshot_for_file(), at_second(0));
     let outlet = &moved.watermark_tracker.plan().outlets[0];
     assert_eq!(
         moved.watermark_tracker.queues_to_verify(outlet),
         ["other /queue/graphite", "mq /queue/graphite"]
     );
 
-    moved.watermark_tracker.reconfigure(WatermarkTestNode::new(HUB_TOPOLOGY, "us").watermark_tracker.plan());
+    moved
+        .watermark_tracker
+        .reconfigure(WatermarkTestNode::new(HUB_TOPOLOGY, "us").watermark_tracker.plan());
     let hub = WatermarkTestNode::new(HUB_TOPOLOGY, "h1");
     hub.watermark_tracker.process_watermark(
         Some("us"),
@@ -454,11 +505,14 @@ fn clock_skew_hides_no_backlog() {
     // The clock is corrected.
     us.send_watermarks(&h1, at_second(1010));
     assert_eq!(
-        h1.watermark_tracker.input_watermarks("/queue/graphite", at_second(1020))["us"],
+        h1.watermark_tracker
+            .input_watermarks("/queue/graphite", at_second(1020))["us"],
         at_second(700)
     );
 
-    let mut times = h1.watermark_tracker.input_watermarks("/queue/graphite", at_second(1020));
+    let mut times = h1
+        .watermark_tracker
+        .input_watermarks("/queue/graphite", at_second(1020));
     let by_site = [("us".to_owned(), TimeRange { first: at_second(1015), last: at_second(8700) })].into();
     h1.watermark_tracker.cap_at_backlog(
         &mut times,
@@ -473,13 +527,17 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     let [old_topology, new_topology] = ["h1", "h2"].map(|hub| HUB_TOPOLOGY.replace("[h1, h2]", hub));
     let [mut us, mut h1, mut h2, mut eu] =
         ["us", "h1", "h2", "eu"].map(|name| WatermarkTestNode::new(&old_topology, name));
-    h1.backlog.by_site.insert("us".to_owned(), TimeRange::from_instant(at_second(5)));
+    h1.backlog
+        .by_site
+        .insert("us".to_owned(), TimeRange::from_instant(at_second(5)));
     us.send_watermarks(&h1, at_second(11));
     h1.send_watermarks(&eu, at_second(12));
 
     for WatermarkTestNode { watermark_tracker, .. } in [&us, &h1, &h2, &eu] {
         watermark_tracker.reconfigure(
-            WatermarkTestNode::new(&new_topology, &watermark_tracker.plan().node).watermark_tracker.plan(),
+            WatermarkTestNode::new(&new_topology, &watermark_tracker.plan().node)
+                .watermark_tracker
+                .plan(),
         );
     }
     us.send_watermarks(&h2, at_second(21));
@@ -507,14 +565,22 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
 
 #[test]
 fn the_gaps_of_many_outages_use_no_memory() {
-    let config = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1").watermark_tracker.plan().feeds[0].clone();
+    let config = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1")
+        .watermark_tracker
+        .plan()
+        .feeds[0]
+        .clone();
     let mut feed = FeedState::new(config, FeedCheckpoint::default(), MIN_RANGES_PER_FEED);
 
     for outage in 1..=2 * MIN_RANGES_PER_FEED as u64 {
         let now = at_second(outage.cast_signed());
         feed.mark_processed(&send_seqs([2 * outage]));
         let send_seqs = send_seqs((1..=outage).map(|number| 2 * number)).highest_ranges(48);
-        let claim = message::DeliveryClaim { times: [("us".to_owned(), now)].into(), send_seqs, lines: None };
+        let claim = message::DeliveryClaim {
+            times: [("us".to_owned(), now)].into(),
+            send_seqs,
+            lines: None,
+        };
         feed.on_watermark(WatermarkMessage { sent_at: now, claim, ..WatermarkMessage::default() }, now);
 
         assert_eq!(feed.effective_watermark("us"), Some(now));

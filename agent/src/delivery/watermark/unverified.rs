@@ -148,7 +148,11 @@ impl FeedUnverifiedRanges {
             }
         }
 
-        let spool = SenderSpoolRecord { first_seen_at: now, forwarded_ms: watermark, abandoned_ms: None };
+        let spool = SenderSpoolRecord {
+            first_seen_at: now,
+            forwarded_ms: watermark,
+            abandoned_ms: None,
+        };
         self.add_spool(spool_created_at.unwrap_or(WallTime::EPOCH), spool);
     }
 
@@ -243,7 +247,10 @@ impl SenderSpoolRecord {
 /// Replaces `latest` with `candidate`, unless the candidate was detected earlier.
 fn keep_latest_range(latest: &mut Option<UnverifiedRange>, candidate: Option<UnverifiedRange>) {
     let Some(candidate) = candidate else { return };
-    if latest.as_ref().is_none_or(|range| range.detected_ms <= candidate.detected_ms) {
+    if latest
+        .as_ref()
+        .is_none_or(|range| range.detected_ms <= candidate.detected_ms)
+    {
         *latest = Some(candidate);
     }
 }

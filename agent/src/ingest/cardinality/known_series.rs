@@ -70,7 +70,9 @@ impl KnownSeries {
     pub(super) fn read_from(mut file: impl BufRead) -> Option<Self> {
         let mut content = read_file_part(&mut file)?;
         let (header_fields, _) = content.as_chunks::<8>();
-        let &[MAGIC, first_key, second_key, day, ..] = header_fields else { return None };
+        let &[MAGIC, first_key, second_key, day, ..] = header_fields else {
+            return None;
+        };
         content.drain(..HEADER_BYTES);
 
         let mut names = Vec::new();
@@ -172,8 +174,11 @@ impl KnownSeries {
         }
 
         let unexpired_count = self.ages.iter().filter(|&&age| age <= MAX_AGE_DAYS).count();
-        let max_age =
-            if unexpired_count > EARLY_EVICTION_THRESHOLD { MAX_CROWDED_AGE_DAYS } else { MAX_AGE_DAYS };
+        let max_age = if unexpired_count > EARLY_EVICTION_THRESHOLD {
+            MAX_CROWDED_AGE_DAYS
+        } else {
+            MAX_AGE_DAYS
+        };
 
         // The names and the ages are parallel lists, so both must lose the same positions.
         let mut ages = self.ages.iter();
@@ -372,7 +377,11 @@ mod tests {
             series.begin_day(day);
             assert_eq!(
                 last_seen(&mut series, "a"),
-                if day == 1 { SeriesLastSeen::Never } else { SeriesLastSeen::Earlier }
+                if day == 1 {
+                    SeriesLastSeen::Never
+                } else {
+                    SeriesLastSeen::Earlier
+                }
             );
             for _save in 0..2 {
                 series.request_rewrite_if_ages_stale();

@@ -140,8 +140,11 @@ impl SeriesTallies {
 
     /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
     pub(super) fn top_views(&self, expected: &ClientSet) -> Vec<SeriesTallyView> {
-        let mut ranking: Vec<_> =
-            self.0.iter().map(|(name, tally)| (name, tally, contains_client(expected, name))).collect();
+        let mut ranking: Vec<_> = self
+            .0
+            .iter()
+            .map(|(name, tally)| (name, tally, contains_client(expected, name)))
+            .collect();
         ranking.sort_unstable_by_key(|&(name, tally, is_expected)| {
             let unexpected_series = if is_expected { 0 } else { tally.new_series.total() };
             let rank = (tally.rejected_metrics.total(), unexpected_series, tally.series_count());

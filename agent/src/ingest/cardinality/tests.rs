@@ -17,7 +17,9 @@ fn tick_at(cardinality: &CardinalityTracker, seconds: &[i64]) {
 
 /// Sends one line per number, substituting it for `#` in `name`. Returns how many lines are accepted.
 fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbers: Range<u32>) -> u32 {
-    let lines: String = numbers.map(|number| name.replace('#', &number.to_string()) + " 1\n").collect();
+    let lines: String = numbers
+        .map(|number| name.replace('#', &number.to_string()) + " 1\n")
+        .collect();
     let mut checked = ValidatedLines::default();
     validate_lines(lines.as_bytes(), 1_700_000_000, &mut checked);
 
@@ -25,12 +27,20 @@ fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbe
         &SenderIdentity { input: InputKind::Graphite, peer: client.into() },
         &mut checked,
     );
-    assert!(checked.rejected.iter().all(|rejection| rejection.reason == RejectionReason::TooManySeries));
+    assert!(
+        checked
+            .rejected
+            .iter()
+            .all(|rejection| rejection.reason == RejectionReason::TooManySeries)
+    );
     checked.valid_count()
 }
 
 fn counts(tallies: &[SeriesTallyView]) -> Vec<(&str, u32, u32)> {
-    tallies.iter().map(|tally| (&*tally.name, tally.series, tally.new_series)).collect()
+    tallies
+        .iter()
+        .map(|tally| (&*tally.name, tally.series, tally.new_series))
+        .collect()
 }
 
 #[test]

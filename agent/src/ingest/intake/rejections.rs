@@ -14,7 +14,10 @@ impl Intake {
         self.count_rejections(from, lines);
 
         let now = self.0.clock.now();
-        self.0.dead_letter_limit.lock().trim_to_limit(from, now.seconds(), lines);
+        self.0
+            .dead_letter_limit
+            .lock()
+            .trim_to_limit(from, now.seconds(), lines);
 
         lines
             .rejected
@@ -31,7 +34,9 @@ impl Intake {
     /// Reports the rejected lines in the status and in the self-metrics.
     fn count_rejections(&self, from: &SenderIdentity, lines: &ValidatedLines) {
         if let Some(last) = lines.rejected.last() {
-            self.0.client_errors.on_lines_rejected(from, lines.rejected_count(), last);
+            self.0
+                .client_errors
+                .on_lines_rejected(from, lines.rejected_count(), last);
         }
 
         for rejection in &lines.rejected {
@@ -39,7 +44,9 @@ impl Intake {
         }
         for (&reason, &count) in RejectionReason::ALL.iter().zip(&lines.unlisted_rejection_counts) {
             if count > 0 {
-                self.0.metrics.record_rejected_lines(from.input, reason, u64::from(count));
+                self.0
+                    .metrics
+                    .record_rejected_lines(from.input, reason, u64::from(count));
             }
         }
     }

@@ -54,11 +54,14 @@ impl Intake {
             if incoming.lines.is_empty() {
                 break;
             }
-            outcome = self.seal_and_fill_next_batch(shared_batch, &mut incoming, chain).await;
+            outcome = self
+                .seal_and_fill_next_batch(shared_batch, &mut incoming, chain)
+                .await;
         }
 
         if outcome.is_full {
-            self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.opened_at)).await;
+            self.seal_if_open(shared_batch, &outcome.commit, CommitTrigger::Full(outcome.opened_at))
+                .await;
         }
     }
 
@@ -107,8 +110,9 @@ impl Intake {
                 let Some((opened_at, commit)) = shared_batch.open_time_and_commit() else {
                     return pending().await;
                 };
-                let trigger =
-                    routes.wait_for_seal_trigger(shared_batch, opened_at, last_sealed_at, &commit).await;
+                let trigger = routes
+                    .wait_for_seal_trigger(shared_batch, opened_at, last_sealed_at, &commit)
+                    .await;
                 (trigger, commit)
             };
 
@@ -238,7 +242,11 @@ impl IntakeRoutes {
             }
         }
 
-        if is_awaited { CommitTrigger::Urgent } else { CommitTrigger::FlushInterval }
+        if is_awaited {
+            CommitTrigger::Urgent
+        } else {
+            CommitTrigger::FlushInterval
+        }
     }
 }
 

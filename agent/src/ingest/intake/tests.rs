@@ -68,8 +68,9 @@ fn sender(peer: &str) -> SenderIdentity {
 #[tokio::test]
 async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
     let IntakeFixture { intake, spool, worker, _dir } = IntakeFixture::new();
-    let other_commit =
-        intake.accept_with_backpressure(&sender("other"), DEFAULT_QUEUE, &mut validated_lines(1)).await;
+    let other_commit = intake
+        .accept_with_backpressure(&sender("other"), DEFAULT_QUEUE, &mut validated_lines(1))
+        .await;
 
     // Fills the command queue of the spool's thread, which does not run yet.
     tokio::task::unconstrained(async { while spool.tick().now_or_never().is_some() {} }).await;
@@ -77,7 +78,10 @@ async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
 
     let mut lines = validated_lines(MANY_LINES);
     assert!(
-        intake.accept_with_backpressure(&sender("dying"), DEFAULT_QUEUE, &mut lines).now_or_never().is_none(),
+        intake
+            .accept_with_backpressure(&sender("dying"), DEFAULT_QUEUE, &mut lines)
+            .now_or_never()
+            .is_none(),
         "the session waits, and is dropped"
     );
 
@@ -139,7 +143,9 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
     let IntakeFixture { intake, worker, spool: _spool, _dir } = IntakeFixture::with_config(|config| {
         let full_queue = QueueConfig { reject_at_bytes: Some(0), ..config.queues[0].clone() };
         let other = std::mem::replace(&mut config.queues[0], full_queue);
-        config.queues.push(QueueConfig { name: "/queue/other".to_owned(), ..other });
+        config
+            .queues
+            .push(QueueConfig { name: "/queue/other".to_owned(), ..other });
     });
     assert!(intake.full_queues().is_queue_full(DEFAULT_QUEUE) && !intake.full_queues().are_all_full());
     std::thread::spawn(move || worker.run());
@@ -166,12 +172,14 @@ async fn a_batch_that_is_about_to_be_leased_is_not_a_backlog() {
     let mut source = SpoolSource::new(spool, LinkIndex::FIRST, forwarder::Lane::Backlog);
 
     let scenario = async {
-        let first =
-            intake.accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut validated_lines(1)).await;
+        let first = intake
+            .accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut validated_lines(1))
+            .await;
         assert_eq!(first.expedite_and_wait().await, Ok(()));
 
-        let second =
-            intake.accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut validated_lines(1)).await;
+        let second = intake
+            .accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut validated_lines(1))
+            .await;
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
@@ -196,13 +204,20 @@ async fn run_and_count_commits(
 ) -> u64 {
     let route = |(link, letter)| {
         let pattern = NamePattern::parse(&format!("{letter}.*")).unwrap();
-        RoutableLink { link, filter: LinkFilter::from_patterns([pattern]), ring: None }
+        RoutableLink {
+            link,
+            filter: LinkFilter::from_patterns([pattern]),
+            ring: None,
+        }
     };
     let router = LineRouter::new(&[links.chars().enumerate().map(route).collect()]);
 
     let dir = TempDir::new().unwrap();
     let config = SpoolConfig {
-        links: links.chars().map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() }).collect(),
+        links: links
+            .chars()
+            .map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() })
+            .collect(),
         link_sets: router.link_sets().to_vec(),
         ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
     };
@@ -219,7 +234,9 @@ async fn run_and_count_commits(
     }
 
     let text = String::from_utf8(metrics.encode_text().unwrap()).unwrap();
-    text.lines().find_map(|line| line.strip_prefix("packetboat_commit_seconds_count ")?.parse().ok()).unwrap()
+    text.lines()
+        .find_map(|line| line.strip_prefix("packetboat_commit_seconds_count ")?.parse().ok())
+        .unwrap()
 }
 
 async fn send_line(intake: &Intake, letter: char) -> PendingCommit {
@@ -229,7 +246,9 @@ async fn send_line(intake: &Intake, letter: char) -> PendingCommit {
 async fn send_lines(intake: &Intake, letter: char, lines: usize) -> PendingCommit {
     let mut checked = ValidatedLines::default();
     line::validate_lines(format!("{letter}.load 1 1700000001\n").repeat(lines).as_bytes(), 0, &mut checked);
-    intake.accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut checked).await
+    intake
+        .accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut checked)
+        .await
 }
 
 /// Sends a line every 10 ms for ten seconds. Next-hop receipts and per-second maintenance cause no extra commits.
@@ -248,7 +267,14 @@ async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
 
             let link = async {
                 loop {
-                    subscribers.lease().await.unwrap().0.release_prefetch_permit().confirm().unwrap();
+                    subscribers
+                        .lease()
+                        .await
+                        .unwrap()
+                        .0
+                        .release_prefetch_permit()
+                        .confirm()
+                        .unwrap();
                 }
             };
             let trickle = async {
@@ -313,7 +339,10 @@ async fn a_reload_keeps_the_flush_deadline() {
         let end = Instant::now() + Duration::from_millis(250);
         assert!(intake.flush_deadline() < end);
 
-        intake.pause().await.resume(LineRouter::with_one_link(), spool.clone(), None);
+        intake
+            .pause()
+            .await
+            .resume(LineRouter::with_one_link(), spool.clone(), None);
         tokio::time::sleep(Duration::from_millis(230)).await;
 
         assert_eq!(send_line(intake, 'a').await.wait_for_result().await, Ok(()));
@@ -342,11 +371,20 @@ async fn accept_site_batch(intake: &Intake, seq: u64, lines: u32, is_unawaited: 
     let peer =
         TrustedPeer::for_collection(&InboundPeer { name: "site".into(), origins: vec!["site".into()] });
     let body = bytes::Bytes::from("a.load 1 1700000001\n".repeat(lines as usize));
-    let part =
-        BatchPart { seq, lines, raw_bytes: body.len().try_into().unwrap(), body: body.clone(), plain: None };
+    let part = BatchPart {
+        seq,
+        lines,
+        raw_bytes: body.len().try_into().unwrap(),
+        body: body.clone(),
+        plain: None,
+    };
     let label = Some(BatchOrigin { is_unawaited, ..BatchOrigin::new("site", Epoch([7; 16])) });
-    let batch =
-        Batch { origin: label, encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    let batch = Batch {
+        origin: label,
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: 1..=1,
+    };
 
     intake
         .accept_peer_batch(&CommitChain::default(), &sender("site"), DEFAULT_QUEUE, &peer, &batch, &body)
@@ -428,10 +466,18 @@ async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_flush_dea
 fn every_rejection_reason_has_a_metric_that_starts_at_zero() {
     let agent = IntakeFixture::new();
     let text = String::from_utf8(agent.intake.0.metrics.encode_text().unwrap()).unwrap();
-    let series: Vec<_> =
-        text.lines().filter(|line| line.starts_with("packetboat_rejected_metrics_total{")).collect();
+    let series: Vec<_> = text
+        .lines()
+        .filter(|line| line.starts_with("packetboat_rejected_metrics_total{"))
+        .collect();
 
-    assert_eq!(series.len(), InputKind::ALL.into_iter().flat_map(InputKind::rejection_reasons).count());
+    assert_eq!(
+        series.len(),
+        InputKind::ALL
+            .into_iter()
+            .flat_map(InputKind::rejection_reasons)
+            .count()
+    );
     assert!(series.iter().all(|series| series.ends_with(" 0")), "{series:?}");
 }
 

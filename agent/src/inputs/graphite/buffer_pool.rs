@@ -38,7 +38,10 @@ pub(super) struct ReadBufferGuard<'a> {
 
 impl ReadBufferPool {
     pub(super) fn new() -> Self {
-        Self { free_buffers: Mutex::default(), permits: Semaphore::new(BUFFER_POOL_SIZE) }
+        Self {
+            free_buffers: Mutex::default(),
+            permits: Semaphore::new(BUFFER_POOL_SIZE),
+        }
     }
 
     /// Waits for a free buffer. Cancel-safe.

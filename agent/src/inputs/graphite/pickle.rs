@@ -110,7 +110,9 @@ struct PickleTransport {
 impl PickleTransport {
     /// Reads until `message` is complete. Returns `false` if the stream ends between two messages. Cancel-safe.
     async fn receive_message(&mut self) -> io::Result<bool> {
-        let Some(length) = self.read_length_prefix().await? else { return Ok(false) };
+        let Some(length) = self.read_length_prefix().await? else {
+            return Ok(false);
+        };
 
         // A valid length starts with a zero byte. Plaintext and TLS do not.
         if self.length_prefix[0] > 0 {
@@ -175,7 +177,9 @@ impl LineTransport for PickleTransport {
 
     /// Appends the lines of one message, growing `buffer` as needed.
     fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
-        let Some(result) = self.receive_message().now_or_never() else { return Ok(false) };
+        let Some(result) = self.receive_message().now_or_never() else {
+            return Ok(false);
+        };
         let has_message = result?;
         if !has_message {
             return Ok(true);

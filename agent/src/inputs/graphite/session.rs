@@ -123,7 +123,10 @@ pub(super) async fn run_session<P>(
 where
     P: Into<ClientAddress> + Display + Copy,
 {
-    match GraphiteSession::new(transport, peer.into(), permit, shared).run().await {
+    match GraphiteSession::new(transport, peer.into(), permit, shared)
+        .run()
+        .await
+    {
         Ok(()) => None,
         Err(GraphiteSessionError::WrongPort(_, advice)) => Some((peer, advice)),
         Err(GraphiteSessionError::ConnectionLost(error))
@@ -224,7 +227,9 @@ impl<W: LineTransport> GraphiteSession<W> {
 
         let now = Instant::now();
         let flush_deadline = self.shared.intake.flush_deadline();
-        let Some(delay_end) = self.read_delay.on_read(bytes, now, flush_deadline) else { return };
+        let Some(delay_end) = self.read_delay.on_read(bytes, now, flush_deadline) else {
+            return;
+        };
 
         let is_supported = self.transport.set_wake_threshold(WAKE_THRESHOLD_BYTES);
         if is_supported {
@@ -257,11 +262,14 @@ impl<W: LineTransport> GraphiteSession<W> {
             let is_end = !has_new_data || result.is_err() || Instant::now() >= deadline;
 
             let now_seconds = self.shared.clock.now_seconds();
-            self.partial_line.validate_complete_lines(&buffer, now_seconds, &mut lines);
+            self.partial_line
+                .validate_complete_lines(&buffer, now_seconds, &mut lines);
             if is_end {
                 line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, &mut lines);
             }
-            self.shared.intake.record_loss(DropReason::SpoolFull, lines.valid_count());
+            self.shared
+                .intake
+                .record_loss(DropReason::SpoolFull, lines.valid_count());
 
             buffer.clear();
             lines.clear();
@@ -293,7 +301,11 @@ impl<W: LineTransport> GraphiteSession<W> {
         }
 
         self.commits.wait_for_all().await?;
-        if is_end { Ok(()) } else { Err(GraphiteSessionError::ShuttingDown) }
+        if is_end {
+            Ok(())
+        } else {
+            Err(GraphiteSessionError::ShuttingDown)
+        }
     }
 
     /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
@@ -333,8 +345,11 @@ impl<W: LineTransport> GraphiteSession<W> {
                 () = self.shared.intake.wait_for_capacity(DEFAULT_QUEUE) => {}
                 failure = self.commits.wait_for_failure() => return Err(failure.into()),
             }
-            let pending =
-                self.shared.intake.accept_without_backpressure(&self.sender, DEFAULT_QUEUE, lines).await;
+            let pending = self
+                .shared
+                .intake
+                .accept_without_backpressure(&self.sender, DEFAULT_QUEUE, lines)
+                .await;
             drop(guard);
 
             self.rejected_lines += pending.over_series_limit;

@@ -58,8 +58,10 @@ impl GraphiteTestAgent {
 
     fn with_limits(limits: ClientLimits, max_size_bytes: Option<u64>) -> Self {
         let dir = TempDir::new().unwrap();
-        let config =
-            SpoolConfig { max_size_bytes, ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu") };
+        let config = SpoolConfig {
+            max_size_bytes,
+            ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu")
+        };
         let clock = Clock::system();
         let metrics = Arc::new(NodeMetrics::new().unwrap());
         let stop = CancellationToken::new();
@@ -115,7 +117,8 @@ impl GraphiteTestAgent {
     fn start_committing(&mut self) {
         std::thread::spawn(self.spool_thread.take().unwrap());
         let intake = self.intake.clone();
-        self.tasks.spawn(async move { intake.run_batch_sealers(CancellationToken::new()).await });
+        self.tasks
+            .spawn(async move { intake.run_batch_sealers(CancellationToken::new()).await });
     }
 
     /// Like [`Self::start_committing`], for a spool that is full from the start. Waits until the spool rejects metrics.
@@ -134,7 +137,8 @@ impl GraphiteTestAgent {
     fn fail_all_commits(&mut self) {
         self.spool_thread = None;
         let intake = self.intake.clone();
-        self.tasks.spawn(async move { intake.run_batch_sealers(CancellationToken::new()).await });
+        self.tasks
+            .spawn(async move { intake.run_batch_sealers(CancellationToken::new()).await });
     }
 
     async fn connect(&self) -> TcpStream {
@@ -147,7 +151,9 @@ impl GraphiteTestAgent {
             let mut lines = Vec::new();
             loop {
                 // These leases are kept, so the next call returns only newer batches.
-                let leases = spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap();
+                let leases = spool
+                    .lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX)
+                    .unwrap();
                 if leases.is_empty() {
                     return lines;
                 }
@@ -157,12 +163,16 @@ impl GraphiteTestAgent {
             }
         };
 
-        self.spooled_lines.extend(self.spool.run_on_thread(read_new_lines).await.unwrap());
+        self.spooled_lines
+            .extend(self.spool.run_on_thread(read_new_lines).await.unwrap());
         String::from_utf8(self.spooled_lines.clone()).unwrap()
     }
 
     async fn losses(&self) -> Vec<LossEntry> {
-        self.spool.run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap()).await.unwrap()
+        self.spool
+            .run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap())
+            .await
+            .unwrap()
     }
 
     /// The first loss in the list.
@@ -193,7 +203,10 @@ impl GraphiteTestAgent {
 
 /// Waits for the connection to close.
 async fn wait_for_close(client: &mut TcpStream) -> CloseKind {
-    match timeout(STEP_TIMEOUT, client.read(&mut [0; 16])).await.expect("the agent closes the connection") {
+    match timeout(STEP_TIMEOUT, client.read(&mut [0; 16]))
+        .await
+        .expect("the agent closes the connection")
+    {
         Ok(0) => CloseKind::Fin,
         Ok(_) => panic!("the agent never writes"),
         Err(error) if error.kind() == ErrorKind::ConnectionReset => CloseKind::Reset,
@@ -213,7 +226,10 @@ async fn a_half_close_is_acknowledged_once_all_lines_are_committed() {
     let mut agent = GraphiteTestAgent::new().await;
     let mut client = agent.connect().await;
 
-    client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
+    client
+        .write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000")
+        .await
+        .unwrap();
     client.shutdown().await.unwrap();
     assert_no_response(&mut client).await;
 
@@ -233,7 +249,10 @@ async fn half_a_line_is_a_dead_letter() {
 
     for half in ["web.requests 123", "web.requests 12345 17000000"] {
         let mut client = agent.connect().await;
-        client.write_all(format!("a 1 1700000001\n{half}").as_bytes()).await.unwrap();
+        client
+            .write_all(format!("a 1 1700000001\n{half}").as_bytes())
+            .await
+            .unwrap();
         client.shutdown().await.unwrap();
         assert_eq!(wait_for_close(&mut client).await, CloseKind::Fin);
     }
@@ -258,7 +277,10 @@ async fn invalid_lines_become_dead_letters_and_do_not_close_the_connection() {
     let lines = format!("a 1 1700000001\nbad\nb inf 1700000001\nsensor nan 1700000001\n{long}\n");
 
     client.write_all(lines.as_bytes()).await.unwrap();
-    client.write_all(b"\xff\xfe 1 1700000001\n\x16\x03\x01\x02\x00\n\nz 9 1700000009\n").await.unwrap();
+    client
+        .write_all(b"\xff\xfe 1 1700000001\n\x16\x03\x01\x02\x00\n\nz 9 1700000009\n")
+        .await
+        .unwrap();
     client.shutdown().await.unwrap();
     assert_no_response(&mut client).await;
 
@@ -385,7 +407,10 @@ async fn the_last_write_of_a_report_is_ingested_however_the_read_delay_ends() {
         let mut agent = GraphiteTestAgent::new().await;
         let mut client = agent.connect().await;
         client.set_nodelay(true).unwrap();
-        client.write_all("a 1 1700000001\n".repeat(90).as_bytes()).await.unwrap();
+        client
+            .write_all("a 1 1700000001\n".repeat(90).as_bytes())
+            .await
+            .unwrap();
         assert_no_response(&mut client).await;
 
         client.write_all(b"b 2 1700000002\n").await.unwrap();
@@ -411,7 +436,9 @@ async fn lines_without_a_timestamp_are_read_immediately() {
 
         tokio::time::pause();
         for name in ["a", "b"] {
-            client.try_write(format!("{name} 1{time}\n").repeat(300).as_bytes()).unwrap();
+            client
+                .try_write(format!("{name} 1{time}\n").repeat(300).as_bytes())
+                .unwrap();
             // The paused clock moves only when the session waits.
             tokio::time::sleep(Duration::from_millis(1)).await;
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -517,7 +544,9 @@ async fn at_the_limit_the_oldest_idle_connection_is_evicted() {
     // New connections are rejected until the oldest connection has been idle long enough.
     let retry_until_admitted = async {
         loop {
-            let Ok(mut newcomer) = TcpStream::connect(agent.address).await else { continue };
+            let Ok(mut newcomer) = TcpStream::connect(agent.address).await else {
+                continue;
+            };
             tokio::select! {
                 end = wait_for_close(&mut oldest) => return (newcomer, end),
                 _ = wait_for_close(&mut newcomer) => {}
@@ -545,7 +574,9 @@ async fn many_connections_at_once_lose_no_lines() {
     for client in 0..CLIENTS {
         let mut stream = agent.connect().await;
         clients.spawn(async move {
-            let lines: String = (0..LINES).map(|line| format!("c{client}.l{line} 1 1700000001\n")).collect();
+            let lines: String = (0..LINES)
+                .map(|line| format!("c{client}.l{line} 1 1700000001\n"))
+                .collect();
             stream.write_all(lines.as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
             wait_for_close(&mut stream).await
@@ -589,7 +620,10 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
     agent.start_committing();
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
 
-    client.send_to(b"a 1 1700000001\nb 2 1700000002", agent.address).await.unwrap();
+    client
+        .send_to(b"a 1 1700000001\nb 2 1700000002", agent.address)
+        .await
+        .unwrap();
     client.send_to(b"", agent.address).await.unwrap();
     client.send_to(b"bad\nc 3 1700000003\n", agent.address).await.unwrap();
     let large: String = (0..3000).map(|line| format!("l{line} 1 1700000001\n")).collect();
@@ -616,8 +650,9 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     client.shutdown().await.unwrap();
 
     let (stream, peer) = listener.accept().await.unwrap();
-    let permit =
-        ClientLimiter::new(ClientLimits::default()).admit_connection(peer.ip(), InputKind::Graphite).unwrap();
+    let permit = ClientLimiter::new(ClientLimits::default())
+        .admit_connection(peer.ip(), InputKind::Graphite)
+        .unwrap();
     let session = session::GraphiteSession::new(stream, peer.into(), permit, agent.listener_state());
     let mut running = std::pin::pin!(session.run());
     for _ in 0..10 {
@@ -628,9 +663,13 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
         agent.spool.tick().await.unwrap();
     }
 
-    socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
+    socket2::SockRef::from(&client)
+        .set_linger(Some(Duration::ZERO))
+        .unwrap();
     drop(client);
-    let end = timeout(STEP_TIMEOUT, running).await.expect("the closed connection is not noticed");
+    let end = timeout(STEP_TIMEOUT, running)
+        .await
+        .expect("the closed connection is not noticed");
     assert!(matches!(end, Err(session::GraphiteSessionError::ConnectionLost(_))), "{end:?}");
 
     agent.spool.tick().await.unwrap();
@@ -646,10 +685,15 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let empty_list = b"\0\0\0\x02].";
     let one_metric = b"\0\0\0\x0f]U\x01aJ\0\xf1SeK\x01\x86\x86a.";
-    client.write_all(&[&empty_list[..], one_metric].concat().repeat(400)).await.unwrap();
+    client
+        .write_all(&[&empty_list[..], one_metric].concat().repeat(400))
+        .await
+        .unwrap();
 
     let clients = ClientLimiter::new(ClientLimits::default());
-    agent.tasks.spawn(serve_pickle(listener.into(), clients.clone(), agent.listener_state()));
+    agent
+        .tasks
+        .spawn(serve_pickle(listener.into(), clients.clone(), agent.listener_state()));
     while clients.connection_count(InputKind::Pickle) == 0 {
         agent.spool.tick().await.unwrap();
     }
@@ -674,7 +718,10 @@ async fn datagrams_that_come_while_the_spool_is_full_are_counted() {
     agent.commit_until_full().await;
 
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    client.send_to(b"a 1 1700000001\nb 1 1700000001\nbad\n", agent.address).await.unwrap();
+    client
+        .send_to(b"a 1 1700000001\nb 1 1700000001\nbad\n", agent.address)
+        .await
+        .unwrap();
 
     let loss = agent.wait_for_loss().await;
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("", "spool_full", 2));

@@ -85,7 +85,12 @@ async fn wait_for_socket_error(socket: &TcpStream) -> io::Error {
 /// Returns the leading numbers of the kernel release.
 fn linux_version() -> Vec<u32> {
     let system = rustix::system::uname();
-    system.release().to_string_lossy().split(['.', '-']).map_while(|number| number.parse().ok()).collect()
+    system
+        .release()
+        .to_string_lossy()
+        .split(['.', '-'])
+        .map_while(|number| number.parse().ok())
+        .collect()
 }
 
 #[expect(unsafe_code, reason = "neither socket2 nor rustix wraps SO_RCVLOWAT")]
@@ -103,7 +108,11 @@ fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
             length,
         )
     };
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if status == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 impl LineTransport for TcpStream {

@@ -85,7 +85,8 @@ impl DatagramReader {
         while self.datagrams.next_deadline().is_some() {
             self.flush_oldest_partial_line().await;
         }
-        self.intake.record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops());
+        self.intake
+            .record_loss(DropReason::UdpBuffer, kernel_drops.take_new_drops());
     }
 
     async fn on_datagram(&mut self, datagram: &[u8], peer: SocketAddr) {
@@ -93,7 +94,8 @@ impl DatagramReader {
             self.flush_oldest_partial_line().await;
         }
 
-        self.datagrams.validate(datagram, peer, self.clock.now_seconds(), &mut self.lines);
+        self.datagrams
+            .validate(datagram, peer, self.clock.now_seconds(), &mut self.lines);
         self.ingest_lines(peer).await;
     }
 
@@ -106,7 +108,8 @@ impl DatagramReader {
     /// Passes the validated lines of `peer` to the intake, or drops them if the spool is full.
     async fn ingest_lines(&mut self, peer: SocketAddr) {
         if self.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
-            self.intake.record_loss(DropReason::SpoolFull, self.lines.valid_count());
+            self.intake
+                .record_loss(DropReason::SpoolFull, self.lines.valid_count());
             self.lines.clear();
             return;
         }
@@ -120,10 +123,17 @@ impl DatagramReader {
         }
 
         // UDP has no receipt, so do not wait for the commit.
-        drop(self.intake.accept_without_backpressure(&self.sender, DEFAULT_QUEUE, &mut self.lines).await);
+        drop(
+            self.intake
+                .accept_without_backpressure(&self.sender, DEFAULT_QUEUE, &mut self.lines)
+                .await,
+        );
     }
 }
 
 fn udp_sender(address: IpAddr) -> SenderIdentity {
-    SenderIdentity { input: InputKind::Udp, peer: address.to_canonical().to_string().into() }
+    SenderIdentity {
+        input: InputKind::Udp,
+        peer: address.to_canonical().to_string().into(),
+    }
 }

@@ -21,14 +21,21 @@ pub(super) struct UdpDropCounter {
 
 impl UdpDropCounter {
     pub(super) fn new(socket: &UdpSocket) -> Self {
-        Self { inode: fstat(socket).ok().map(|status| status.st_ino.to_string()), last_total: 0 }
+        Self {
+            inode: fstat(socket).ok().map(|status| status.st_ino.to_string()),
+            last_total: 0,
+        }
     }
 
     /// Returns the number of datagrams dropped since the last call, or since the socket was created.
     pub(super) fn take_new_drops(&mut self) -> u32 {
         let Some(inode) = &self.inode else { return 0 };
-        let mut tables = UDP_TABLE_PATHS.iter().filter_map(|path| fs::read_to_string(path).ok());
-        let Some(total) = tables.find_map(|table| parse_drop_count(&table, inode)) else { return 0 };
+        let mut tables = UDP_TABLE_PATHS
+            .iter()
+            .filter_map(|path| fs::read_to_string(path).ok());
+        let Some(total) = tables.find_map(|table| parse_drop_count(&table, inode)) else {
+            return 0;
+        };
 
         // The kernel's counter wraps.
         let new_drops = total.wrapping_sub(self.last_total);

@@ -103,7 +103,9 @@ impl ForeignProtocol {
 }
 
 fn starts_with_http_method(start: &[u8]) -> bool {
-    HTTP_METHODS.iter().any(|method| start.starts_with(format!("{method} /").as_bytes()))
+    HTTP_METHODS
+        .iter()
+        .any(|method| start.starts_with(format!("{method} /").as_bytes()))
 }
 
 /// Describes where the listener with the topology key `listen.KEY` can be reached.

@@ -46,7 +46,11 @@ impl AttributeReader {
     }
 
     pub(super) fn translate(&self, key: String, value: String) -> Rc<TranslatedAttribute> {
-        let label = if self.normalizes_keys { names::prometheus_label_name(&key) } else { key.clone() };
+        let label = if self.normalizes_keys {
+            names::prometheus_label_name(&key)
+        } else {
+            key.clone()
+        };
         let mut field = Vec::with_capacity(label.len() + value.len() + LABEL_FRAMING_BYTES);
         put_label(&label, [&value, ""], &mut field);
         Rc::new(TranslatedAttribute { label, key, value, encoded_label: field })
@@ -88,7 +92,10 @@ impl AttributeReader {
 
 /// Appends the label that these attributes share. Their values are joined by `;`.
 pub(super) fn put_joined_label(attributes: &[Rc<TranslatedAttribute>], out: &mut Vec<u8>) {
-    let leading_empty_values = attributes.iter().take_while(|attribute| attribute.value.is_empty()).count();
+    let leading_empty_values = attributes
+        .iter()
+        .take_while(|attribute| attribute.value.is_empty())
+        .count();
     match &attributes[leading_empty_values..] {
         [] => {}
         [attribute] => out.extend_from_slice(&attribute.encoded_label),

@@ -42,7 +42,10 @@ impl SampledSeries {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
         let series_hash = fixed_seed_hash(series);
         let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
-            || self.0.last_key_value().is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
+            || self
+                .0
+                .last_key_value()
+                .is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
         if is_among_lowest {
             self.0.insert(series_hash, time_ms);
         }
@@ -86,8 +89,10 @@ impl CollisionDetector {
 
         let resource_hash = fixed_seed_hash(resource);
         if has_capacity && !self.resources.contains_key(&resource_hash) {
-            let attribute_bytes: usize =
-                resource.iter().map(|(key, value)| ENTRY_OVERHEAD_BYTES + key.len() + value.len()).sum();
+            let attribute_bytes: usize = resource
+                .iter()
+                .map(|(key, value)| ENTRY_OVERHEAD_BYTES + key.len() + value.len())
+                .sum();
             self.used_bytes += RESOURCE_OVERHEAD_BYTES + attribute_bytes;
             self.resources.insert(resource_hash, (resource.clone(), now));
         }
@@ -134,14 +139,20 @@ impl CollisionDetector {
 
 /// The most suitable attribute in which two resources differ.
 fn distinguishing_attribute(first: &ResourceAttributes, second: &ResourceAttributes) -> Option<String> {
-    let differing_keys = first.keys().chain(second.keys()).filter(|&key| first.get(key) != second.get(key));
+    let differing_keys = first
+        .keys()
+        .chain(second.keys())
+        .filter(|&key| first.get(key) != second.get(key));
     let best_key = differing_keys.min_by_key(|key| suggestion_rank(key))?;
     Some(best_key.chars().take(MAX_SUGGESTION_CHARS).collect())
 }
 
 /// Ranks the preferred attributes first, then other names, and then the rest.
 fn suggestion_rank(key: &str) -> usize {
-    match PREFERRED_ATTRIBUTES.iter().position(|preferred_key| *preferred_key == key) {
+    match PREFERRED_ATTRIBUTES
+        .iter()
+        .position(|preferred_key| *preferred_key == key)
+    {
         Some(index) => index,
         None if key.ends_with(".name") => PREFERRED_ATTRIBUTES.len(),
         None => PREFERRED_ATTRIBUTES.len() + 1,
@@ -159,7 +170,9 @@ mod tests {
 
         let mut attribute = None;
         for &(host, first, seconds) in requests {
-            let resource = ["host.id", "host.name"].map(|key| (key.to_owned(), host.to_owned())).into();
+            let resource = ["host.id", "host.name"]
+                .map(|key| (key.to_owned(), host.to_owned()))
+                .into();
             let mut sample = SampledSeries::default();
             for series in first..first + 1000 {
                 sample.add(series, seconds * 1000);

@@ -230,7 +230,9 @@ impl<'de> Visitor<'de> for JsonFieldTranscoder<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        let Nested(schema) = self.kind else { return Err(self.invalid_value_error("an object")) };
+        let Nested(schema) = self.kind else {
+            return Err(self.invalid_value_error("an object"));
+        };
 
         let mut result = Ok(());
         put_message_field(self.number, self.out, |out| {
@@ -241,7 +243,10 @@ impl<'de> Visitor<'de> for JsonFieldTranscoder<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         let Self { name, number, kind, out } = self;
-        while list.next_element_seed(JsonFieldTranscoder { name, number, kind, out })?.is_some() {}
+        while list
+            .next_element_seed(JsonFieldTranscoder { name, number, kind, out })?
+            .is_some()
+        {}
         Ok(())
     }
 
@@ -298,7 +303,9 @@ impl<'de> Visitor<'de> for JsonFieldTranscoder<'_> {
             Text => put_bytes_field(self.number, text.as_bytes(), self.out),
             // Generic protobuf encoders write IDs in base64, which has a different length.
             Id if matches!(text.len(), SPAN_ID_DIGITS | TRACE_ID_DIGITS) => {
-                let bytes = u128::from_str_radix(text, 16).map_err(|_| invalid_string())?.to_be_bytes();
+                let bytes = u128::from_str_radix(text, 16)
+                    .map_err(|_| invalid_string())?
+                    .to_be_bytes();
                 let padding = bytes.len() - text.len() / 2;
                 put_bytes_field(self.number, &bytes[padding..], self.out);
             }

@@ -45,7 +45,11 @@ pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option
     }
 
     let name = words.join("_");
-    if name.starts_with(|char: char| char.is_ascii_digit()) { format!("_{name}") } else { name }
+    if name.starts_with(|char: char| char.is_ascii_digit()) {
+        format!("_{name}")
+    } else {
+        name
+    }
 }
 
 /// `By/s` becomes `bytes_per_second`.

@@ -150,7 +150,8 @@ impl<'a> SeriesWriter<'a> {
             if let Some(value) = value
                 && !value.is_empty()
             {
-                self.identity_labels.push(self.attribute_reader.translate(label.to_owned(), value));
+                self.identity_labels
+                    .push(self.attribute_reader.translate(label.to_owned(), value));
             }
         }
 
@@ -273,7 +274,8 @@ impl<'a> SeriesWriter<'a> {
             OtlpMetricType::Summary => self.write_summary(attributes, decode_point(message)?)?,
         }
 
-        self.sampled_series.add((&self.metric_name, &self.path, &self.labels), self.time_ms);
+        self.sampled_series
+            .add((&self.metric_name, &self.path, &self.labels), self.time_ms);
 
         // Different attributes can map to the same path, where one point would overwrite the other.
         if let Some(path) = &self.path
@@ -428,8 +430,10 @@ impl<'a> SeriesWriter<'a> {
 
         if let OtlpNamingScheme::Path(template) = &self.settings.names {
             attributes.sort_unstable();
-            let pairs: Vec<_> =
-                attributes.iter().map(|attribute| (&attribute.label, &attribute.value)).collect();
+            let pairs: Vec<_> = attributes
+                .iter()
+                .map(|attribute| (&attribute.label, &attribute.value))
+                .collect();
             self.path = Some(names::graphite_path(
                 template,
                 &self.metric_name,
@@ -443,7 +447,10 @@ impl<'a> SeriesWriter<'a> {
         // The metric name and the resource's identity take precedence over the point's attributes.
         attributes.retain(|attribute| {
             attribute.label != METRIC_NAME_LABEL
-                && self.identity_labels.iter().all(|identity| identity.label != attribute.label)
+                && self
+                    .identity_labels
+                    .iter()
+                    .all(|identity| identity.label != attribute.label)
         });
         attributes.extend(self.identity_labels.iter().cloned());
         attributes.sort_unstable();
@@ -470,7 +477,11 @@ impl<'a> SeriesWriter<'a> {
         value: f64,
         exemplars: Vec<OtlpExemplar>,
     ) -> Result<(), RejectionReason> {
-        let bits = if self.is_stale { STALE_MARKER_BITS } else { value.to_bits() };
+        let bits = if self.is_stale {
+            STALE_MARKER_BITS
+        } else {
+            value.to_bits()
+        };
         let time_ms = self.time_ms;
 
         let put_sample = |out: &mut Vec<u8>| {

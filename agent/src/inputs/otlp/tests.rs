@@ -50,7 +50,11 @@ fn request_with_every_type() -> String {
 fn naming_settings(text: &str) -> OtlpSettings {
     let text =
         format!("mesh: m\nagents: {{ a: {{ listen: {{ otlp: 127.0.0.1:1 }}, otlp_names: '{text}' }} }}");
-    Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).agents[0].otlp.clone()
+    Topology::parse(&text)
+        .unwrap_or_else(|errors| panic!("{errors}"))
+        .agents[0]
+        .otlp
+        .clone()
 }
 
 /// Returns each series with its value, and each rejection.
@@ -75,12 +79,12 @@ fn translate(message: &[u8], settings: &OtlpSettings) -> Result<Vec<String>, Tra
 /// Returns each series in `message` with its value. Checks that copying and decoding a series produce the same chunk.
 fn format_series(message: &[u8]) -> Vec<String> {
     let mut copied_chunks = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
-    let copied_count = RemoteWriteParser::new(message, RemoteWriteVersion::V1).unwrap().copy_verbatim_while(
-        |series, bytes_left| {
+    let copied_count = RemoteWriteParser::new(message, RemoteWriteVersion::V1)
+        .unwrap()
+        .copy_verbatim_while(|series, bytes_left| {
             copied_chunks.add_verbatim(series, bytes_left);
             true
-        },
-    );
+        });
 
     let mut decoded_chunks = RemoteWriteChunker::new(&RemoteWriteSenderInfo::default());
     let mut decoded_count = 0;
@@ -198,7 +202,12 @@ fn deep_nesting_is_rejected() {
     );
 
     let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
-    assert!(json::to_protobuf(json.as_bytes()).unwrap_err().to_string().contains("recursion limit"));
+    assert!(
+        json::to_protobuf(json.as_bytes())
+            .unwrap_err()
+            .to_string()
+            .contains("recursion limit")
+    );
 }
 
 #[test]

@@ -107,9 +107,12 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
     }
 
     fn translate_metric(&mut self, message: &[u8]) -> Result<(), E> {
-        let Some(metric) = OtlpMetric::parse(message).map_err(TranslationError::from)? else { return Ok(()) };
+        let Some(metric) = OtlpMetric::parse(message).map_err(TranslationError::from)? else {
+            return Ok(());
+        };
 
-        self.writer.begin_metric(metric.kind, metric.is_delta, metric.name, metric.help, metric.unit);
+        self.writer
+            .begin_metric(metric.kind, metric.is_delta, metric.name, metric.help, metric.unit);
         visit_fields(metric.points, otlp_field::DATA_POINTS, |point| self.translate_point(&metric, point))
     }
 
@@ -133,10 +136,13 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
     }
 
     fn emit_target_info(&mut self) -> Result<(), E> {
-        let Some((first_ms, last_ms)) = self.writer.begin_target_info() else { return Ok(()) };
+        let Some((first_ms, last_ms)) = self.writer.begin_target_info() else {
+            return Ok(());
+        };
 
-        let periodic_times_ms =
-            (first_ms..last_ms).step_by(TARGET_INFO_INTERVAL_MS).take(MAX_TARGET_INFO_SAMPLES);
+        let periodic_times_ms = (first_ms..last_ms)
+            .step_by(TARGET_INFO_INTERVAL_MS)
+            .take(MAX_TARGET_INFO_SAMPLES);
         for time_ms in periodic_times_ms.chain([last_ms]) {
             self.writer.time_ms = time_ms;
             let _too_long = self.writer.write_float_series("", None, 1.0, Vec::new());
@@ -237,10 +243,16 @@ impl<'m> OtlpMetric<'m> {
                 _ => {}
             }
         }
-        let Some((mut kind, points)) = data else { return Ok(None) };
+        let Some((mut kind, points)) = data else {
+            return Ok(None);
+        };
 
         let has_temporality = !matches!(kind, OtlpMetricType::Gauge | OtlpMetricType::Summary);
-        let mut temporality = if has_temporality { TEMPORALITY_UNSPECIFIED } else { TEMPORALITY_CUMULATIVE };
+        let mut temporality = if has_temporality {
+            TEMPORALITY_UNSPECIFIED
+        } else {
+            TEMPORALITY_CUMULATIVE
+        };
         let mut data_fields = ProtobufReader(points);
         while let Some(field) = data_fields.next()? {
             match field {

@@ -67,7 +67,13 @@ pub(super) fn check_method_and_path(head: &Parts) -> Result<(), OtlpError> {
 
 impl OtlpTransport {
     pub(super) fn from_request_head(head: &Parts) -> Option<Self> {
-        let content_type = head.headers.get(header::CONTENT_TYPE)?.to_str().ok()?.split(';').next()?;
+        let content_type = head
+            .headers
+            .get(header::CONTENT_TYPE)?
+            .to_str()
+            .ok()?
+            .split(';')
+            .next()?;
         let content_type = content_type.trim().trim_end_matches("+proto");
         [Self::Grpc, Self::Protobuf, Self::Json]
             .into_iter()
@@ -94,7 +100,9 @@ impl OtlpTransport {
             return read_grpc_message(pipeline, client, headers, body).await;
         }
 
-        let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let length = headers
+            .get(header::CONTENT_LENGTH)
+            .and_then(|value| value.to_str().ok()?.parse().ok());
         let encoding = headers.get(header::CONTENT_ENCODING);
         read_message(pipeline, client, length.unwrap_or(0), encoding, body).await
     }
@@ -116,7 +124,9 @@ impl OtlpTransport {
         let body = match self {
             Self::Grpc => return grpc_error_response(status, &text),
             Self::Protobuf => encode_rpc_status(status, &text),
-            Self::Json => json!({ "code": grpc_status_code(status), "message": text }).to_string().into(),
+            Self::Json => json!({ "code": grpc_status_code(status), "message": text })
+                .to_string()
+                .into(),
         };
 
         let mut response = post::error_response(status, &text);
@@ -139,7 +149,9 @@ async fn read_grpc_message(
 ) -> Result<(Vec<u8>, BudgetShare), OtlpError> {
     let framing_error = || OtlpError::MalformedBody("expected exactly one gRPC message".to_owned());
 
-    let (prefix, _) = pipeline.read_body(client, &mut body.take(GRPC_PREFIX_BYTES as u64)).await?;
+    let (prefix, _) = pipeline
+        .read_body(client, &mut body.take(GRPC_PREFIX_BYTES as u64))
+        .await?;
     let Ok([compression_flag, length @ ..]) = <[u8; GRPC_PREFIX_BYTES]>::try_from(prefix) else {
         return Err(framing_error());
     };

@@ -61,7 +61,10 @@ fn format_float(number: f64) -> String {
     if number == 0.0 || PLAIN_FLOAT_RANGE.contains(&number.abs()) {
         return number.to_string();
     }
-    format!("{number:e}").replace('e', "e+").replace("+-", "-").replace("inf", "Infinity")
+    format!("{number:e}")
+        .replace('e', "e+")
+        .replace("+-", "-")
+        .replace("inf", "Infinity")
 }
 
 fn format_as_json(value: AnyValue) -> String {
@@ -118,8 +121,10 @@ impl OtlpExemplar {
             .collect();
         labels.extend(id_labels.clone());
 
-        let total_chars: usize =
-            labels.iter().map(|(name, text)| name.chars().count() + text.chars().count()).sum();
+        let total_chars: usize = labels
+            .iter()
+            .map(|(name, text)| name.chars().count() + text.chars().count())
+            .sum();
         if total_chars > MAX_EXEMPLAR_LABEL_CHARS {
             labels = id_labels;
         }
@@ -136,7 +141,9 @@ impl OtlpExemplar {
 
 fn to_hex(bytes: &[u8]) -> String {
     let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
-    nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect()
+    nibbles
+        .filter_map(|nibble| char::from_digit(nibble.into(), 16))
+        .collect()
 }
 
 /// Converts a point to a native histogram, merging buckets that are too narrow. Returns `None` if the buckets are wider
@@ -157,7 +164,11 @@ pub(super) fn to_native_histogram(
 
     Some(NativeHistogram {
         count: if is_stale { STALE_MARKER_BITS } else { point.count },
-        sum: if is_stale { f64::from_bits(STALE_MARKER_BITS) } else { point.sum.unwrap_or_default() },
+        sum: if is_stale {
+            f64::from_bits(STALE_MARKER_BITS)
+        } else {
+            point.sum.unwrap_or_default()
+        },
         schema,
         zero_threshold: ZERO_THRESHOLD,
         zero_count: point.zero_count,
@@ -174,7 +185,9 @@ pub(super) fn to_native_histogram(
 fn merge_buckets(buckets: &ExponentialBuckets, shift: i32) -> (Option<NativeBucketSpan>, Vec<i64>) {
     let merged_indexes = (i64::from(buckets.offset)..).map(|index| index >> shift);
     let indexed_counts: Vec<_> = merged_indexes.zip(&buckets.bucket_counts).collect();
-    let Some(&(first_index, _)) = indexed_counts.first() else { return (None, Vec::new()) };
+    let Some(&(first_index, _)) = indexed_counts.first() else {
+        return (None, Vec::new());
+    };
 
     let mut deltas = Vec::new();
     let mut previous_count = 0_u64;

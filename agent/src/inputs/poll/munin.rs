@@ -152,7 +152,10 @@ impl MuninNode {
         };
 
         let host = metric_host_name(&connection.host, &self.address).to_owned();
-        if let Err(owner) = self.claimed_names.claim(&self.settings.name_template, &host, &address) {
+        if let Err(owner) = self
+            .claimed_names
+            .claim(&self.settings.name_template, &host, &address)
+        {
             return Err(MuninPollError::DuplicateHostName { host, other: owner });
         }
 
@@ -162,10 +165,13 @@ impl MuninNode {
             parser.begin_plugin(&host, "");
             let fetch =
                 fetch_history(&mut connection, &mut parser, &self.positions, &address, time_limit, context);
-            timeout(HISTORY_FETCH_TIMEOUT, fetch).await.unwrap_or(Err(MuninPollError::HistoryTimeout))
+            timeout(HISTORY_FETCH_TIMEOUT, fetch)
+                .await
+                .unwrap_or(Err(MuninPollError::HistoryTimeout))
         } else {
             let query =
-                self.plugins.query_all(&mut connection, &mut parser, &self.address, due_seconds, context);
+                self.plugins
+                    .query_all(&mut connection, &mut parser, &self.address, due_seconds, context);
             match timeout_at(deadline, query).await {
                 Ok(result) => result,
                 Err(_) if context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) => {
@@ -176,7 +182,11 @@ impl MuninNode {
         };
 
         // Store the values even after an error, because the next poll would skip them as duplicates.
-        context.ingest_lines(parser.lines_mut()).await.wait_for_result().await?;
+        context
+            .ingest_lines(parser.lines_mut())
+            .await
+            .wait_for_result()
+            .await?;
         result
     }
 
@@ -190,7 +200,11 @@ impl MuninNode {
 
 /// Returns the host name to use in metric names. Falls back to the address if the node reports `localhost`.
 fn metric_host_name<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
-    if host.starts_with("localhost") { &address.host } else { host }
+    if host.starts_with("localhost") {
+        &address.host
+    } else {
+        host
+    }
 }
 
 impl MuninPlugins {
@@ -211,8 +225,9 @@ impl MuninPlugins {
         for host in connection.query_hosts().await? {
             let plugin_list = connection.query(&format!("list {host}")).await?;
             let host = metric_host_name(&host, address);
-            for plugin in
-                plugin_list.split_whitespace().filter(|plugin| !self.schedule.has_run_recently(host, plugin))
+            for plugin in plugin_list
+                .split_whitespace()
+                .filter(|plugin| !self.schedule.has_run_recently(host, plugin))
             {
                 parser.reserve_memory(entry_bytes(host, plugin))?;
                 plugins.push((host.to_owned(), plugin.to_owned()));
@@ -312,7 +327,9 @@ async fn fetch_history(
     let mut newest_timestamp = position;
 
     loop {
-        connection.send_command(&format!("spoolfetch {}", position.max(0))).await?;
+        connection
+            .send_command(&format!("spoolfetch {}", position.max(0)))
+            .await?;
         read_history_response(connection, parser, time_limit, context).await?;
         parser.finish_graph()?;
         context.ingest_and_commit(parser.lines_mut()).await?;

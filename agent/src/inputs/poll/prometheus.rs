@@ -73,7 +73,10 @@ pub(crate) async fn run_trial_scrape(exporter: &PrometheusExporter) -> Result<St
     parser.finish_line();
     parser.lines_mut()?;
 
-    let warning = parser.describe_skipped_lines().map(|summary| format!("; {summary}")).unwrap_or_default();
+    let warning = parser
+        .describe_skipped_lines()
+        .map(|summary| format!("; {summary}"))
+        .unwrap_or_default();
     Ok(format!("it exposes {} samples{warning}", parser.sample_count()))
 }
 

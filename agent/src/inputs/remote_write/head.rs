@@ -30,8 +30,9 @@ impl RemoteWriteHead {
     pub(super) fn parse(head: &Parts) -> Result<Self, RemoteWriteInputError> {
         let Parts { headers, uri, .. } = head;
 
-        let encoding =
-            headers.get(header::CONTENT_ENCODING).map(|value| value.as_bytes().to_ascii_lowercase());
+        let encoding = headers
+            .get(header::CONTENT_ENCODING)
+            .map(|value| value.as_bytes().to_ascii_lowercase());
         let compression = match encoding.as_deref() {
             None | Some(b"snappy") => BodyCompression::Snappy,
             Some(b"zstd") => BodyCompression::Zstd,
@@ -46,7 +47,12 @@ impl RemoteWriteHead {
             }
         }
 
-        Ok(Self { version: parse_protocol_version(headers)?, compression, tenant, extra_labels })
+        Ok(Self {
+            version: parse_protocol_version(headers)?,
+            compression,
+            tenant,
+            extra_labels,
+        })
     }
 
     /// Adds the extra labels to the sorted `labels` of a series, replacing labels with the same name.
@@ -75,7 +81,9 @@ fn parse_extra_label(text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 
 /// Returns the protocol version from `Content-Type`. Version 1 senders may omit the header.
 fn parse_protocol_version(headers: &HeaderMap) -> Result<RemoteWriteVersion, RemoteWriteInputError> {
-    let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(RemoteWriteVersion::V1) };
+    let Some(content_type) = headers.get(header::CONTENT_TYPE) else {
+        return Ok(RemoteWriteVersion::V1);
+    };
     let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
 
     let media_type = parts.next().unwrap_or_default();
@@ -98,7 +106,11 @@ pub(super) fn replica_labels<'a>(labels: &[LabelPair<'a>]) -> Vec<LabelPair<'a>>
     if !labels.iter().any(|(name, _)| is_replica_label(name)) {
         return Vec::new();
     }
-    labels.iter().copied().filter(|&(name, _)| is_replica_label(name) || name == b"cluster").collect()
+    labels
+        .iter()
+        .copied()
+        .filter(|&(name, _)| is_replica_label(name) || name == b"cluster")
+        .collect()
 }
 
 /// Matches names such as `__replica__` and `prometheus_replica`.

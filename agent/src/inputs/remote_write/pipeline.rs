@@ -132,7 +132,11 @@ impl RequestPipeline {
 
     /// Records a rejection for this client, to be shown by `packetboat status`.
     pub(crate) fn record_rejection(&self, client: IpAddr, reason: &str) {
-        self.backend.borrow().intake.client_errors().on_session_error(client, reason);
+        self.backend
+            .borrow()
+            .intake
+            .client_errors()
+            .on_session_error(client, reason);
     }
 
     pub(crate) fn hash(&self, value: impl Hash) -> u64 {
@@ -235,8 +239,13 @@ impl RequestPipeline {
         }
 
         request.charge_rate_limit(samples + stats.rejections.rejected_count());
-        let pending = request.intake.accept_remote_write(routing, &request.sender, chunks, &mut stats).await;
-        self.recent_requests.lock().record_commit(hash, pending.clone(), Instant::now());
+        let pending = request
+            .intake
+            .accept_remote_write(routing, &request.sender, chunks, &mut stats)
+            .await;
+        self.recent_requests
+            .lock()
+            .record_commit(hash, pending.clone(), Instant::now());
 
         pending.expedite_and_wait().await.map_err(PostError::from)?;
         Ok(())
@@ -302,7 +311,9 @@ impl<'a> RequestSealer<'a> {
                 self.router.copy_undecoded_series(&mut message);
             }
 
-            let Some(item) = message.next_item()? else { return self.seal_chunks(false) };
+            let Some(item) = message.next_item()? else {
+                return self.seal_chunks(false);
+            };
             let rejected_before = self.rejections_mut().rejected_count();
             self.add_item(item)?;
             if self.rejections_mut().rejected_count() > rejected_before {
@@ -318,7 +329,11 @@ impl<'a> RequestSealer<'a> {
 
     pub(crate) fn finish(mut self) -> Result<SealedRequest, PipelineError> {
         self.seal_chunks(true)?;
-        Ok(SealedRequest { chunks: self.chunks, stats: self.router.stats, _memory: self.memory })
+        Ok(SealedRequest {
+            chunks: self.chunks,
+            stats: self.router.stats,
+            _memory: self.memory,
+        })
     }
 
     /// Compresses the chunks that are full, or all of them at the end of the request.
@@ -347,7 +362,11 @@ impl SealedRequest {
     pub(crate) fn describe_rejections(&self) -> String {
         let mut summary = PostSummary::default();
         summary.record_lines(&self.stats.rejections);
-        summary.describe_rejections().trim_end().replace(":\n", ": ").replace('\n', "; ")
+        summary
+            .describe_rejections()
+            .trim_end()
+            .replace(":\n", ": ")
+            .replace('\n', "; ")
     }
 }
 
@@ -358,7 +377,12 @@ pub(crate) fn expected_chunk_bytes(message_bytes: usize) -> usize {
 
 /// See [`RemoteWriteSenderInfo::tenant`].
 pub(crate) fn parse_tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
-    let header_value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
+    let header_value = |name| {
+        headers
+            .get(name)
+            .map(|value| value.as_bytes().to_vec())
+            .unwrap_or_default()
+    };
     let mut tenant = Vec::from(TENANT_HEADERS.map(header_value));
     while tenant.last().is_some_and(Vec::is_empty) {
         tenant.pop();

@@ -57,7 +57,9 @@ fn fill_spool(config: SpoolConfig) {
         .collect();
 
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
-    spool.transact(|transaction| batches.iter().try_for_each(|batch| transaction.append(batch))).unwrap();
+    spool
+        .transact(|transaction| batches.iter().try_for_each(|batch| transaction.append(batch)))
+        .unwrap();
 }
 
 /// Describes each backlog that is not empty. If its link is gone, the text includes the options of the
@@ -141,12 +143,18 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
     ] {
         let old = format!("forward: [{{ to: a, {old} }}, {{ to: c }}]");
         let new = format!("forward: [{{ to: b, {new} }}, {{ to: c }}]");
-        let backlog = if is_inherited { "b 1" } else { "a 1, move --from a --to [b, c]" };
+        let backlog = if is_inherited {
+            "b 1"
+        } else {
+            "a 1, move --from a --to [b, c]"
+        };
         assert_one_queue_backlogs(&[&old, &new], &[backlog, "c 1"]);
 
         let [old, new] = [old, new].map(|edge| parse_mesh(Path::new("/spool"), ONE_QUEUE, &edge));
         assert_eq!(
-            plan_changes(&old, &new).iter().all(|change| change.effect != ChangeEffect::Orphan),
+            plan_changes(&old, &new)
+                .iter()
+                .all(|change| change.effect != ChangeEffect::Orphan),
             is_inherited
         );
     }
@@ -183,8 +191,10 @@ fn a_shard_takes_over_only_the_backlog_of_a_shard_in_its_place() {
         assert_one_queue_backlogs(&[&old, &new], expected);
 
         let [old, new] = [old, new].map(|edge| parse_mesh(Path::new("/spool"), ONE_QUEUE, &edge));
-        let orphans =
-            plan_changes(&old, &new).iter().filter(|change| change.effect == ChangeEffect::Orphan).count();
+        let orphans = plan_changes(&old, &new)
+            .iter()
+            .filter(|change| change.effect == ChangeEffect::Orphan)
+            .count();
         assert_eq!(
             orphans,
             expected.iter().filter(|backlog| backlog.contains("move")).count(),
@@ -239,7 +249,9 @@ fn a_new_link_takes_no_backlog_of_a_link_that_was_removed_earlier() {
     fill_spool(topology("forward: [{ to: a }, { to: b }]"));
 
     let mut spool = Spool::open(topology("forward: { to: a }"), WallTime(0)).unwrap();
-    let mut discard = spool.begin_change(change_whole_backlog("a", ChangeAction::Discard)).unwrap();
+    let mut discard = spool
+        .begin_change(change_whole_backlog("a", ChangeAction::Discard))
+        .unwrap();
     while spool.apply_change_slice(&mut discard, WallTime(0)).unwrap() {}
     drop(spool);
 

@@ -57,7 +57,8 @@ impl BacklogConnectionDemand {
             );
         }
         let is_single_connection = self.connect_failures >= MAX_CONNECT_FAILURES;
-        self.spool.set_backlog_disconnected(self.backlog, is_single_connection);
+        self.spool
+            .set_backlog_disconnected(self.backlog, is_single_connection);
     }
 
     /// Completes once there is a backlog and the first connection is up.

@@ -53,7 +53,12 @@ impl ClassifyLinkError for StompUplinkError {
 impl StompUplink {
     /// Creates an uplink to the endpoints of `upstream` that sends batches with `sink_settings`.
     pub(crate) fn new(upstream: FailoverConnector, sink_settings: StompSinkSettings) -> Self {
-        Self { upstream, sink_settings, is_rabbitmq: false, declarations_exhausted: None }
+        Self {
+            upstream,
+            sink_settings,
+            is_rabbitmq: false,
+            declarations_exhausted: None,
+        }
     }
 
     /// Returns an error if the queue does not exist, because RabbitMQ would then drop all metrics.
@@ -95,7 +100,9 @@ impl StompUplink {
             self.sink_settings.batch_sent.notified().await;
             sleep(QUEUE_DECLARE_DELAY).await;
 
-            let Ok(connection) = self.upstream.open_extra_session().await else { continue };
+            let Ok(connection) = self.upstream.open_extra_session().await else {
+                continue;
+            };
             let result =
                 queue::declare_queue(connection, &self.sink_settings.queue, &self.sink_settings.send_headers)
                     .await;
@@ -160,7 +167,10 @@ mod tests {
             let _link = accept_session(listener).await;
             let mut lookup = accept_session(listener).await;
             assert!(lookup.read(&mut [0; 1024]).await.unwrap() > 0);
-            lookup.write_all(format!("ERROR\nmessage:{error}\n\n\0\n").as_bytes()).await.unwrap();
+            lookup
+                .write_all(format!("ERROR\nmessage:{error}\n\n\0\n").as_bytes())
+                .await
+                .unwrap();
         }
     }
 

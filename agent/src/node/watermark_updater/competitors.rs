@@ -74,8 +74,10 @@ impl WatermarkUpdater {
 
         for feed in &shared_feeds {
             let sender = feed.sender.clone();
-            let runs =
-                self.read_spool(move |spool| Ok(spool.processed_runs(&sender))).await.unwrap_or_default();
+            let runs = self
+                .read_spool(move |spool| Ok(spool.processed_runs(&sender)))
+                .await
+                .unwrap_or_default();
 
             let key = FeedKey::new(&feed.sender, &feed.backlog);
             if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {

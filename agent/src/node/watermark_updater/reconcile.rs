@@ -13,7 +13,9 @@ impl WatermarkUpdater {
         if self.load_processed_seqs(lookup).await.is_none() {
             return;
         }
-        let Some(overdue) = self.watermark_tracker.detect_overdue(&feed, self.clock.now()) else { return };
+        let Some(overdue) = self.watermark_tracker.detect_overdue(&feed, self.clock.now()) else {
+            return;
+        };
 
         // I30: the watermark may pass lost messages only once they are listed.
         if overdue.is_lost {
@@ -30,25 +32,30 @@ impl WatermarkUpdater {
             outcome,
             "giving up on overdue messages"
         );
-        self.watermark_tracker.mark_processed(&feed, &overdue.send_seqs, self.clock.now());
+        self.watermark_tracker
+            .mark_processed(&feed, &overdue.send_seqs, self.clock.now());
     }
 
     /// Reports to the tracker which messages of the `lookup` this node has processed. Returns `None` on a spool error.
     pub(super) async fn load_processed_seqs(&self, lookup: RecordLookup) -> Option<()> {
         let RecordLookup { feed, send_seqs, max_ranges } = lookup;
         let sender = feed.sender.clone();
-        let processed_seqs =
-            self.read_spool(move |spool| spool.processed_send_seqs(&sender, &send_seqs, max_ranges)).await?;
+        let processed_seqs = self
+            .read_spool(move |spool| spool.processed_send_seqs(&sender, &send_seqs, max_ranges))
+            .await?;
 
-        self.watermark_tracker.mark_processed(&feed, &processed_seqs, self.clock.now());
+        self.watermark_tracker
+            .mark_processed(&feed, &processed_seqs, self.clock.now());
         Some(())
     }
 
     /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.
     async fn record_broker_loss(&self, sender: &str, overdue: &OverdueMessages) -> bool {
         let now = self.clock.now();
-        let result =
-            self.spool.record_broker_loss(sender.into(), overdue.lines, overdue.accepted_at, now).await;
+        let result = self
+            .spool
+            .record_broker_loss(sender.into(), overdue.lines, overdue.accepted_at, now)
+            .await;
         result.unwrap_or(false)
     }
 }

@@ -109,11 +109,15 @@ impl BrokerFrame {
         let mut headers = BTreeMap::new();
         loop {
             let line = lines.next_line().await.ok()??;
-            let Some((name, value)) = line.split_once(':') else { break };
+            let Some((name, value)) = line.split_once(':') else {
+                break;
+            };
             headers.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
 
-        let body_length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
+        let body_length = headers
+            .get("content-length")
+            .map_or(0, |length| length.parse().unwrap());
         let mut body = vec![0; body_length];
         reader.read_exact(&mut body).await.ok()?;
         let terminator = reader.read_u8().await.ok()?;
@@ -127,8 +131,11 @@ impl BrokerFrame {
     }
 
     fn encode_as_message(&self, id: u64, subscription: &str) -> Vec<u8> {
-        let headers: String =
-            self.headers.iter().flat_map(|(name, value)| [name, ":", value, "\n"]).collect();
+        let headers: String = self
+            .headers
+            .iter()
+            .flat_map(|(name, value)| [name, ":", value, "\n"])
+            .collect();
         let head = format!("MESSAGE\nmessage-id:{id}\nack:{id}\nsubscription:{subscription}\n{headers}\n");
         [head.as_bytes(), &self.body, b"\0"].concat()
     }
@@ -137,8 +144,13 @@ impl BrokerFrame {
 impl SimulatedBroker {
     /// The number of metrics that are waiting for a subscriber.
     pub(super) fn queued_lines(&self) -> usize {
-        let Some(queue) = self.queues.get(DATA_QUEUE) else { return 0 };
-        queue.iter().filter_map(|message| message.header("packetboat-count").parse::<usize>().ok()).sum()
+        let Some(queue) = self.queues.get(DATA_QUEUE) else {
+            return 0;
+        };
+        queue
+            .iter()
+            .filter_map(|message| message.header("packetboat-count").parse::<usize>().ok())
+            .sum()
     }
 
     /// Deletes the queued messages of all queues.
@@ -155,7 +167,12 @@ impl SimulatedBroker {
         ]);
 
         self.publish(
-            BrokerFrame { command: "SEND".to_owned(), headers, body, received_at: Instant::now() },
+            BrokerFrame {
+                command: "SEND".to_owned(),
+                headers,
+                body,
+                received_at: Instant::now(),
+            },
             true,
         );
         self.dispatch();
@@ -165,8 +182,12 @@ impl SimulatedBroker {
     pub(super) fn disconnect_node(&mut self, node: &str) {
         self.unreachable_nodes.insert(node.to_owned());
 
-        let session_ids: Vec<u64> =
-            self.sessions.iter().filter(|(_, session)| session.node == node).map(|(&id, _)| id).collect();
+        let session_ids: Vec<u64> = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.node == node)
+            .map(|(&id, _)| id)
+            .collect();
         for session_id in session_ids {
             self.close_session(session_id);
         }
@@ -193,7 +214,10 @@ impl SimulatedBroker {
         }
 
         for message in unacked_messages.into_values().rev() {
-            let queue = self.queues.entry(message.header("destination").to_owned()).or_default();
+            let queue = self
+                .queues
+                .entry(message.header("destination").to_owned())
+                .or_default();
             if self.behaviour.requeues_at_back {
                 queue.push_back(message);
             } else {
@@ -205,14 +229,18 @@ impl SimulatedBroker {
     }
 
     fn handle_frame(&mut self, session_id: u64, mut frame: BrokerFrame) {
-        let Some(session) = self.sessions.get(&session_id).cloned() else { return };
+        let Some(session) = self.sessions.get(&session_id).cloned() else {
+            return;
+        };
         let receipt = frame.headers.remove("receipt");
 
         let destination = frame.header("destination");
         let is_reply = destination.contains(".acks.");
         let is_forbidden = is_reply && self.behaviour.forbidden_nodes.contains(&session.node);
-        let is_queue_missing =
-            self.behaviour.without_reply_queue.is_some_and(|agent| destination.ends_with(agent));
+        let is_queue_missing = self
+            .behaviour
+            .without_reply_queue
+            .is_some_and(|agent| destination.ends_with(agent));
 
         match frame.command.as_str() {
             _ if is_forbidden => session.respond("ERROR\nmessage:ACCESS_REFUSED"),
@@ -245,15 +273,26 @@ impl SimulatedBroker {
 
     fn publish(&mut self, message: BrokerFrame, is_reply: bool) {
         let behaviour = &self.behaviour;
-        let loss_percent = if is_reply { behaviour.lost_replies_percent } else { behaviour.stolen_percent };
+        let loss_percent = if is_reply {
+            behaviour.lost_replies_percent
+        } else {
+            behaviour.stolen_percent
+        };
         if fastrand::u8(..100) < loss_percent {
             return;
         }
 
-        let queue = self.queues.entry(message.header("destination").to_owned()).or_default();
+        let queue = self
+            .queues
+            .entry(message.header("destination").to_owned())
+            .or_default();
         let overtaken_count = if behaviour.has_priorities {
             let priority = message.header("priority");
-            queue.iter().rev().take_while(|other| other.header("priority") < priority).count()
+            queue
+                .iter()
+                .rev()
+                .take_while(|other| other.header("priority") < priority)
+                .count()
         } else if behaviour.reorders {
             fastrand::usize(..2)
         } else {
@@ -266,13 +305,18 @@ impl SimulatedBroker {
     fn dispatch(&mut self) {
         for (name, queue) in &mut self.queues {
             if let Some(ttl) = self.behaviour.ttl {
-                while queue.front().is_some_and(|message| message.received_at.elapsed() > ttl) {
+                while queue
+                    .front()
+                    .is_some_and(|message| message.received_at.elapsed() > ttl)
+                {
                     queue.pop_front();
                 }
             }
 
-            while let Some(index) =
-                self.subscriptions.iter().position(|subscription| subscription.has_credit_for(name))
+            while let Some(index) = self
+                .subscriptions
+                .iter()
+                .position(|subscription| subscription.has_credit_for(name))
             {
                 let Some(message) = queue.pop_front() else { break };
                 let mut subscription = self.subscriptions.remove(index).unwrap();
@@ -307,7 +351,10 @@ impl SimulatedBrokerConnector {
         if self.broker.lock().unreachable_nodes.contains(&self.node) {
             return;
         }
-        self.broker.lock().sessions.insert(session_id, BrokerSession { node: self.node, outgoing });
+        self.broker
+            .lock()
+            .sessions
+            .insert(session_id, BrokerSession { node: self.node, outgoing });
 
         let read_loop = async {
             while let Some(frame) = BrokerFrame::read(&mut reader).await {

@@ -106,7 +106,11 @@ impl SimulatedDeployment {
                 graphite: graphite.clone(),
                 clock: Clock::manual(Arc::clone(&now_ms)),
                 dir: dir.path().join(name),
-                spool_bytes: if is_site { settings.spool_bytes } else { LARGE_SPOOL_BYTES },
+                spool_bytes: if is_site {
+                    settings.spool_bytes
+                } else {
+                    LARGE_SPOOL_BYTES
+                },
                 watermark_snapshot: WatermarkSnapshot::default(),
                 replay_state: ReplayState::default(),
             };
@@ -135,8 +139,9 @@ impl SimulatedDeployment {
     fn topology(&self) -> Mesh {
         let DeploymentSettings { has_acks, link_keys: keys, .. } = self.settings;
         let acks = if has_acks { "end-to-end" } else { "broker" };
-        let agents =
-            SITES.map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}")).join(", ");
+        let agents = SITES
+            .map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}"))
+            .join(", ");
         let consumers = CONSUMERS
             .map(|name| format!("{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{FIRST_PORT}'] }}"))
             .join(", ");
@@ -163,7 +168,9 @@ impl SimulatedDeployment {
     pub(super) fn start_nodes(&mut self) {
         let mesh = self.topology();
         for (name, host) in &self.hosts {
-            self.running_nodes.entry(name).or_insert_with(|| SimulatedNode::start(host.clone(), &mesh));
+            self.running_nodes
+                .entry(name)
+                .or_insert_with(|| SimulatedNode::start(host.clone(), &mesh));
         }
     }
 
@@ -175,7 +182,9 @@ impl SimulatedDeployment {
     }
 
     pub(super) async fn stop_node(&mut self, name: &str) {
-        let Some(node) = self.running_nodes.get_mut(name) else { return };
+        let Some(node) = self.running_nodes.get_mut(name) else {
+            return;
+        };
         node.stop_jobs().await;
 
         node.updater.load_records_for_handover().await;
@@ -203,7 +212,9 @@ impl SimulatedDeployment {
 
     /// Commits `lines` at a site, as far as it accepts them.
     pub(super) async fn accept_lines(&mut self, site: usize, lines: usize) {
-        let Some(node) = self.running_nodes.get(SITES[site]) else { return };
+        let Some(node) = self.running_nodes.get(SITES[site]) else {
+            return;
+        };
         if node.is_draining {
             return;
         }
@@ -224,7 +235,8 @@ impl SimulatedDeployment {
                 ..RawBatch::default()
             };
             self.accepted_lines = line_numbers.end;
-            self.unread_batches.push_back(UnreadBatch { site: SITES[site], accepted_at: now, line_numbers });
+            self.unread_batches
+                .push_back(UnreadBatch { site: SITES[site], accepted_at: now, line_numbers });
 
             spool.write(batch.seal(0)).await.unwrap();
 
@@ -257,7 +269,9 @@ impl SimulatedDeployment {
     /// Checks that each site counts all that Graphite has not read as undelivered, and evicts only on overflow (I31).
     async fn check_undelivered(&self) {
         for site in SITES {
-            let Some(node) = self.running_nodes.get(site) else { continue };
+            let Some(node) = self.running_nodes.get(site) else {
+                continue;
+            };
             let read = |spool: &mut Spool| Ok((spool.report()?, spool.unverified_metrics()?));
             let (report, unverified) = node.spool.read(read).await.unwrap();
             let link = &report.links[0];
@@ -314,7 +328,8 @@ impl SimulatedDeployment {
     async fn advance_to_next_second(&mut self) {
         let elapsed = SECOND * u32::try_from(self.started_at.elapsed().as_secs() + 1).unwrap();
         sleep_until(self.started_at + elapsed).await;
-        self.now_ms.store((WallTime(START_TIME_MS) + elapsed).0, Ordering::Relaxed);
+        self.now_ms
+            .store((WallTime(START_TIME_MS) + elapsed).0, Ordering::Relaxed);
         self.elapsed_seconds += 1;
 
         for node in self.running_nodes.values() {
@@ -331,11 +346,15 @@ impl SimulatedDeployment {
 
     /// Stops expecting the batches that `site` accepted during `period`.
     fn forget_batches(&mut self, site: &str, period: RangeInclusive<WallTime>) {
-        self.unread_batches.retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
+        self.unread_batches
+            .retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
     }
 
     fn consumer_trackers(&self) -> impl Iterator<Item = &WatermarkTracker> {
-        CONSUMERS.iter().filter_map(|name| self.running_nodes.get(name)).map(|node| &node.delivery.watermarks)
+        CONSUMERS
+            .iter()
+            .filter_map(|name| self.running_nodes.get(name))
+            .map(|node| &node.delivery.watermarks)
     }
 
     /// Lets each running consumer query its competitor.
@@ -359,7 +378,9 @@ impl SimulatedDeployment {
         for name in NODES {
             self.query_competitors();
 
-            let Some(node) = self.running_nodes.get_mut(name) else { continue };
+            let Some(node) = self.running_nodes.get_mut(name) else {
+                continue;
+            };
             node.updater.update().await;
             if self.elapsed_seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
                 self.hosts.get_mut(name).unwrap().watermark_snapshot =
@@ -378,7 +399,9 @@ impl SimulatedDeployment {
         }
 
         for watermark in self.consumer_trackers().flat_map(|tracker| tracker.views(self.now())) {
-            let Some(complete_until) = watermark.until_ms else { continue };
+            let Some(complete_until) = watermark.until_ms else {
+                continue;
+            };
             let skipped_batch = self
                 .unread_batches
                 .iter()
@@ -429,7 +452,10 @@ impl SimulatedDeployment {
     }
 
     pub(super) fn restarts(&self) -> Vec<DatabaseRestart> {
-        self.running_nodes.values().flat_map(|node| node.delivery.replays.state().restarts).collect()
+        self.running_nodes
+            .values()
+            .flat_map(|node| node.delivery.replays.state().restarts)
+            .collect()
     }
 
     /// Runs until no replay is pending, for at most `seconds`. Returns whether all restarts are listed as replayed.
@@ -440,7 +466,9 @@ impl SimulatedDeployment {
             self.run_for_seconds(1).await;
         }
 
-        self.restarts().iter().all(|restart| restart.state == RestartState::Replayed)
+        self.restarts()
+            .iter()
+            .all(|restart| restart.state == RestartState::Replayed)
     }
 
     pub(super) fn duplicates(&self) -> usize {
@@ -463,7 +491,10 @@ impl SimulatedDeployment {
         let mut losses = Vec::new();
         for node in self.running_nodes.values() {
             losses.extend(
-                node.spool.run_on_thread(|spool| spool.losses(WallTime::MIN).unwrap()).await.unwrap(),
+                node.spool
+                    .run_on_thread(|spool| spool.losses(WallTime::MIN).unwrap())
+                    .await
+                    .unwrap(),
             );
         }
         losses
@@ -471,7 +502,9 @@ impl SimulatedDeployment {
 
     pub(super) fn unverified_ranges(&self) -> Vec<UnverifiedRange> {
         UnverifiedRange::sort_and_dedup(
-            self.running_nodes.values().flat_map(|node| node.delivery.watermarks.unverified_ranges()),
+            self.running_nodes
+                .values()
+                .flat_map(|node| node.delivery.watermarks.unverified_ranges()),
         )
     }
 
@@ -495,7 +528,11 @@ impl SimulatedDeployment {
         self.wait_for_watermarks(seconds).await;
 
         let lost_lines: i64 = self.losses().await.iter().map(|loss| loss.lines).sum();
-        let unverified_lines: u64 = self.unverified_ranges().iter().filter_map(|range| range.metrics).sum();
+        let unverified_lines: u64 = self
+            .unverified_ranges()
+            .iter()
+            .filter_map(|range| range.metrics)
+            .sum();
         assert!(
             self.unread_lines() as u64 <= lost_lines.unsigned_abs() + unverified_lines,
             "{} unread",

@@ -60,8 +60,11 @@ fn node_setup(mesh: &Mesh, host: &SimulatedHost) -> NodeSetup {
         Err(_) => NodeSetup::for_consumer(mesh, name, host.dir.clone()).unwrap(),
     };
 
-    setup.spool =
-        SpoolConfig { dir: host.dir.clone(), max_size_bytes: Some(host.spool_bytes), ..setup.spool };
+    setup.spool = SpoolConfig {
+        dir: host.dir.clone(),
+        max_size_bytes: Some(host.spool_bytes),
+        ..setup.spool
+    };
     setup
 }
 
@@ -139,7 +142,8 @@ impl SimulatedNode {
 
         let connector = self.host.connector.clone();
         let graphite = self.host.graphite.clone();
-        self.jobs.spawn_local(run_consumer(task, connector, graphite, watch, self.stop.clone()));
+        self.jobs
+            .spawn_local(run_consumer(task, connector, graphite, watch, self.stop.clone()));
     }
 
     fn start_reply_receiver(&mut self, mesh: &Mesh, link: &AckedLink) {
@@ -156,7 +160,8 @@ impl SimulatedNode {
         };
 
         let stop = self.stop.clone();
-        self.jobs.spawn_local(async move { receiver.run(connector, stop).await });
+        self.jobs
+            .spawn_local(async move { receiver.run(connector, stop).await });
     }
 
     fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<AckedLink>, watch: LinkWatch) {
@@ -184,7 +189,9 @@ impl SimulatedNode {
             watch,
         };
 
-        self.delivery.replays.set_pacer(&sender.link.name, sender.pacer.clone());
+        self.delivery
+            .replays
+            .set_pacer(&sender.link.name, sender.pacer.clone());
         self.jobs.spawn_local(run_link(sender, connector, self.stop.clone()));
     }
 

@@ -22,7 +22,11 @@ pub(super) fn settings_with_acks() -> DeploymentSettings {
 }
 
 fn settings_without_acks() -> DeploymentSettings {
-    DeploymentSettings { has_acks: false, can_query_competitors: true, ..settings_with_acks() }
+    DeploymentSettings {
+        has_acks: false,
+        can_query_competitors: true,
+        ..settings_with_acks()
+    }
 }
 
 /// Runs `script` on a deployment that has been healthy for half a minute.
@@ -134,8 +138,10 @@ fn lost_replies_are_repeated_even_by_restarted_consumers() {
 #[test]
 fn a_missing_permission_is_reported_and_blocks_no_backlog() {
     for nodes in [SITES, CONSUMERS] {
-        let broker =
-            BrokerBehaviour { forbidden_nodes: nodes.map(String::from).into(), ..BrokerBehaviour::default() };
+        let broker = BrokerBehaviour {
+            forbidden_nodes: nodes.map(String::from).into(),
+            ..BrokerBehaviour::default()
+        };
         simulate(DeploymentSettings { broker, ..settings_with_acks() }, async |mesh| {
             reconnect_with_backlog(mesh, 20_000).await;
             mesh.run_for_seconds(45).await;
@@ -286,7 +292,11 @@ fn the_queue_stays_short_through_a_long_database_outage_with_restarts() {
 #[test]
 fn a_drain_evicts_nothing_from_a_full_spool() {
     simulate(
-        DeploymentSettings { site_rate: 0, spool_bytes: SMALL_SPOOL_BYTES, ..settings_with_acks() },
+        DeploymentSettings {
+            site_rate: 0,
+            spool_bytes: SMALL_SPOOL_BYTES,
+            ..settings_with_acks()
+        },
         async |mesh| {
             stop_consumers(mesh).await;
             mesh.broker().disconnect_node(SITES[0]);
@@ -307,7 +317,11 @@ fn a_drain_evicts_nothing_from_a_full_spool() {
 fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
     for is_purged in [false, true] {
         simulate(
-            DeploymentSettings { site_rate: 0, spool_bytes: SMALL_SPOOL_BYTES, ..settings_with_acks() },
+            DeploymentSettings {
+                site_rate: 0,
+                spool_bytes: SMALL_SPOOL_BYTES,
+                ..settings_with_acks()
+            },
             async |mesh| {
                 stop_consumers(mesh).await;
                 for _ in 0..40 {
@@ -362,7 +376,10 @@ fn a_reply_without_a_run_of_the_agent_does_not_count() {
 
 #[test]
 fn a_missing_reply_queue_delays_no_other_agent() {
-    let broker = BrokerBehaviour { without_reply_queue: Some(SITES[1]), ..BrokerBehaviour::default() };
+    let broker = BrokerBehaviour {
+        without_reply_queue: Some(SITES[1]),
+        ..BrokerBehaviour::default()
+    };
     simulate(DeploymentSettings { broker, ..settings_with_acks() }, async |mesh| {
         mesh.stop_node(SITES[1]).await;
         for _ in 0..90 {

@@ -43,7 +43,10 @@ impl SimulatedTsdb {
         samples: &[SimulatedSample],
         version: RemoteWriteVersion,
     ) -> Vec<&'static str> {
-        let errors: Vec<_> = samples.iter().filter_map(|sample| self.rejection_reason(sample)).collect();
+        let errors: Vec<_> = samples
+            .iter()
+            .filter_map(|sample| self.rejection_reason(sample))
+            .collect();
         if version == RemoteWriteVersion::V1 && !errors.is_empty() {
             return vec![errors[0]];
         }
@@ -51,7 +54,9 @@ impl SimulatedTsdb {
         for sample in samples {
             let series = self.0.entry(sample.name.clone()).or_default();
             // A sample that is out of order only within its request is dropped without an error.
-            let is_in_order = series.last_key_value().is_none_or(|(&last_ms, _)| last_ms < sample.time_ms);
+            let is_in_order = series
+                .last_key_value()
+                .is_none_or(|(&last_ms, _)| last_ms < sample.time_ms);
             if is_in_order {
                 series.insert(sample.time_ms, sample.value_bits);
             }
@@ -71,7 +76,9 @@ impl SimulatedTsdb {
     }
 
     pub(super) fn contains(&self, sample: &SimulatedSample) -> bool {
-        let Some(series) = self.0.get(&sample.name) else { return false };
+        let Some(series) = self.0.get(&sample.name) else {
+            return false;
+        };
         series.get(&sample.time_ms) == Some(&sample.value_bits)
     }
 
@@ -118,7 +125,9 @@ pub(super) fn encode_series<'a>(
     out: &mut Vec<u8>,
 ) {
     let mut series = RemoteWriteSeries::default();
-    series.labels.extend(labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+    series
+        .labels
+        .extend(labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
 
     put_message_field(SERIES_FIELD, out, |out| {
         series.write_key(out);
@@ -160,7 +169,11 @@ impl SimulatedPrometheus {
             }
             ("/api/v1/write", Ok(body)) => {
                 let is_version_2 = request.headers()["x-prometheus-remote-write-version"] == "2.0.0";
-                let version = if is_version_2 { RemoteWriteVersion::V2 } else { RemoteWriteVersion::V1 };
+                let version = if is_version_2 {
+                    RemoteWriteVersion::V2
+                } else {
+                    RemoteWriteVersion::V1
+                };
                 self.handle_remote_write(&body, version)
             }
             _ => Response::builder().status(400).body(Bytes::new()).ok(),
@@ -171,7 +184,9 @@ impl SimulatedPrometheus {
         let mut message = RemoteWriteParser::new(body, version).unwrap();
         let mut samples = Vec::new();
         while let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() {
-            let [(NAME_LABEL, name)] = series.labels[..] else { panic!("{series:?}") };
+            let [(NAME_LABEL, name)] = series.labels[..] else {
+                panic!("{series:?}")
+            };
             for point in &series.points {
                 samples.push(SimulatedSample {
                     name: name.escape_ascii().to_string(),

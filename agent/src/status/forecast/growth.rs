@@ -30,7 +30,8 @@ impl GrowthEstimator {
     /// Adds the current `size`, and drops the sizes from before the backlog began.
     pub(super) fn record(&mut self, size: SpoolSizeSample, backlog_age: Duration) {
         let window = MAX_REGRESSION_WINDOW.min(backlog_age.saturating_add(MIN_REGRESSION_WINDOW));
-        self.0.retain(|sample| (size.sampled_at - window..size.sampled_at).contains(&sample.sampled_at));
+        self.0
+            .retain(|sample| (size.sampled_at - window..size.sampled_at).contains(&sample.sampled_at));
         self.0.push_back(size);
     }
 
@@ -46,8 +47,9 @@ impl GrowthEstimator {
     /// Zero or less if the spool does not grow.
     pub(super) fn bytes_per_second(&self) -> f64 {
         let Some(last) = self.0.back() else { return 0.0 };
-        let first_recent =
-            self.0.partition_point(|size| last.sampled_at.since(size.sampled_at) > RECENT_WINDOW);
+        let first_recent = self
+            .0
+            .partition_point(|size| last.sampled_at.since(size.sampled_at) > RECENT_WINDOW);
 
         let is_draining = last.undelivered_lines < self.0[first_recent].undelivered_lines;
         if is_draining {
@@ -69,7 +71,10 @@ impl GrowthEstimator {
         });
 
         let mean_seconds = points.clone().map(|(seconds, _)| seconds).sum::<f64>() / points.len() as f64;
-        let variance: f64 = points.clone().map(|(seconds, _)| (seconds - mean_seconds).powi(2)).sum();
+        let variance: f64 = points
+            .clone()
+            .map(|(seconds, _)| (seconds - mean_seconds).powi(2))
+            .sum();
         let covariance: f64 = points.map(|(seconds, bytes)| (seconds - mean_seconds) * bytes).sum();
 
         if variance > 0.0 { covariance / variance } else { 0.0 }

@@ -61,7 +61,10 @@ fn silent_readers_remedy(status: &NodeStatus, link: &LinkReport) -> Option<Strin
 }
 
 pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
-    let link = status.links.iter().find(|link| link.name == report.name && link.state == LinkState::Up)?;
+    let link = status
+        .links
+        .iter()
+        .find(|link| link.name == report.name && link.state == LinkState::Up)?;
     let since = report.unacknowledged_since_ms?;
 
     // Only the time since the link came up counts.
@@ -76,7 +79,11 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &LinkReport) ->
         .refusals
         .iter()
         .filter(|rejection| rejection.direction == ReplyDirection::Receive)
-        .any(|rejection| link.next_hops.iter().any(|next_hop| next_hop.name == rejection.broker));
+        .any(|rejection| {
+            link.next_hops
+                .iter()
+                .any(|next_hop| next_hop.name == rejection.broker)
+        });
     if is_explained {
         return None;
     }
@@ -100,8 +107,10 @@ fn diagnose_resends(status: &NodeStatus, link: &LinkReport) -> Option<Problem> {
     }
 
     let count = format_metric_count(link.resent.lines);
-    let is_recurring =
-        link.resent.lost_again_ms.is_some_and(|lost_at| status.now_ms.since(lost_at) < RECURRING_LOSS_WINDOW);
+    let is_recurring = link
+        .resent
+        .lost_again_ms
+        .is_some_and(|lost_at| status.now_ms.since(lost_at) < RECURRING_LOSS_WINDOW);
     if is_recurring {
         let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
         let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {

@@ -73,6 +73,10 @@ fn admin_command_problem(
     remedy: String,
 ) -> Problem {
     let seems_forgotten = status.now_ms.since(since) >= WARNING_DELAY;
-    let severity = if seems_forgotten { Severity::Warning } else { Severity::Info };
+    let severity = if seems_forgotten {
+        Severity::Warning
+    } else {
+        Severity::Info
+    };
     Problem::new(severity, subject, text, remedy).with_start_time(since)
 }

@@ -18,7 +18,9 @@ const EXPIRY_WARNING_SECONDS: i64 = EXPIRY_WARNING_PERIOD.as_secs().cast_signed(
 /// Adds the certificate problems to `problems`.
 pub(super) fn add_certificate_problems(status: &NodeStatus, problems: &mut Vec<Problem>) {
     for certificate in &status.certificates {
-        let Some(mut problem) = diagnose_local_certificate(certificate, status) else { continue };
+        let Some(mut problem) = diagnose_local_certificate(certificate, status) else {
+            continue;
+        };
 
         if certificate.has_expired() {
             let effects = take_problems_caused_by(&certificate.file, status, problems);
@@ -58,13 +60,19 @@ fn take_problems_caused_by(file: &str, status: &NodeStatus, problems: &mut Vec<P
 }
 
 fn presents_certificate(link: &LinkView, file: &str) -> bool {
-    link.next_hops.iter().any(|next_hop| next_hop.client_certificate_file.as_deref() == Some(Path::new(file)))
+    link.next_hops
+        .iter()
+        .any(|next_hop| next_hop.client_certificate_file.as_deref() == Some(Path::new(file)))
 }
 
 /// A certificate of this node that cannot be reloaded, expires soon, or has expired.
 fn diagnose_local_certificate(certificate: &CertificateView, status: &NodeStatus) -> Option<Problem> {
     let subject = ProblemSubject::Other(format!("certificate {}", certificate.file));
-    let phase = if certificate.has_expired() { ImpactPhase::Present } else { ImpactPhase::Future };
+    let phase = if certificate.has_expired() {
+        ImpactPhase::Present
+    } else {
+        ImpactPhase::Future
+    };
 
     if certificate.is_stale {
         let text = "changed on disk but cannot be loaded".to_owned();
@@ -114,5 +122,9 @@ fn diagnose_next_hop_certificate(certificate: &NextHopCertificate, status: &Node
 
 fn format_expiry(seconds_left: i64) -> String {
     let time = RoundedDuration(Duration::from_secs(seconds_left.unsigned_abs()));
-    if seconds_left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") }
+    if seconds_left < 0 {
+        format!("expired {time} ago")
+    } else {
+        format!("expires in {time}")
+    }
 }

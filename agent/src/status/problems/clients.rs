@@ -40,7 +40,10 @@ pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<Problem> {
         groups.entry(error).or_default().push(client);
     }
 
-    groups.into_iter().map(|(error, clients)| client_group_problem(status, error, clients)).collect()
+    groups
+        .into_iter()
+        .map(|(error, clients)| client_group_problem(status, error, clients))
+        .collect()
 }
 
 fn client_group_problem(
@@ -126,9 +129,15 @@ fn client_text_and_remedy(status: &NodeStatus, error: ClientErrorKey<'_>, count:
 pub(super) fn diagnose_locked_out_users(status: &NodeStatus) -> Option<Problem> {
     let first_user = status.locked_out_users.first()?;
 
-    let has_failed_login =
-        status.client_errors.iter().any(|client| root_cause(&client.reason) == WRONG_LOGIN_REASON);
-    let severity = if has_failed_login { Severity::Critical } else { Severity::Warning };
+    let has_failed_login = status
+        .client_errors
+        .iter()
+        .any(|client| root_cause(&client.reason) == WRONG_LOGIN_REASON);
+    let severity = if has_failed_login {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
 
     let subject = ProblemSubject::Other(format!("user {}", format_locked_out_users(status)));
     let text = "cannot log in because its passcode_hash_file is unusable".to_owned();
@@ -142,7 +151,11 @@ fn format_locked_out_users(status: &NodeStatus) -> String {
 
 /// Maps a rejection reason to its root cause. Login throttling results from repeated failed logins.
 fn root_cause(reason: &str) -> &str {
-    if reason.starts_with("too many logins from this address") { WRONG_LOGIN_REASON } else { reason }
+    if reason.starts_with("too many logins from this address") {
+        WRONG_LOGIN_REASON
+    } else {
+        reason
+    }
 }
 
 /// Inputs that received metrics steadily and have stopped. Not reported while the spool is full or the agent is

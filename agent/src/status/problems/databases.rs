@@ -33,7 +33,10 @@ pub(super) fn diagnose_databases(status: &NodeStatus) -> Vec<Problem> {
 fn diagnose_rejected_samples(status: &NodeStatus, link: &LinkReport) -> Vec<Problem> {
     let mut by_reason = BTreeMap::<_, Vec<&RejectionSummary>>::new();
     for rejection in &link.rejections {
-        by_reason.entry(rejection.reason.as_str()).or_default().push(rejection);
+        by_reason
+            .entry(rejection.reason.as_str())
+            .or_default()
+            .push(rejection);
     }
 
     by_reason
@@ -113,7 +116,11 @@ fn rejected_samples_advice(error: SampleError, age: Duration) -> String {
 fn out_of_order_window_advice(age: Duration) -> String {
     let hours = age.as_secs() / SECONDS_PER_HOUR + WINDOW_MARGIN_HOURS;
     let days = hours / 24;
-    let window = if days < 2 { format!("{hours}h") } else { format!("{}d", days + 1) };
+    let window = if days < 2 {
+        format!("{hours}h")
+    } else {
+        format!("{}d", days + 1)
+    };
 
     format!(
         "give the database an `out_of_order_time_window` of {window} or more, and reload it. In Prometheus \

@@ -21,10 +21,15 @@ const CRASH_LOOP_THRESHOLD: Duration = Duration::from_secs(120);
 
 pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
-    for problem in status.database_restarts.iter().filter_map(|entry| diagnose_restart(status, entry)) {
+    for problem in status
+        .database_restarts
+        .iter()
+        .filter_map(|entry| diagnose_restart(status, entry))
+    {
         // `packetboat outages` lists the earlier restarts.
-        let is_superseded =
-            problems.iter().any(|newer| newer.subject == problem.subject && newer.phase == problem.phase);
+        let is_superseded = problems
+            .iter()
+            .any(|newer| newer.subject == problem.subject && newer.phase == problem.phase);
         if !is_superseded {
             problems.push(problem);
         }
@@ -72,8 +77,10 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
 
     let problem = match restart.state {
         RestartState::Waiting => {
-            let is_down =
-                status.links.iter().any(|link| link.name == restart.link && link.state.is_failing());
+            let is_down = status
+                .links
+                .iter()
+                .any(|link| link.name == restart.link && link.state.is_failing());
             if is_down {
                 return None;
             }
@@ -92,7 +99,10 @@ fn diagnose_restart(status: &NodeStatus, restart: &DatabaseRestart) -> Option<Pr
             Problem::new(severity, subject, text, remedy.to_owned())
         }
         RestartState::Replaying => {
-            let replay = status.replays.iter().find(|replay| Some(replay.id) == restart.replay)?;
+            let replay = status
+                .replays
+                .iter()
+                .find(|replay| Some(replay.id) == restart.replay)?;
             let pending_agents = replay
                 .sources
                 .iter()
@@ -163,7 +173,12 @@ fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> 
 /// Whether `gap` is too long to be explained by the outages of the links.
 fn has_delivered_during(status: &NodeStatus, gap: CounterGap) -> bool {
     let mut downtime = Duration::ZERO;
-    for outage in status.outages.iter().map(|view| &view.outage).filter(|outage| outage.state == "down") {
+    for outage in status
+        .outages
+        .iter()
+        .map(|view| &view.outage)
+        .filter(|outage| outage.state == "down")
+    {
         let start = outage.began_ms.max(gap.first_ms);
         let end = outage.ended_ms.unwrap_or(status.now_ms).min(gap.last_ms);
         downtime += end.since(start);

@@ -39,7 +39,14 @@ impl LinkAdvisor {
             format!("`nc -vz {host} {port}`")
         };
 
-        Self { cause: error.kind, next_hop, host, port: port.to_owned(), probe_command: probe, address }
+        Self {
+            cause: error.kind,
+            next_hop,
+            host,
+            port: port.to_owned(),
+            probe_command: probe,
+            address,
+        }
     }
 
     /// Advice for a disconnected link. It follows the link's error, which usually explains the cause.
@@ -124,10 +131,17 @@ impl LinkAdvisor {
     pub(super) fn advice_when_stalled(&self) -> String {
         let addresses = &self.next_hop.addresses;
         let is_ambiguous = addresses.len() > 1;
-        let endpoint =
-            if is_ambiguous { format!("one of {}", addresses.join(", ")) } else { self.address.clone() };
+        let endpoint = if is_ambiguous {
+            format!("one of {}", addresses.join(", "))
+        } else {
+            self.address.clone()
+        };
         let host = if is_ambiguous { "its host" } else { &self.host };
-        let probe = if is_ambiguous { String::new() } else { format!(": try {}", self.probe_command) };
+        let probe = if is_ambiguous {
+            String::new()
+        } else {
+            format!(": try {}", self.probe_command)
+        };
 
         let advice = match self.next_hop.kind {
             NextHopKind::Agent => {

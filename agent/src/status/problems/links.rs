@@ -74,7 +74,11 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkView) -> Problem {
         return Problem::new(Severity::Info, subject, "is connecting".to_owned(), remedy);
     }
 
-    let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD { Severity::Critical } else { Severity::Warning };
+    let severity = if duration >= CRITICAL_OUTAGE_THRESHOLD {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
     let duration = RoundedDuration(duration);
     let mut text = match link.state {
         LinkState::Stalled if link.trickles => format!("stalled and falling behind for {duration}"),
@@ -115,8 +119,10 @@ pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkView) -> i64 {
         return report.backlog.lines;
     }
 
-    let source =
-        status.peers.iter().find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
+    let source = status
+        .peers
+        .iter()
+        .find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
     source.and_then(|peer| peer.backlog_metrics).unwrap_or(0)
 }
 
@@ -141,7 +147,10 @@ fn diagnose_remote_backlog(status: &NodeStatus, link: &LinkView) -> Option<Probl
     let remedy = slow_link_remedy(status, link);
 
     // A sender's clock that is behind makes metrics look late. Clock skew is reported separately.
-    let has_clock_skew = status.clocks.iter().any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
+    let has_clock_skew = status
+        .clocks
+        .iter()
+        .any(|clock| clock.ahead_ms.is_behind() && clock.is_skewed());
     if !has_clock_skew && let Some(seconds) = link.late_seconds {
         let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
         let text = prepend_slow_rate(link, text);
@@ -288,7 +297,11 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &LinkReport) -> Opti
     }
 
     let backlog = format_metric_count(report.backlog.lines);
-    let severity = if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning };
+    let severity = if report.confirmed_ms.is_some() {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
     let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
     let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
     Some(Problem::new(severity, queue_subject(report), text, remedy).with_start_time(idle_since))

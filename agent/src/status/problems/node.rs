@@ -53,8 +53,9 @@ pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<Problem> {
 
     if are_all_skewed && skewed_clocks.len() > 1 {
         let peer_offset = skewed_clocks[0].ahead_ms;
-        let peers_agree =
-            skewed_clocks.iter().all(|clock| (clock.ahead_ms - peer_offset).abs() < CLOCK_SKEW_TOLERANCE);
+        let peers_agree = skewed_clocks
+            .iter()
+            .all(|clock| (clock.ahead_ms - peer_offset).abs() < CLOCK_SKEW_TOLERANCE);
         if peers_agree {
             let local_offset = ClockOffset::default() - peer_offset;
             let peers = format_name_list(skewed_clocks.iter().map(|clock| clock.node.as_str()));
@@ -62,7 +63,11 @@ pub(super) fn diagnose_clock_skew(status: &NodeStatus) -> Vec<Problem> {
         }
     }
 
-    let location = if are_all_skewed { "Either clock may be off: on both hosts" } else { "On its host" };
+    let location = if are_all_skewed {
+        "Either clock may be off: on both hosts"
+    } else {
+        "On its host"
+    };
     let mut problems = Vec::new();
     for clock in skewed_clocks {
         let text = format!("its clock is {} this host's", format_clock_offset(clock.ahead_ms));

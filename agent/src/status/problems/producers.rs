@@ -42,7 +42,11 @@ fn format_tap_command(status: &NodeStatus, prefix: &str, client: &str) -> String
         None => format!("{prefix}**"),
     };
     let is_valid = topology::model::NamePattern::parse(&pattern).is_ok();
-    let pattern = if is_valid { replace_backticks(&pattern) } else { "**".to_owned() };
+    let pattern = if is_valid {
+        replace_backticks(&pattern)
+    } else {
+        "**".to_owned()
+    };
 
     let dir = ShellWord::from_path(&status.spool_dir);
     format!("`packetboat tap --from {} --dir {dir} -- {}`", ShellWord::new(client), ShellWord::new(&pattern))
@@ -95,7 +99,11 @@ fn diagnose_fleet_spike(status: &NodeStatus) -> Option<Problem> {
 }
 
 fn format_prefix_note(prefix: &str) -> String {
-    if prefix.is_empty() { String::new() } else { format!(", most under {}", replace_backticks(prefix)) }
+    if prefix.is_empty() {
+        String::new()
+    } else {
+        format!(", most under {}", replace_backticks(prefix))
+    }
 }
 
 fn spike_remedy(status: &NodeStatus, prefix: &str, client: &str) -> String {
@@ -130,7 +138,11 @@ fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Pro
     let group: Vec<_> = status
         .anomalous_producers
         .iter()
-        .filter(|producer| producer.ahead_seconds.is_some_and(|seconds| (seconds > 0) == is_ahead))
+        .filter(|producer| {
+            producer
+                .ahead_seconds
+                .is_some_and(|seconds| (seconds > 0) == is_ahead)
+        })
         .collect();
     let min_skew_seconds = group
         .iter()
@@ -149,7 +161,11 @@ fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Pro
          make sure that the client sends Unix time in seconds. Inspect them with {}. If the timestamps are correct, \
          list the client in `expected_senders.{}`",
         format_tap_command(status, "", &group[0].client),
-        if is_ahead { "future_timestamps" } else { "old_timestamps" }
+        if is_ahead {
+            "future_timestamps"
+        } else {
+            "old_timestamps"
+        }
     );
     Some(
         Problem::new(Severity::Warning, client_group_subject(&group), text, remedy)
@@ -163,7 +179,10 @@ fn diagnose_stopped_producers(status: &NodeStatus) -> impl Iterator<Item = Probl
     for producer in &status.anomalous_producers {
         let has_stopped = producer.ahead_seconds.is_none();
         // An entirely quiet input is reported separately.
-        let is_input_quiet = status.inputs.iter().any(|input| input.is_quiet && input.name == producer.input);
+        let is_input_quiet = status
+            .inputs
+            .iter()
+            .any(|input| input.is_quiet && input.name == producer.input);
         if !has_stopped || is_input_quiet {
             continue;
         }
@@ -193,7 +212,11 @@ fn stopped_group_problem(
         format_example_metric(group)
     );
 
-    let listener = if input == InputKind::Udp.as_str() { InputKind::Graphite.as_str() } else { input };
+    let listener = if input == InputKind::Udp.as_str() {
+        InputKind::Graphite.as_str()
+    } else {
+        input
+    };
     let remedy = format!(
         "check that the client is running and can reach `listen.{listener}`. If it stopped on purpose, list \
          it in `expected_senders.stopped`, or wait a day"
@@ -208,7 +231,11 @@ fn at_least_qualifier(group: &[&AnomalousProducer]) -> &'static str {
 
 /// Names a metric of the first producer in a non-empty group.
 fn format_example_metric(group: &[&AnomalousProducer]) -> String {
-    let attribution = if group.len() > 1 { format!(" from {}", group[0].client) } else { String::new() };
+    let attribution = if group.len() > 1 {
+        format!(" from {}", group[0].client)
+    } else {
+        String::new()
+    };
     format!("example{attribution}: {}", replace_backticks(&group[0].example))
 }
 

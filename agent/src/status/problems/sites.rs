@@ -15,14 +15,22 @@ use crate::status::{LinkView, NodeStatus};
 
 /// The late sites that neither a pause nor one of the node's `other_problems` explains.
 pub(super) fn diagnose_late_sites(status: &NodeStatus, other_problems: &[Problem]) -> Vec<Problem> {
-    let late_sites =
-        status.watermarks.iter().filter(|site| has_unexplained_delay(site, status, other_problems)).collect();
+    let late_sites = status
+        .watermarks
+        .iter()
+        .filter(|site| has_unexplained_delay(site, status, other_problems))
+        .collect();
 
-    group_by_cause(late_sites).iter().filter_map(|sites| site_group_problem(sites, status.now_ms)).collect()
+    group_by_cause(late_sites)
+        .iter()
+        .filter_map(|sites| site_group_problem(sites, status.now_ms))
+        .collect()
 }
 
 fn has_unexplained_delay(site: &WatermarkView, status: &NodeStatus, other_problems: &[Problem]) -> bool {
-    let Some(site_severity) = severity_for_state(site.state) else { return false };
+    let Some(site_severity) = severity_for_state(site.state) else {
+        return false;
+    };
 
     // Only a current problem that is at least as severe explains the delay.
     let is_reported = |subject: ProblemSubject| {
@@ -93,8 +101,16 @@ pub(crate) fn group_by_cause(mut watermarks: Vec<&WatermarkView>) -> Vec<Vec<&Wa
 
 /// The problem of a group of `sites`, with the details of the first one.
 pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Option<Problem> {
-    let WatermarkView { origin, database, until_ms, waits_for, blocked_at, state, eta_seconds, .. } =
-        sites.first()?;
+    let WatermarkView {
+        origin,
+        database,
+        until_ms,
+        waits_for,
+        blocked_at,
+        state,
+        eta_seconds,
+        ..
+    } = sites.first()?;
     let severity = severity_for_state(*state)?;
 
     let progress = match until_ms {

@@ -33,8 +33,11 @@ const FULL_WARNING_SECONDS: u64 = 12 * SECONDS_PER_HOUR;
 pub(super) fn diagnose_losses(status: &NodeStatus) -> Vec<Problem> {
     let cutoff = status.now_ms - LOSS_DISPLAY_DURATION;
     let recent_losses: Vec<_> = status.losses.iter().filter(|loss| loss.ended_ms > cutoff).collect();
-    let mut problems: Vec<_> =
-        recent_losses.iter().take(MAX_LISTED_LOSSES).map(|loss| loss_problem(status, loss)).collect();
+    let mut problems: Vec<_> = recent_losses
+        .iter()
+        .take(MAX_LISTED_LOSSES)
+        .map(|loss| loss_problem(status, loss))
+        .collect();
 
     if recent_losses.len() > MAX_LISTED_LOSSES {
         let more = recent_losses.len() - MAX_LISTED_LOSSES;
@@ -76,8 +79,14 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> Problem {
     let remedy = loss_remedy(loss, &status.spool_dir);
 
     let is_ongoing = loss.ended_ms > now - ONGOING_LOSS_WINDOW;
-    let phase = if is_ongoing { ImpactPhase::Losing } else { ImpactPhase::Past };
-    Problem::new(severity, subject, text, remedy).with_start_time(loss.began_ms).with_phase(phase)
+    let phase = if is_ongoing {
+        ImpactPhase::Losing
+    } else {
+        ImpactPhase::Past
+    };
+    Problem::new(severity, subject, text, remedy)
+        .with_start_time(loss.began_ms)
+        .with_phase(phase)
 }
 
 fn spool_subject() -> ProblemSubject {
@@ -154,7 +163,11 @@ fn starved_link_remedy(status: &NodeStatus) -> Option<String> {
 
     let names: Vec<_> = lagging_links.iter().map(|report| report.name.as_str()).collect();
     let names = names.join(" and ");
-    let target = if lagging_links.len() == 1 { "that link" } else { "each of them" };
+    let target = if lagging_links.len() == 1 {
+        "that link"
+    } else {
+        "each of them"
+    };
     Some(format!(
         "link {} is starved because the backlog of {names} fills the spool: fix {names}, or give {target} \
          `max_size: {link_limit_mib}MiB`{spool_advice} and reload; a link at its limit drops its own oldest \
@@ -167,7 +180,9 @@ fn starved_link_remedy(status: &NodeStatus) -> Option<String> {
 fn is_limited_by_disk(status: &NodeStatus) -> bool {
     let spool = &status.spool;
     let bytes_until_limit = spool.limit_bytes.saturating_sub(spool.used_bytes + spool.wal_bytes);
-    spool.disk_available_bytes.is_some_and(|free_bytes| free_bytes < bytes_until_limit)
+    spool
+        .disk_available_bytes
+        .is_some_and(|free_bytes| free_bytes < bytes_until_limit)
 }
 
 /// A spool that will be full soon, and a disk that cannot hold the whole spool.
@@ -177,7 +192,10 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> Option<Problem> {
         return None;
     }
 
-    let free_bytes = spool.disk_available_bytes.unwrap_or(u64::MAX).saturating_add(spool.evictable_bytes());
+    let free_bytes = spool
+        .disk_available_bytes
+        .unwrap_or(u64::MAX)
+        .saturating_add(spool.evictable_bytes());
     let critical_free_bytes = spool.limit_bytes / 20;
     let disk_fills_first = is_limited_by_disk(status);
     let severity = match status.forecast.full_seconds {

@@ -56,7 +56,12 @@ fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: N
     };
 
     let backlog = BatchTotals { lines: 3_100_000, batches: 3100, bytes: 0 };
-    let report = LinkReport { backlog, is_configured: true, oldest_ms: Some(since_ms), ..link_report("eu") };
+    let report = LinkReport {
+        backlog,
+        is_configured: true,
+        oldest_ms: Some(since_ms),
+        ..link_report("eu")
+    };
     let spool = SpoolReport { links: vec![report], ..SpoolReport::default() };
     NodeStatus { links: vec![link], spool, ..NodeStatus::default() }
 }
@@ -81,7 +86,13 @@ fn link_report(name: &str) -> LinkReport {
 fn next_hop(kind: NextHopKind, name: &str, address: &str) -> NextHop {
     let addresses = vec![address.to_owned()];
     let passcode_file = Some("/etc/eu.passcode".into());
-    NextHop { kind, name: name.to_owned(), addresses, passcode_file, ..NextHop::default() }
+    NextHop {
+        kind,
+        name: name.to_owned(),
+        addresses,
+        passcode_file,
+        ..NextHop::default()
+    }
 }
 
 fn broker_next_hop() -> NextHop {
@@ -365,7 +376,11 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
 #[test]
 fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
     const GIB: u64 = 1 << 30;
-    let spool = SpoolReport { used_bytes: 2 * GIB, limit_bytes: 4 * GIB, ..SpoolReport::default() };
+    let spool = SpoolReport {
+        used_bytes: 2 * GIB,
+        limit_bytes: 4 * GIB,
+        ..SpoolReport::default()
+    };
     let filling = |disk_room_bytes, full_seconds| NodeStatus {
         spool: SpoolReport { disk_available_bytes: disk_room_bytes, ..spool.clone() },
         forecast: ForecastView { full_seconds, ..ForecastView::default() },
@@ -467,7 +482,10 @@ fn an_input_that_fell_quiet() {
     };
 
     assert_problems(
-        NodeStatus { inputs: ["stomp", "graphite", "node"].map(input).into(), ..NodeStatus::default() },
+        NodeStatus {
+            inputs: ["stomp", "graphite", "node"].map(input).into(),
+            ..NodeStatus::default()
+        },
         &["Warning input graphite: no metrics for 12m | check that the producers are running and can reach \
              `listen.graphite`; `ss -tn` lists connections. If they stopped on purpose, list them in \
              `expected_senders.stopped`"],
@@ -480,11 +498,19 @@ fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
     let input = "udp".to_owned();
     let since_ms = WallTime(NOW_MS - 12 * MINUTE_MS);
     let quiet = InputView { name: input.clone(), last_ms: since_ms, is_quiet: true };
-    let sender =
-        AnomalousProducer { client, input, example: "load".to_owned(), since_ms, ahead_seconds: None };
+    let sender = AnomalousProducer {
+        client,
+        input,
+        example: "load".to_owned(),
+        since_ms,
+        ahead_seconds: None,
+    };
 
-    let mut status =
-        NodeStatus { now_ms: WallTime(NOW_MS), anomalous_producers: vec![sender], ..NodeStatus::default() };
+    let mut status = NodeStatus {
+        now_ms: WallTime(NOW_MS),
+        anomalous_producers: vec![sender],
+        ..NodeStatus::default()
+    };
     assert!(diagnose_node(&status)[0].remedy.contains("`listen.graphite`"));
 
     status.inputs.push(quiet);
@@ -555,7 +581,10 @@ fn a_backlog_that_could_go_to_several_links_lists_them() {
     let links = vec![LinkReport { backlog, remedy, move_targets, ..link_report("old") }];
 
     assert_problems(
-        NodeStatus { spool: SpoolReport { links, ..SpoolReport::default() }, ..NodeStatus::default() },
+        NodeStatus {
+            spool: SpoolReport { links, ..SpoolReport::default() },
+            ..NodeStatus::default()
+        },
         &[
             "Warning link old: 7 metrics waiting, but the link is no longer in the topology | to send them over \
              another link, replace LINK with billing or graphite and run `move --to LINK`",
@@ -569,13 +598,30 @@ fn backlogs_that_no_link_carries() {
     let oldest_ms = Some(WallTime(NOW_MS - HOUR_MS));
     let move_command = "packetboat spool move --dir /spool --from old --to eu".to_owned();
     let links = vec![
-        LinkReport { backlog, oldest_ms, remedy: Some(move_command), ..link_report("old") },
-        LinkReport { backlog, oldest_ms, is_configured: true, ..link_report("subscribers:/queue/graphite") },
-        LinkReport { set_aside: backlog, is_configured: true, ..link_report("hub") },
+        LinkReport {
+            backlog,
+            oldest_ms,
+            remedy: Some(move_command),
+            ..link_report("old")
+        },
+        LinkReport {
+            backlog,
+            oldest_ms,
+            is_configured: true,
+            ..link_report("subscribers:/queue/graphite")
+        },
+        LinkReport {
+            set_aside: backlog,
+            is_configured: true,
+            ..link_report("hub")
+        },
     ];
 
     assert_problems(
-        NodeStatus { spool: SpoolReport { links, ..SpoolReport::default() }, ..NodeStatus::default() },
+        NodeStatus {
+            spool: SpoolReport { links, ..SpoolReport::default() },
+            ..NodeStatus::default()
+        },
         &[
             "Warning link old: 7 metrics waiting, but the link is no longer in the topology | to send them over \
              another link, run `packetboat spool move --dir /spool --from old --to eu`",
@@ -630,7 +676,10 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
         status.certificates = vec![CertificateView { file: "a.pem".into(), expiry_seconds, is_stale: false }];
 
         let problems = diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status });
-        problems.iter().map(|problem| problem.text[..4].to_owned()).collect::<Vec<_>>()
+        problems
+            .iter()
+            .map(|problem| problem.text[..4].to_owned())
+            .collect::<Vec<_>>()
     };
 
     assert_eq!(order(MINUTE_MS, NOW_MS - HOUR_MS), ["down", "expi", "lost"]);
@@ -649,7 +698,9 @@ fn the_newer_of_two_outages_comes_first() {
     status.links.push(newer_link);
 
     assert_eq!(
-        diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status })[0].subject.to_string(),
+        diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status })[0]
+            .subject
+            .to_string(),
         "link us"
     );
 }
@@ -663,8 +714,11 @@ fn commands_quote_a_directory_with_a_space() {
     status.spool.disk_available_bytes = Some(1 << 20);
     status.losses = vec![loss_ending_at(NOW_MS)];
 
-    let problems =
-        diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), spool_dir: "/my spool".into(), ..status });
+    let problems = diagnose_node(&NodeStatus {
+        now_ms: WallTime(NOW_MS),
+        spool_dir: "/my spool".into(),
+        ..status
+    });
     assert_eq!(problems.len(), 3);
     assert!(problems.iter().all(|problem| problem.remedy.contains(" '/my spool'")), "{problems:?}");
 }
@@ -675,10 +729,16 @@ fn an_expired_certificate_is_one_problem() {
         "down",
         HOUR_MS,
         "it refuses",
-        NextHop { client_certificate_file: Some("/c.pem".into()), ..broker_next_hop() },
+        NextHop {
+            client_certificate_file: Some("/c.pem".into()),
+            ..broker_next_hop()
+        },
     );
-    status.certificates =
-        vec![CertificateView { file: "/c.pem".to_owned(), expiry_seconds: Some(-3600), is_stale: false }];
+    status.certificates = vec![CertificateView {
+        file: "/c.pem".to_owned(),
+        expiry_seconds: Some(-3600),
+        is_stale: false,
+    }];
 
     let since = WallTime(NOW_MS - HOUR_MS);
     status.peers = vec![PeerView {
@@ -714,7 +774,9 @@ fn the_remedy_for_a_slow_plain_link_suggests_compression() {
     let remedy = |is_plain| {
         let status =
             status_with_link("up", HOUR_MS, "", NextHop { is_uncompressed: is_plain, ..broker_next_hop() });
-        diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status }).swap_remove(0).remedy
+        diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status })
+            .swap_remove(0)
+            .remedy
     };
 
     assert!(remedy(true).contains("`encoding: zstd`"));
@@ -763,6 +825,9 @@ fn full_cardinality_tracking_is_a_warning_even_without_clients() {
     let mut status = NodeStatus::default();
     status.series.is_full = true;
 
-    let severities: Vec<_> = diagnose_node(&status).iter().map(|problem| problem.severity).collect();
+    let severities: Vec<_> = diagnose_node(&status)
+        .iter()
+        .map(|problem| problem.severity)
+        .collect();
     assert_eq!(severities, [Severity::Warning]);
 }

@@ -62,12 +62,20 @@ fn diagnose_peer_topologies(status: &NodeStatus) -> Option<Problem> {
     }
 
     let has_drifted = |peer: &&HealthReport| {
-        let differs = peer.topology.as_ref().is_some_and(|fingerprint| *fingerprint != topology.fingerprint);
+        let differs = peer
+            .topology
+            .as_ref()
+            .is_some_and(|fingerprint| *fingerprint != topology.fingerprint);
         let is_rollout_over = peer.now_ms.since(peer.loaded_ms) >= ROLLOUT_GRACE_PERIOD;
         differs && is_rollout_over
     };
-    let names =
-        format_name_list(status.peer_health.iter().filter(has_drifted).map(|peer| peer.name.as_str()));
+    let names = format_name_list(
+        status
+            .peer_health
+            .iter()
+            .filter(has_drifted)
+            .map(|peer| peer.name.as_str()),
+    );
     if names.is_empty() {
         return None;
     }

@@ -49,24 +49,35 @@ impl Problem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
     pub(crate) fn sanitize_from_queried_node(&self, max_chars: usize) -> Self {
         self.sanitize_with(max_chars, |code| {
-            if is_allowed_command(code) { format!("`{code}`") } else { format!("'{code}'") }
+            if is_allowed_command(code) {
+                format!("`{code}`")
+            } else {
+                format!("'{code}'")
+            }
         })
     }
 
     /// Sanitizes a problem from a health report, which any sender can push. Removes commands and keeps topology keys.
     pub(crate) fn sanitize_from_health_report(&self, max_chars: usize) -> Self {
-        let is_key =
-            |word: &str| word.chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char));
+        let is_key = |word: &str| {
+            word.chars()
+                .all(|char| char.is_ascii_alphanumeric() || "_.".contains(char))
+        };
         self.sanitize_with(max_chars, |code| {
-            if code.split(": ").all(is_key) { code.to_owned() } else { "[command]".to_owned() }
+            if code.split(": ").all(is_key) {
+                code.to_owned()
+            } else {
+                "[command]".to_owned()
+            }
         })
     }
 
     /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
     fn sanitize_with(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
         let mut problem = self.with_truncated_texts(max_chars);
-        problem.since_ms =
-            self.since_ms.filter(|since| (WallTime::EPOCH..=MAX_FORMATTABLE_TIME).contains(since));
+        problem.since_ms = self
+            .since_ms
+            .filter(|since| (WallTime::EPOCH..=MAX_FORMATTABLE_TIME).contains(since));
 
         let mut remedy = String::new();
         for (index, span) in problem.remedy.split('`').enumerate() {
@@ -89,7 +100,9 @@ fn is_allowed_command(code: &str) -> bool {
         return false;
     }
 
-    ALLOWED_COMMANDS.iter().any(|pattern| matches_command_pattern(code, pattern))
+    ALLOWED_COMMANDS
+        .iter()
+        .any(|pattern| matches_command_pattern(code, pattern))
 }
 
 /// Whether `code` matches `pattern`, which is an entry of [`ALLOWED_COMMANDS`].
@@ -114,7 +127,10 @@ fn is_safe_argument(word: &str) -> bool {
         return !quoted_text.starts_with('-') && !quoted_text.contains('\'');
     }
 
-    !word.starts_with('-') && word.chars().all(|char| char.is_alphanumeric() || "/._-+:,@=%".contains(char))
+    !word.starts_with('-')
+        && word
+            .chars()
+            .all(|char| char.is_alphanumeric() || "/._-+:,@=%".contains(char))
 }
 
 #[cfg(test)]
@@ -139,11 +155,17 @@ mod tests {
         ] {
             for remedy in [format!("run `{command}`"), format!("run `{command}")] {
                 assert!(
-                    !problem_with_remedy(&remedy).sanitize_from_queried_node(99).remedy.contains('`'),
+                    !problem_with_remedy(&remedy)
+                        .sanitize_from_queried_node(99)
+                        .remedy
+                        .contains('`'),
                     "{remedy}"
                 );
                 assert!(
-                    !problem_with_remedy(&remedy).sanitize_from_health_report(99).remedy.contains('`'),
+                    !problem_with_remedy(&remedy)
+                        .sanitize_from_health_report(99)
+                        .remedy
+                        .contains('`'),
                     "{remedy}"
                 );
             }
@@ -162,8 +184,12 @@ mod tests {
 
     #[test]
     fn an_absurd_time_is_dropped() {
-        let since =
-            |time| problem_with_remedy("").with_start_time(time).sanitize_from_health_report(99).since_ms;
+        let since = |time| {
+            problem_with_remedy("")
+                .with_start_time(time)
+                .sanitize_from_health_report(99)
+                .since_ms
+        };
         assert_eq!([WallTime::MIN, WallTime(7), WallTime::MAX].map(since), [None, Some(WallTime(7)), None]);
     }
 }

@@ -16,7 +16,10 @@ struct OwnedFrame {
 fn to_owned_frame(frame: &ClientFrame<'_>) -> OwnedFrame {
     OwnedFrame {
         command: frame.command.as_str(),
-        headers: frame.all_headers().map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
+        headers: frame
+            .all_headers()
+            .map(|(name, value)| (name.into_owned(), value.into_owned()))
+            .collect(),
         body: frame.body.to_vec(),
     }
 }
@@ -62,8 +65,10 @@ fn assert_frame(version: StompVersion, input: &str, headers: &[(&str, &str)], bo
     assert_eq!(error, None, "{input:?}");
     assert_eq!(frames.len(), 1, "{input:?}: {frames:?}");
 
-    let headers: Vec<OwnedHeader> =
-        headers.iter().map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec())).collect();
+    let headers: Vec<OwnedHeader> = headers
+        .iter()
+        .map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()))
+        .collect();
     assert_eq!(frames[0].headers, headers, "{input:?}");
     assert_eq!(frames[0].body, body.as_bytes(), "{input:?}");
 }
@@ -247,7 +252,9 @@ fn sizes_are_limited_to_the_exact_byte() {
 #[test]
 fn before_the_session_is_open_a_large_body_is_an_error() {
     let error_for = |input: &str| {
-        ClientFrameDecoder::new(&SessionLimits::default()).decode(StompVersion::V1_0, input.as_bytes()).err()
+        ClientFrameDecoder::new(&SessionLimits::default())
+            .decode(StompVersion::V1_0, input.as_bytes())
+            .err()
     };
     for command in ["CONNECT", "STOMP", "SEND"] {
         for body in ["", "\n", &"x".repeat(MAX_BODY_BYTES_BEFORE_OPEN)] {
@@ -285,8 +292,12 @@ fn the_receipt_of_a_broken_frame_is_known_if_its_header_came_first() {
 fn arbitrary_header_text(version: StompVersion) -> BoxedStrategy<Vec<u8>> {
     match version {
         StompVersion::V1_0 => "[a-z\\\\éß@/]{1,8}".prop_map(String::into_bytes).boxed(),
-        StompVersion::V1_1 => "[ a-z\\\\:\n é]{0,8}[a-z:\\\\\n ]".prop_map(String::into_bytes).boxed(),
-        StompVersion::V1_2 => "[ a-z\\\\:\r\n é]{0,8}[a-z:\\\\\r\n ]".prop_map(String::into_bytes).boxed(),
+        StompVersion::V1_1 => "[ a-z\\\\:\n é]{0,8}[a-z:\\\\\n ]"
+            .prop_map(String::into_bytes)
+            .boxed(),
+        StompVersion::V1_2 => "[ a-z\\\\:\r\n é]{0,8}[a-z:\\\\\r\n ]"
+            .prop_map(String::into_bytes)
+            .boxed(),
     }
 }
 
@@ -309,9 +320,14 @@ fn arbitrary_version() -> impl Strategy<Value = StompVersion> {
 fn encode_frames(version: StompVersion, frames: &[OwnedFrame]) -> Vec<u8> {
     let mut out = Vec::new();
     for OwnedFrame { command, headers, body } in frames {
-        let names: Vec<&str> = headers.iter().map(|(name, _)| std::str::from_utf8(name).unwrap()).collect();
-        let headers: Vec<(&str, &[u8])> =
-            names.into_iter().zip(headers.iter().map(|(_, value)| &value[..])).collect();
+        let names: Vec<&str> = headers
+            .iter()
+            .map(|(name, _)| std::str::from_utf8(name).unwrap())
+            .collect();
+        let headers: Vec<(&str, &[u8])> = names
+            .into_iter()
+            .zip(headers.iter().map(|(_, value)| &value[..]))
+            .collect();
         encode::append_frame(version, command, &headers, body, &mut out);
     }
     out

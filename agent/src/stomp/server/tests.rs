@@ -45,7 +45,11 @@ pub(crate) async fn serve_one_session(
     };
 
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-    let client = ClientIdentity { address: peer.ip(), certificate_names: Vec::new(), permit: None };
+    let client = ClientIdentity {
+        address: peer.ip(),
+        certificate_names: Vec::new(),
+        permit: None,
+    };
     let (reader, writer) = tokio::io::split(stream);
     run_session(reader, writer, peer, client, Arc::new(context), 1).await;
 }
@@ -149,7 +153,12 @@ async fn with_custom_server<F: Future<Output = ()>>(
     let stop = CancellationToken::new();
     let AccessControl { users, clients } = access;
     let subscribers = Arc::new([subscribers]);
-    let backend = StompBackend { settings: Arc::new(settings), users, intake: intake.clone(), subscribers };
+    let backend = StompBackend {
+        settings: Arc::new(settings),
+        users,
+        intake: intake.clone(),
+        subscribers,
+    };
     let rig = TestStompServer {
         address: listener.local_addr().unwrap(),
         spool,
@@ -175,7 +184,9 @@ async fn with_custom_server<F: Future<Output = ()>>(
             () = seal_batches => {}
         }
     };
-    timeout(2 * TEST_TIMEOUT, all_tasks).await.expect("the server did not stop");
+    timeout(2 * TEST_TIMEOUT, all_tasks)
+        .await
+        .expect("the server did not stop");
 }
 
 impl TestStompServer {
@@ -193,8 +204,11 @@ impl TestStompServer {
 
     /// Leases batches from the link's backlog.
     async fn lease_backlog(&self) -> Vec<spool::LeasedBatch> {
-        let lease =
-            |spool: &mut Spool| spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap();
+        let lease = |spool: &mut Spool| {
+            spool
+                .lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20)
+                .unwrap()
+        };
         self.spool.run_on_thread(lease).await.unwrap()
     }
 
@@ -205,7 +219,9 @@ impl TestStompServer {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(TEST_TIMEOUT, poll_report).await.unwrap_or_else(|_| panic!("{lines} lines never came"));
+        timeout(TEST_TIMEOUT, poll_report)
+            .await
+            .unwrap_or_else(|_| panic!("{lines} lines never came"));
     }
 
     /// Fills the spool up to its limit.
@@ -239,8 +255,11 @@ impl TestStompServer {
     /// Empties the spool.
     async fn empty_spool(&self) {
         let deliver_all = self.spool.run_on_thread(|spool| {
-            while let Some(batch) =
-                spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap().into_iter().next()
+            while let Some(batch) = spool
+                .lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20)
+                .unwrap()
+                .into_iter()
+                .next()
             {
                 spool
                     .transact(|writer| {
@@ -316,8 +335,9 @@ impl RawStompClient {
     async fn read(&mut self) -> bool {
         let mut bytes = vec![0; 1 << 16];
         let result = timeout(TEST_TIMEOUT, self.stream.read(&mut bytes)).await;
-        let bytes_read =
-            result.unwrap_or_else(|_| panic!("nothing comes after {:?}", self.received_text)).unwrap();
+        let bytes_read = result
+            .unwrap_or_else(|_| panic!("nothing comes after {:?}", self.received_text))
+            .unwrap();
         self.received_text += &String::from_utf8_lossy(&bytes[..bytes_read]);
         bytes_read > 0
     }
@@ -337,6 +357,8 @@ fn receipt_with_rejected_lines(id: impl std::fmt::Display, lines: u64) -> String
 
 /// The whole text of an ERROR's body.
 fn error_text(response: &str) -> &str {
-    let start = response.find("ERROR\n").unwrap_or_else(|| panic!("no ERROR in {response:?}"));
+    let start = response
+        .find("ERROR\n")
+        .unwrap_or_else(|| panic!("no ERROR in {response:?}"));
     response[start..].split("\n\n").nth(1).unwrap()
 }

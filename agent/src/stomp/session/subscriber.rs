@@ -35,7 +35,8 @@ impl ServerSession {
         }
 
         let subscription =
-            self.subscriptions.subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
+            self.subscriptions
+                .subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
         self.queue_immediate_receipt(frame, None, 0);
         Ok(SessionAction::Subscribe(subscription))
     }
@@ -106,7 +107,9 @@ impl ServerSession {
 
     /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.
     pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription_number: u32, watermarks: &[Bytes]) {
-        let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else { return };
+        let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
+            return;
+        };
         for watermark in watermarks {
             let encoded = EncodedBatch {
                 headers: vec![(wire::WATERMARK_HEADER, wire::encode_watermark_header(watermark))],
@@ -136,7 +139,9 @@ impl ServerSession {
 
         let is_redelivered = delivery.is_redelivered();
         if subscription.uses_wire_format {
-            encoded.headers.extend(self.sender_status.take_update().into_headers());
+            encoded
+                .headers
+                .extend(self.sender_status.take_update().into_headers());
         } else {
             // If an ordinary subscriber does not acknowledge this batch, the batch enters retry backoff. This does not
             // apply to nodes, where a broken connection is not caused by the batch.

@@ -33,8 +33,19 @@ impl SessionFixture {
         let decoder = ClientFrameDecoder::new(&settings.limits);
         let subscriber_slot = ResourceBudget::new(settings.limits.max_subscribers).empty_share(None);
         let session = ServerSession::new(Arc::new(settings), 7, memory_share, subscriber_slot);
-        let context = FrameContext { now: Instant::now(), now_seconds: NOW_SECONDS, full_queues: &[false] };
-        Self { session, decoder, context, heartbeats: None, committed_lines: None, is_closed: false }
+        let context = FrameContext {
+            now: Instant::now(),
+            now_seconds: NOW_SECONDS,
+            full_queues: &[false],
+        };
+        Self {
+            session,
+            decoder,
+            context,
+            heartbeats: None,
+            committed_lines: None,
+            is_closed: false,
+        }
     }
 
     /// A session that speaks `version`.
@@ -66,7 +77,10 @@ impl SessionFixture {
                 SessionAction::Commit(CommittedTransaction { lines: mut lines_and_receipts, .. }, _) => {
                     let lines = lines_and_receipts.lines_by_queue.remove(0).lines;
                     self.committed_lines = Some(String::from_utf8(lines).unwrap());
-                    self.session.buffered_lines.receipts.append(lines_and_receipts.receipts);
+                    self.session
+                        .buffered_lines
+                        .receipts
+                        .append(lines_and_receipts.receipts);
                 }
                 action @ (SessionAction::StorePeerBatch { .. }
                 | SessionAction::ApplyWatermark(..)
@@ -91,7 +105,8 @@ impl SessionFixture {
         if let Ok(DecodeOutcome::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
             return self.session.blocking_queue(&frame, &[true]);
         }
-        self.session.blocking_queue(&decoder.partial_head(version, input.as_bytes())?, &[true])
+        self.session
+            .blocking_queue(&decoder.partial_head(version, input.as_bytes())?, &[true])
     }
 
     /// The frames that are sent once everything is on disk.
@@ -304,7 +319,9 @@ fn a_receipt_counts_the_rejected_lines_of_its_own_frame() {
     assert_eq!(client.feed_input(&sends), "");
     assert_eq!(client.buffered_lines(), "a 1 1700000002\n");
     assert_eq!(client.session.buffered_lines.lines_by_queue[0].rejected.len(), 2);
-    let other_receipts: String = (2..=4).map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n")).collect();
+    let other_receipts: String = (2..=4)
+        .map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n"))
+        .collect();
     assert_eq!(
         client.finish_commit(),
         "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n".to_owned() + &other_receipts
@@ -545,8 +562,9 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
              SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1700000001\0",
         );
 
-        let result =
-            client.session.on_reload(Arc::new(queues(&[remaining_queue])), Some(Permissions::unrestricted()));
+        let result = client
+            .session
+            .on_reload(Arc::new(queues(&[remaining_queue])), Some(Permissions::unrestricted()));
         assert_eq!(result, expected);
 
         client.feed_input("COMMIT\ntransaction:t\n\n\0");

@@ -121,7 +121,11 @@ impl<R: ConnectionReader> SessionReader<R> {
 
     /// The error for a session closed by a shutdown or a drain.
     fn shutdown_error(&self) -> StompServerError {
-        if self.context.stop.is_cancelled() { StompServerError::Stopping } else { StompServerError::Drained }
+        if self.context.stop.is_cancelled() {
+            StompServerError::Stopping
+        } else {
+            StompServerError::Drained
+        }
     }
 
     /// Waits until a full queue has free space, or until a reload. Meanwhile the session does not read from the
@@ -159,7 +163,9 @@ impl<R: ConnectionReader> SessionReader<R> {
         loop {
             lost_lines += self.discard_buffered_frames();
 
-            let Ok(buffer) = self.buffer.prepare_for_read() else { break };
+            let Ok(buffer) = self.buffer.prepare_for_read() else {
+                break;
+            };
             match timeout(SHUTDOWN_IDLE_TIMEOUT, self.reader.read_buf(buffer)).await {
                 Ok(Ok(bytes_read @ 1..)) if Instant::now() < deadline => self.buffer.on_read(bytes_read),
                 _ => break,
@@ -177,11 +183,16 @@ impl<R: ConnectionReader> SessionReader<R> {
         let version = self.session.version();
         let mut lost_lines = 0;
         let mut consumed_bytes = 0;
-        while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) =
-            self.decoder.decode(version, &self.buffer.unparsed_bytes()[consumed_bytes..])
+        while let Ok(DecodeOutcome::Frame(frame, frame_bytes)) = self
+            .decoder
+            .decode(version, &self.buffer.unparsed_bytes()[consumed_bytes..])
         {
             if frame.command == ClientCommand::Send && frame.header("receipt").is_none() {
-                lost_lines += frame.body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
+                lost_lines += frame
+                    .body
+                    .split(|&byte| byte == b'\n')
+                    .filter(|line| !line.is_empty())
+                    .count();
             }
             consumed_bytes += frame_bytes;
         }
@@ -228,7 +239,10 @@ impl From<StompServerError> for SessionReadError {
 
 /// Replaces `earliest` if it is unset or later than `deadline`.
 fn keep_earliest(earliest: &mut Option<(Instant, TimeoutAction)>, deadline: Instant, action: TimeoutAction) {
-    if earliest.as_ref().is_none_or(|(earliest_deadline, _)| deadline < *earliest_deadline) {
+    if earliest
+        .as_ref()
+        .is_none_or(|(earliest_deadline, _)| deadline < *earliest_deadline)
+    {
         *earliest = Some((deadline, action));
     }
 }

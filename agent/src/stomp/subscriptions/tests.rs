@@ -21,7 +21,11 @@ struct SubscriptionsFixture {
 
 impl SubscriptionsFixture {
     fn new(version: StompVersion) -> Self {
-        Self { version, subscriptions: SessionSubscriptions::new(), is_node: false }
+        Self {
+            version,
+            subscriptions: SessionSubscriptions::new(),
+            is_node: false,
+        }
     }
 
     fn subscribe(&mut self, headers: &str) -> Result<ClientSubscription, StompServerError> {
@@ -143,24 +147,39 @@ fn a_subscription_gets_the_options_that_it_requests() {
         (AckMode::Auto, PrefetchLimit::Count(DEFAULT_PREFETCH_COUNT), false)
     );
 
-    let subscription =
-        client.subscribe("id:2\nack:client\nactivemq.prefetchSize:7\npacketboat-wire:1\n").unwrap();
+    let subscription = client
+        .subscribe("id:2\nack:client\nactivemq.prefetchSize:7\npacketboat-wire:1\n")
+        .unwrap();
     assert_eq!(
         (subscription.ack_mode, subscription.prefetch, subscription.uses_wire_format),
         (AckMode::Client, PrefetchLimit::Count(7), false),
         "only a node gets wire frames"
     );
 
-    let both = client.subscribe("id:3\nprefetch-count:3\nactivemq.prefetchSize:7\n").unwrap();
+    let both = client
+        .subscribe("id:3\nprefetch-count:3\nactivemq.prefetchSize:7\n")
+        .unwrap();
     assert_eq!(both.prefetch, PrefetchLimit::Count(3));
     for no_limit in ["100000", "0", "-1"] {
-        let subscription = client.subscribe(&format!("id:{no_limit}\nprefetch-count:{no_limit}\n")).unwrap();
+        let subscription = client
+            .subscribe(&format!("id:{no_limit}\nprefetch-count:{no_limit}\n"))
+            .unwrap();
         assert_eq!(subscription.prefetch, PrefetchLimit::Count(MAX_PREFETCH_COUNT));
     }
 
     client.is_node = true;
-    assert!(client.subscribe("id:5\npacketboat-wire:1\n").unwrap().uses_wire_format);
-    assert!(!client.subscribe("id:6\npacketboat-wire:2\n").unwrap().uses_wire_format);
+    assert!(
+        client
+            .subscribe("id:5\npacketboat-wire:1\n")
+            .unwrap()
+            .uses_wire_format
+    );
+    assert!(
+        !client
+            .subscribe("id:6\npacketboat-wire:2\n")
+            .unwrap()
+            .uses_wire_format
+    );
 }
 
 #[test]

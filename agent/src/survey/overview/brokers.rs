@@ -85,7 +85,10 @@ fn rate_by_links(broker: &RosterBroker, links: BrokerLinks<'_>) -> NodeView {
     let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
 
     // Only agents count, because a consumer's link also fails when its database does.
-    let agent_links: Vec<_> = links.iter().filter(|(node, _)| node.kind == NodeKind::Agent).collect();
+    let agent_links: Vec<_> = links
+        .iter()
+        .filter(|(node, _)| node.kind == NodeKind::Agent)
+        .collect();
     let is_up_for_agents = agent_links.iter().any(|(_, link)| link.state == LinkState::Up);
     let worst_failure = agent_links
         .iter()
@@ -121,7 +124,9 @@ fn rate_by_management_api(
     broker: &RosterBroker,
     results: &SurveyResults<'_>,
 ) -> Vec<MeshProblem> {
-    let Some(management) = &broker.management else { return Vec::new() };
+    let Some(management) = &broker.management else {
+        return Vec::new();
+    };
 
     let failure_reason = match results.brokers.get(broker.name.as_str()) {
         Some(Ok(state)) => {
@@ -150,8 +155,13 @@ fn cluster_problems(broker: &RosterBroker, state: &RabbitMqClusterState) -> Vec<
     let mut problems = Vec::new();
 
     for (resource, remedy) in ALARM_REMEDIES {
-        let alarms = state.alarms.iter().filter(|alarm| alarm.resource.starts_with(resource));
-        let Some(hosts) = format_hosts(alarms.map(|alarm| alarm.node.as_str())) else { continue };
+        let alarms = state
+            .alarms
+            .iter()
+            .filter(|alarm| alarm.resource.starts_with(resource));
+        let Some(hosts) = format_hosts(alarms.map(|alarm| alarm.node.as_str())) else {
+            continue;
+        };
 
         let text = format!("{resource} alarm on {hosts}: not accepting metrics");
         let remedy = format!(
@@ -183,8 +193,14 @@ fn broker_problem(
 
 /// Formats untrusted host names as a list. `None` if there are none.
 fn format_hosts<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
-    let names: Vec<_> = names.map(|name| replace_backticks(&truncate_text(name, MAX_HOST_CHARS))).collect();
-    if names.is_empty() { None } else { Some(format_name_list(&names)) }
+    let names: Vec<_> = names
+        .map(|name| replace_backticks(&truncate_text(name, MAX_HOST_CHARS)))
+        .collect();
+    if names.is_empty() {
+        None
+    } else {
+        Some(format_name_list(&names))
+    }
 }
 
 /// The broker and agent queues that are not being consumed.
@@ -193,7 +209,11 @@ fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[NodeView]) -> Ve
     let mut queues: BTreeMap<(&str, &str), SurveyedQueue<'_>> = BTreeMap::new();
     for (member, view) in results.roster.members.iter().zip(nodes) {
         for (owner, queue_name) in &member.subscriptions {
-            queues.entry((owner, queue_name)).or_default().readers.push((member, view));
+            queues
+                .entry((owner, queue_name))
+                .or_default()
+                .readers
+                .push((member, view));
         }
     }
     for (broker, response) in &results.brokers {
@@ -205,10 +225,15 @@ fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[NodeView]) -> Ve
 
     let mut problems = Vec::new();
     for ((owner, queue_name), queue) in queues {
-        let Some(mut outage) = unconsumed_queue_problem(owner, queue_name, &queue) else { continue };
+        let Some(mut outage) = unconsumed_queue_problem(owner, queue_name, &queue) else {
+            continue;
+        };
 
         // The outage began when the last reader was lost. A reader without such a time sorts first.
-        let readers = outage.nodes.iter().filter_map(|name| results.nodes.get(name.as_str()));
+        let readers = outage
+            .nodes
+            .iter()
+            .filter_map(|name| results.nodes.get(name.as_str()));
         let last_reader = readers.max_by_key(|node| node.lost_since);
         outage.problem.since_ms = last_reader.and_then(|node| node.failed_at);
         problems.push(outage);
@@ -230,7 +255,10 @@ fn unconsumed_queue_problem(owner: &str, queue_name: &str, queue: &SurveyedQueue
         }
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
         (Severity::Warning, no_consumer, remedy)
-    } else if readers.iter().all(|(member, node)| member.is_consumer && node.is_down()) {
+    } else if readers
+        .iter()
+        .all(|(member, node)| member.is_consumer && node.is_down())
+    {
         let prefix = match readers.len() {
             1 => format!("the only consumer of {owner} is"),
             2 => format!("both consumers of {owner} are"),

@@ -24,17 +24,23 @@ pub(super) fn report_database_outages(nodes: &mut [NodeView], problems: &mut Vec
             .iter()
             .all(|node| node.is_down() || node.stats.unreachable_databases.contains(&database.name));
         // If all writers are consumers that are down, their queue's problem already reports it.
-        let is_queue_problem = writers.iter().all(|node| node.is_down() && node.kind == NodeKind::Consumer);
+        let is_queue_problem = writers
+            .iter()
+            .all(|node| node.is_down() && node.kind == NodeKind::Consumer);
         if !is_cut_off || is_queue_problem {
             continue;
         }
 
         let causes = problems
             .extract_if(.., |problem| {
-                writers.iter().any(|node| is_cause_of_database_outage(problem, node, &database.name))
+                writers
+                    .iter()
+                    .any(|node| is_cause_of_database_outage(problem, node, &database.name))
             })
             .collect();
-        let Some(outage) = merge_causes(causes, &database, &writers) else { continue };
+        let Some(outage) = merge_causes(causes, &database, &writers) else {
+            continue;
+        };
         problems.push(outage);
 
         for index in writer_indexes {
@@ -57,8 +63,11 @@ fn merge_causes(
     let MeshProblem { mut problem, nodes, scope } = causes.next()?;
     let other_causes = causes.len();
 
-    let node_prefix =
-        if scope == ProblemScope::Component { format!("{}, ", nodes[0]) } else { String::new() };
+    let node_prefix = if scope == ProblemScope::Component {
+        format!("{}, ", nodes[0])
+    } else {
+        String::new()
+    };
     problem.text = format!("{node_prefix}{}: {}", problem.subject, problem.text);
     if other_causes > 0 {
         problem.text += &format!("; {other_causes} more of its links or writers failing");
@@ -79,7 +88,9 @@ fn is_cause_of_database_outage(problem: &MeshProblem, node: &NodeView, database:
     match (&problem.problem.subject, problem.problem.phase) {
         (ProblemSubject::Link(name), ImpactPhase::Present) => {
             let links = &node.stats.links;
-            links.iter().any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
+            links
+                .iter()
+                .any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
         }
         _ => problem.scope == ProblemScope::Node,
     }

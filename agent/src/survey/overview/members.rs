@@ -30,7 +30,11 @@ pub(super) fn rate_members(results: &SurveyResults<'_>, now: WallTime) -> (Vec<N
     let mut problems = Vec::new();
 
     for member in &results.roster.members {
-        let kind = if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent };
+        let kind = if member.is_consumer {
+            NodeKind::Consumer
+        } else {
+            NodeKind::Agent
+        };
         let mut view = NodeView {
             region: member.region.clone(),
             sends_to: member.next_hops.to_vec(),
@@ -226,7 +230,10 @@ pub(super) fn merge_node_outages(problems: Vec<MeshProblem>, nodes: &[NodeView])
     let mut nodes_by_failure: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for problem in &problems {
         if let Some(failure) = node_failure(problem) {
-            nodes_by_failure.entry(failure).or_default().extend(problem.nodes.clone());
+            nodes_by_failure
+                .entry(failure)
+                .or_default()
+                .extend(problem.nodes.clone());
         }
     }
     nodes_by_failure.retain(|_, names| names.len() > MAX_LISTED_NAMES);

@@ -51,7 +51,12 @@ impl<'s> RootCauseAnalysis<'s> {
         let upper_median = clocks[clocks.len() / 2];
         let median = now.clamp(lower_median, upper_median);
 
-        Self { results, median_clock: median, uncollected_agents, nodes_with_expired_cert: expired_nodes }
+        Self {
+            results,
+            median_clock: median,
+            uncollected_agents,
+            nodes_with_expired_cert: expired_nodes,
+        }
     }
 
     /// The problems that belong to the node `name`, worst first.
@@ -63,7 +68,9 @@ impl<'s> RootCauseAnalysis<'s> {
             .cloned()
             .collect();
 
-        let reports_clock_skew = own_problems.iter().any(|problem| problem.subject == ProblemSubject::Clock);
+        let reports_clock_skew = own_problems
+            .iter()
+            .any(|problem| problem.subject == ProblemSubject::Clock);
         if self.has_clock_skew(summary) && !reports_clock_skew {
             own_problems.push(problems::local_clock_problem(
                 summary.clock_time.offset_from(self.median_clock),
@@ -107,8 +114,12 @@ impl<'s> RootCauseAnalysis<'s> {
 
     /// Whether the host of the node `name` refused the connection.
     fn is_dead(&self, name: &str) -> bool {
-        let Some(node) = self.results.nodes.get(name) else { return false };
-        node.response.as_ref().is_err_and(|error| error.kind == QueryErrorKind::ConnectionRefused)
+        let Some(node) = self.results.nodes.get(name) else {
+            return false;
+        };
+        node.response
+            .as_ref()
+            .is_err_and(|error| error.kind == QueryErrorKind::ConnectionRefused)
     }
 
     fn has_clock_skew(&self, summary: &NodeSummary) -> bool {
@@ -124,15 +135,19 @@ impl<'s> RootCauseAnalysis<'s> {
             ProblemSubject::Node(peer_name) => peer_name,
             _ => return false,
         };
-        let Some(peer) = self.results.nodes.get(peer_name.as_str()) else { return false };
+        let Some(peer) = self.results.nodes.get(peer_name.as_str()) else {
+            return false;
+        };
 
         // Peer silence is critical, whereas clock skew is a warning.
         let is_silence = problem.severity == Severity::Critical;
         match &peer.response {
             Err(_) => is_silence && peer.peer_report.as_ref().is_some_and(|report| report.is_silent),
-            Ok(summary) if is_silence => {
-                summary.stats.links.iter().any(|link| link.node == name && link.state == LinkState::Paused)
-            }
+            Ok(summary) if is_silence => summary
+                .stats
+                .links
+                .iter()
+                .any(|link| link.node == name && link.state == LinkState::Paused),
             Ok(summary) => self.has_clock_skew(summary),
         }
     }

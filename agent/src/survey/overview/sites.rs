@@ -31,8 +31,13 @@ pub(super) fn rate_sites(
                 *worst = watermark;
             }
 
-            let Some(severity) = sites::severity_for_state(watermark.state) else { continue };
-            if !problems.iter().any(|problem| is_cause_of_delay(problem, watermark, severity, &writer.name)) {
+            let Some(severity) = sites::severity_for_state(watermark.state) else {
+                continue;
+            };
+            if !problems
+                .iter()
+                .any(|problem| is_cause_of_delay(problem, watermark, severity, &writer.name))
+            {
                 unexplained_watermarks.push(watermark);
             }
         }

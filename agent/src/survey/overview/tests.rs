@@ -23,7 +23,9 @@ agents:
 consumers:
   one: { host: g1, from: mq, graphite: [g] }
   two: { host: g2, from: mq, graphite: [g] }";
-    Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}")).roster()
+    Topology::parse(text)
+        .unwrap_or_else(|errors| panic!("{errors}"))
+        .roster()
 }
 
 /// A survey in which all nodes are healthy.
@@ -77,7 +79,9 @@ fn broker_with_queue(messages: u64, consumers: u64) -> RabbitMqClusterState {
 /// The problems, then the nodes that are not simply ok.
 fn overview_lines(results: SurveyResults<'_>) -> Vec<String> {
     let MeshOverview { problems, nodes, .. } = MeshOverview::from_results("m", results, WallTime(NOW_MS));
-    let problems = problems.iter().map(|entry| format!("{}: {}", entry.problem.subject, entry.problem.text));
+    let problems = problems
+        .iter()
+        .map(|entry| format!("{}: {}", entry.problem.subject, entry.problem.text));
     let nodes = nodes
         .iter()
         .filter(|node| node.state.to_string() != "ok")
@@ -121,7 +125,9 @@ fn a_node_does_not_die_when_somebody_opens_the_page() {
         record_status(&mut results, "eu", peer_status);
         history.record_and_supplement(&mut results, WallTime(NOW_MS));
 
-        let since = MeshOverview::from_results("m", results, WallTime(NOW_MS)).problems[0].problem.since_ms;
+        let since = MeshOverview::from_results("m", results, WallTime(NOW_MS)).problems[0]
+            .problem
+            .since_ms;
         since.map(|since| (NOW_MS - since.0) / MINUTE_MS)
     };
 
@@ -338,8 +344,11 @@ fn consumer_status(state: &str) -> Value {
     let next_hops = json!([{ "kind": "graphite", "database": "g:2003" }]);
     let link =
         json!({ "name": "g", "state": state, "since_ms": NOW_MS - 5 * MINUTE_MS, "next_hops": next_hops });
-    let problems =
-        if state == "up" { Vec::new() } else { vec![problem_json("warning", "present", "link g", 5)] };
+    let problems = if state == "up" {
+        Vec::new()
+    } else {
+        vec![problem_json("warning", "present", "link g", 5)]
+    };
     json!({ "links": [link], "problems": problems })
 }
 
@@ -477,7 +486,11 @@ fn results_with_watermark<'r>(
     if let Some(state) = state {
         us["state"] = state.into();
     }
-    us["eta_seconds"] = if state == Some("behind") { 300.into() } else { Value::Null };
+    us["eta_seconds"] = if state == Some("behind") {
+        300.into()
+    } else {
+        Value::Null
+    };
 
     for name in ["one", "two"] {
         record_status(&mut results, name, json!({ "complete": [us] }));
@@ -527,7 +540,10 @@ fn a_pause_of_another_link_does_not_hide_a_stalled_site() {
     let roster = roster();
     let is_critical = |paused: &str| {
         let mut results = results_with_watermark(&roster, Some("stalled"), "us");
-        let watermarks = results.nodes.values_mut().flat_map(|node| node.watermarks.values_mut());
+        let watermarks = results
+            .nodes
+            .values_mut()
+            .flat_map(|node| node.watermarks.values_mut());
         for watermark in watermarks {
             watermark.blocked_link = Some("mq".to_owned());
         }

@@ -17,7 +17,9 @@ struct TopologyUsage {
 
 /// Adds a warning for the nodes that still run a different topology after a rollout.
 pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut Vec<MeshProblem>) {
-    let Some((common_fingerprint, common_usage)) = most_common_topology(nodes) else { return };
+    let Some((common_fingerprint, common_usage)) = most_common_topology(nodes) else {
+        return;
+    };
     let nodes_with_topology_problem: HashSet<_> = problems
         .iter()
         .filter(|entry| entry.problem.subject == ProblemSubject::Topology)
@@ -26,7 +28,9 @@ pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut 
 
     let mut outliers = Vec::new();
     for node in nodes {
-        let Some(fingerprint) = &node.stats.topology else { continue };
+        let Some(fingerprint) = &node.stats.topology else {
+            continue;
+        };
         if *fingerprint == common_fingerprint {
             continue;
         }
@@ -64,12 +68,16 @@ pub(super) fn report_topology_mismatches(nodes: &mut [NodeView], problems: &mut 
 fn most_common_topology(nodes: &[NodeView]) -> Option<(String, TopologyUsage)> {
     let mut usages: BTreeMap<String, TopologyUsage> = BTreeMap::new();
     for node in nodes {
-        let Some(fingerprint) = &node.stats.topology else { continue };
+        let Some(fingerprint) = &node.stats.topology else {
+            continue;
+        };
         let usage = usages.entry(fingerprint.clone()).or_default();
         usage.node_count += 1;
         usage.age_seconds = usage.age_seconds.max(node.stats.topology_age_seconds);
     }
 
     // The newer topology wins a tie.
-    usages.into_iter().max_by_key(|(_, usage)| (usage.node_count, Reverse(usage.age_seconds)))
+    usages
+        .into_iter()
+        .max_by_key(|(_, usage)| (usage.node_count, Reverse(usage.age_seconds)))
 }

@@ -53,7 +53,10 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Node
             };
 
             let writers = sites.entry(origin).or_default().entry(database).or_default();
-            if writers.get(group.as_str()).is_none_or(|latest| watermark.is_later_than(latest)) {
+            if writers
+                .get(group.as_str())
+                .is_none_or(|latest| watermark.is_later_than(latest))
+            {
                 writers.insert(group, watermark);
             }
         }

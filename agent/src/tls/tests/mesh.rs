@@ -53,11 +53,18 @@ async fn https_get(
     path: &str,
 ) -> String {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let files = TlsClientCredentials::load(&fixture.client_settings(identity)).await.unwrap();
-    let Ok(stream) = TcpStream::connect(address).await else { return String::new() };
+    let files = TlsClientCredentials::load(&fixture.client_settings(identity))
+        .await
+        .unwrap();
+    let Ok(stream) = TcpStream::connect(address).await else {
+        return String::new();
+    };
     let mut stream = files.connect(stream, "localhost").await.unwrap();
 
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+        .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
     stream.flush().await.unwrap();
 
     let mut response = String::new();
@@ -91,7 +98,9 @@ async fn wait_for_text(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     let fixture = TlsFixture::new();
-    let client = fixture.ca.issue(CertificateSpec::for_hosts(&["localhost", "us.test"]));
+    let client = fixture
+        .ca
+        .issue(CertificateSpec::for_hosts(&["localhost", "us.test"]));
     client.write_files(fixture.dir.path(), "client");
     fixture.ca.write_file(fixture.dir.path(), "ca");
     // Links connect to a loopback node by IP address.
@@ -107,14 +116,20 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     let run = |name: &str| {
         let agent = NodeSetup::for_agent(&mesh, name).unwrap();
         let stop = stop.clone();
-        async move { node::run(agent, Clock::system(), TopologyReloader::disabled(), stop).await.unwrap() }
+        async move {
+            node::run(agent, Clock::system(), TopologyReloader::disabled(), stop)
+                .await
+                .unwrap()
+        }
     };
 
     let test = async {
         wait_for_text(&fixture, None, ports.us_https, "/readyz", "accepting").await;
         wait_for_text(&fixture, Some(&client), ports.eu_https, "/readyz", "accepting").await;
 
-        let mut producer = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_stomp)).await.unwrap();
+        let mut producer = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_stomp))
+            .await
+            .unwrap();
         let frames =
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0SEND\ndestination:/queue/graphite\n\na 1 1700000001\0";
         producer.write_all(frames.as_bytes()).await.unwrap();
@@ -139,14 +154,23 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         wait_for_text(&fixture, None, ports.us_https, "/metrics", &expected).await;
 
         // A node with a `client_ca` serves nothing to a client without a certificate.
-        let files = TlsClientCredentials::load(&fixture.client_settings(None)).await.unwrap();
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.eu_https)).await.unwrap();
+        let files = TlsClientCredentials::load(&fixture.client_settings(None))
+            .await
+            .unwrap();
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.eu_https))
+            .await
+            .unwrap();
         if let Ok(mut stream) = files.connect(stream, "localhost").await {
             assert!(stream.read(&mut [0]).await.is_err());
         }
 
-        let mut plain_client = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_https)).await.unwrap();
-        plain_client.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+        let mut plain_client = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_https))
+            .await
+            .unwrap();
+        plain_client
+            .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+            .await
+            .unwrap();
         let mut response = String::new();
         plain_client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("use https://"), "{response}");

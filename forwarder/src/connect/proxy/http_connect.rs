@@ -72,7 +72,9 @@ fn explain_rejection(
     target: &Endpoint,
 ) -> TunnelLegError {
     let cause = format!("the proxy returned {status}");
-    let schemes: Vec<_> = header_values(head, "proxy-authenticate").map(str::to_ascii_lowercase).collect();
+    let schemes: Vec<_> = header_values(head, "proxy-authenticate")
+        .map(str::to_ascii_lowercase)
+        .collect();
     let accepts_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.contains("basic"));
     let is_unknown_name = header_values(head, "x-squid-error").any(|error| error.starts_with("ERR_DNS_FAIL"));
 
@@ -103,5 +105,7 @@ fn explain_rejection(
 /// The values of a header.
 fn header_values<'a>(head: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let headers = head.lines().filter_map(|line| line.split_once(':'));
-    headers.filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    headers
+        .filter(move |(key, _)| key.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.trim())
 }

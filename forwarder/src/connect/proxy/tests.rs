@@ -16,12 +16,19 @@ struct ProxyHandshakeOutcome {
 }
 
 fn run_handshake_with(kind: ProxyKind, host: &str, passcode: &str, response: &[u8]) -> ProxyHandshakeOutcome {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
     runtime.unwrap().block_on(async {
         let (mut client, mut proxy) = duplex(1 << 20);
         proxy.write_all(response).await.unwrap();
 
-        let login = ProxyCredentials { name: "me", passcode: Passcode::new(passcode), file: "/p".as_ref() };
+        let login = ProxyCredentials {
+            name: "me",
+            passcode: Passcode::new(passcode),
+            file: "/p".as_ref(),
+        };
         let result =
             negotiate_tunnel(&mut client, kind, Some(&login), &Endpoint { host: host.into(), port: 258 })
                 .await;

@@ -27,7 +27,11 @@ pub(super) struct CatchUpLimiter {
 
 impl CatchUpLimiter {
     pub(super) fn new(now: Instant) -> Self {
-        Self { next_send_by_count: now, next_send_by_time: now, latest_timestamp: None }
+        Self {
+            next_send_by_count: now,
+            next_send_by_time: now,
+            latest_timestamp: None,
+        }
     }
 
     pub(super) fn next_send_at(&self) -> Instant {
@@ -44,8 +48,12 @@ impl CatchUpLimiter {
         if batch.append_content(&mut content).is_err() {
             return;
         }
-        let Ok(chunk) = RemoteWriteChunk::parse_summary(&content) else { return };
-        let Some((_, latest_timestamp)) = chunk.time_range_seconds() else { return };
+        let Ok(chunk) = RemoteWriteChunk::parse_summary(&content) else {
+            return;
+        };
+        let Some((_, latest_timestamp)) = chunk.time_range_seconds() else {
+            return;
+        };
 
         // A sender whose clock is ahead must not switch the limit off.
         let accepted_seconds = batch.accepted_ms.end() / 1000;
@@ -95,8 +103,12 @@ mod tests {
             let mut limiter = CatchUpLimiter::new(now);
             for time in [1_700_000_000, 1_700_000_060] {
                 let accepted_ms = 1_800_000_000_000..=1_800_000_000_000;
-                let mut batch =
-                    Batch { origin: None, encoding: BatchEncoding::Plain, parts: Vec::new(), accepted_ms };
+                let mut batch = Batch {
+                    origin: None,
+                    encoding: BatchEncoding::Plain,
+                    parts: Vec::new(),
+                    accepted_ms,
+                };
                 batch.replace_content(content(format!("up 1 {time}\n").repeat(500).into_bytes()), true);
                 limiter.on_sent(&batch, now);
             }

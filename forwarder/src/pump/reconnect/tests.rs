@@ -43,7 +43,10 @@ async fn run_link(
     let detector = PoisonDetector::new(false);
 
     let link = pump_with_reconnect(&mut source, upstream, retry, detector, &watch, stop);
-    timeout(TEST_TIMEOUT, link).await.expect("it hangs").expect("the model is never lost");
+    timeout(TEST_TIMEOUT, link)
+        .await
+        .expect("it hangs")
+        .expect("the model is never lost");
     watch
 }
 
@@ -325,7 +328,10 @@ async fn drain_broker(
     let model = MockSource::with_batches(20);
     let log = ConsumerEventLog::default();
     let heartbeats = Arc::new(AtomicUsize::new(0));
-    let lifetimes = lifetimes.iter().map(|lifetime| Duration::from_secs(*lifetime)).collect();
+    let lifetimes = lifetimes
+        .iter()
+        .map(|lifetime| Duration::from_secs(*lifetime))
+        .collect();
     let broker = RecordingBroker {
         model: model.clone(),
         log: log.clone(),
@@ -337,8 +343,11 @@ async fn drain_broker(
     let start = Instant::now();
     let stop = CancellationToken::new();
     let watch = new_link_watch();
-    let pool =
-        MockPoolConnector { upstream: MockUpstream::new(&model, 5, behavior), log: log.clone(), start };
+    let pool = MockPoolConnector {
+        upstream: MockUpstream::new(&model, 5, behavior),
+        log: log.clone(),
+        start,
+    };
     let subscribe = MockSubscriptionConnector { broker, start };
 
     let draining = consume_with_reconnect(
@@ -353,12 +362,19 @@ async fn drain_broker(
         sleep(time).await;
         stop.cancel();
     };
-    timeout(TEST_TIMEOUT, async { tokio::join!(draining, stopping) }).await.expect("it hangs");
+    timeout(TEST_TIMEOUT, async { tokio::join!(draining, stopping) })
+        .await
+        .expect("it hangs");
 
     let log = log.lock().clone();
     model.batches().assert_each_in_one_state(20);
     assert!(model.batches().leased.is_empty());
-    ConsumerRunResult { model, log, heartbeats: heartbeats.load(Ordering::Relaxed), watch }
+    ConsumerRunResult {
+        model,
+        log,
+        heartbeats: heartbeats.load(Ordering::Relaxed),
+        watch,
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -461,10 +477,17 @@ async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
 
     // The interval between handovers grows with each subscription.
     let resubscribing_run = drain_for(Duration::from_secs(20_000), &[100; 100], FailsOnEveryBatch).await;
-    let intervals: Vec<u64> =
-        handover_times(&resubscribing_run).windows(2).map(|pair| pair[1] - pair[0]).collect();
+    let intervals: Vec<u64> = handover_times(&resubscribing_run)
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .collect();
     assert!(intervals[0] < 200 && intervals.len() < 12, "{intervals:?}");
-    assert!(intervals.last().is_some_and(|last| *last >= MAX_HANDOVER_INTERVAL.as_secs()), "{intervals:?}");
+    assert!(
+        intervals
+            .last()
+            .is_some_and(|last| *last >= MAX_HANDOVER_INTERVAL.as_secs()),
+        "{intervals:?}"
+    );
 
     // Each sink accepts one batch, so the handover timeout never expires.
     let intermittent_run =
@@ -536,7 +559,11 @@ impl UpstreamBehavior for SlowUpstream {
         }
 
         self.is_pausing = !self.is_pausing;
-        Some(if self.is_pausing { UpstreamAction::Pause(self.interval) } else { UpstreamAction::Confirm(0) })
+        Some(if self.is_pausing {
+            UpstreamAction::Pause(self.interval)
+        } else {
+            UpstreamAction::Confirm(0)
+        })
     }
 }
 

@@ -46,7 +46,8 @@ impl LatenessDetector {
     }
 
     fn current_streak(&self, now: Instant) -> Option<LateBatchStreak> {
-        self.streak.filter(|streak| now - streak.last_confirmed_at < LATE_BATCH_AGE)
+        self.streak
+            .filter(|streak| now - streak.last_confirmed_at < LATE_BATCH_AGE)
     }
 }
 

@@ -110,7 +110,12 @@ impl StallDetector {
 
 impl OngoingStall {
     fn new(since: SteadyTime) -> Self {
-        Self { since, is_trickling: false, has_responded: false, probation: None }
+        Self {
+            since,
+            is_trickling: false,
+            has_responded: false,
+            probation: None,
+        }
     }
 
     /// Starts or advances the probation if the next hop has responded. Returns whether the stall is over.

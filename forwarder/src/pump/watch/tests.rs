@@ -61,7 +61,13 @@ fn sent_batch(lines: u32, accepted_ms: i64) -> SentBatch {
     SentBatch::from_batch(&Batch {
         origin: None,
         encoding: BatchEncoding::Plain,
-        parts: vec![BatchPart { seq: 1, lines, raw_bytes: 0, body: bytes::Bytes::new(), plain: None }],
+        parts: vec![BatchPart {
+            seq: 1,
+            lines,
+            raw_bytes: 0,
+            body: bytes::Bytes::new(),
+            plain: None,
+        }],
         accepted_ms: accepted_ms..=i64::MAX,
     })
 }
@@ -107,7 +113,8 @@ fn a_refused_link_stays_refused_until_a_batch_is_confirmed() {
     assert_eq!(rig.state(), (LinkState::Refused, 3000));
 
     rig.set_time(6000).on_connected(true);
-    rig.set_time(7000).on_confirmed(&sent_batch(5, 6500), Duration::from_secs(1));
+    rig.set_time(7000)
+        .on_confirmed(&sent_batch(5, 6500), Duration::from_secs(1));
     assert_eq!(rig.state(), (LinkState::Up, 7000));
     let expected = ["up true", "up false", "reconnected", "reconnected", "up true", "confirmed 5 1s 500ms"];
     assert_eq!(rig.recorder.take_calls(), expected);
@@ -158,7 +165,8 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.set_time(64_000).on_connected(false);
     assert_eq!(rig.state(), (LinkState::Stalled, 3000));
 
-    rig.set_time(65_000).on_confirmed(&sent_batch(5, 3000), Duration::ZERO);
+    rig.set_time(65_000)
+        .on_confirmed(&sent_batch(5, 3000), Duration::ZERO);
     rig.watch.tick(0);
     assert_eq!(rig.state(), (LinkState::Up, 65_000));
 }
@@ -172,7 +180,8 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
 
     for session in 1..10 {
         rig.watch.in_flight_tracker().remove(&LeaseKey(session - 1));
-        rig.set_time(60_000 * session.cast_signed()).on_failure(&connection_lost(), false);
+        rig.set_time(60_000 * session.cast_signed())
+            .on_failure(&connection_lost(), false);
         rig.watch.on_connected(false);
         rig.watch.on_confirmed(&sent_batch(5, 0), Duration::ZERO);
         for seconds in [1, 1, 1, 57] {
@@ -182,7 +191,14 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
     }
 
     assert!(rig.watch.status().is_trickling);
-    assert_eq!(rig.recorder.take_calls().iter().filter(|call| call.starts_with("up")).count(), 2);
+    assert_eq!(
+        rig.recorder
+            .take_calls()
+            .iter()
+            .filter(|call| call.starts_with("up"))
+            .count(),
+        2
+    );
 }
 
 #[test]
@@ -202,7 +218,8 @@ fn a_link_that_was_down_before_a_restart_is_down_since_then() {
 #[test]
 fn confirmed_and_set_aside_batches_are_counted() {
     let rig = new_fixture();
-    rig.set_time(1500).on_confirmed(&sent_batch(5, 1000), Duration::from_millis(90));
+    rig.set_time(1500)
+        .on_confirmed(&sent_batch(5, 1000), Duration::from_millis(90));
     rig.set_time(1500).on_confirmed(&sent_batch(7, 9000), Duration::ZERO);
     rig.set_time(1500).on_set_aside("loop");
 
@@ -268,7 +285,15 @@ fn a_step_of_the_clock_does_not_change_the_age_of_a_state() {
 
 #[test]
 fn a_link_is_not_down_since_a_time_in_the_future() {
-    assert_eq!(new_fixture().watch.with_last_confirmation(Some(WallTime(9000))).status().since.0, 1000);
+    assert_eq!(
+        new_fixture()
+            .watch
+            .with_last_confirmation(Some(WallTime(9000)))
+            .status()
+            .since
+            .0,
+        1000
+    );
 }
 
 #[tokio::test(start_paused = true)]

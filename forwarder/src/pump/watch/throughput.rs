@@ -27,15 +27,19 @@ struct ThroughputSample {
 impl ThroughputMeter {
     /// Samples the link state. Call this about once per second.
     pub(super) fn record_sample(&mut self, is_full: bool, confirmed_lines: u64, now: Instant) {
-        let has_backpressure_ended =
-            self.samples.back().is_some_and(|last| now >= last.sampled_at + MIN_BACKPRESSURE_DURATION);
+        let has_backpressure_ended = self
+            .samples
+            .back()
+            .is_some_and(|last| now >= last.sampled_at + MIN_BACKPRESSURE_DURATION);
         if has_backpressure_ended {
             self.samples.clear();
         }
-        self.samples.retain(|sample| now <= sample.sampled_at + AVERAGING_WINDOW);
+        self.samples
+            .retain(|sample| now <= sample.sampled_at + AVERAGING_WINDOW);
 
         if is_full {
-            self.samples.push_back(ThroughputSample { sampled_at: now, confirmed_lines });
+            self.samples
+                .push_back(ThroughputSample { sampled_at: now, confirmed_lines });
         }
     }
 

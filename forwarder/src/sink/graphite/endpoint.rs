@@ -168,7 +168,9 @@ impl EndpointState {
         if self.session.retry_at.is_some() {
             return false;
         }
-        let Some(connection) = self.permanent_connection() else { return false };
+        let Some(connection) = self.permanent_connection() else {
+            return false;
+        };
 
         // A proxy without a backend also accepts connections, so while one is suspected, the connection must have
         // stayed open longer than such a proxy would allow.
@@ -227,13 +229,20 @@ impl EndpointState {
     /// Whether a connection was recently closed early while the witness stayed open. This happens behind a load
     /// balancer with one dead backend.
     fn is_dead_backend_suspected(&self, now: Instant) -> bool {
-        let Some(suspected_at) = self.proxy_suspected_at else { return false };
+        let Some(suspected_at) = self.proxy_suspected_at else {
+            return false;
+        };
         self.is_proxy_suspected(now)
-            && self.permanent_connection().is_some_and(|witness| witness.opened_at < suspected_at)
+            && self
+                .permanent_connection()
+                .is_some_and(|witness| witness.opened_at < suspected_at)
     }
 
     fn probes(&self) -> impl Iterator<Item = &GraphiteConnection> {
-        self.session.connections.iter().filter(|connection| connection.role == ConnectionRole::Probe)
+        self.session
+            .connections
+            .iter()
+            .filter(|connection| connection.role == ConnectionRole::Probe)
     }
 
     /// When the oldest probe started waiting for its response.
@@ -251,7 +260,10 @@ impl EndpointState {
 
     /// The carriers that have unconfirmed lines.
     fn unconfirmed_carriers(&self) -> impl Iterator<Item = &GraphiteConnection> {
-        self.session.connections.iter().filter(|connection| connection.has_unconfirmed_lines())
+        self.session
+            .connections
+            .iter()
+            .filter(|connection| connection.has_unconfirmed_lines())
     }
 
     /// The kind of connection that is kept open permanently.
@@ -279,7 +291,11 @@ impl EndpointState {
 
     /// The time in which Graphite should read a whole window.
     fn target_latency(&self, now: Instant) -> Duration {
-        let read_time = if self.settings.is_ordered { ORDERED_TARGET_READ_TIME } else { TARGET_READ_TIME };
+        let read_time = if self.settings.is_ordered {
+            ORDERED_TARGET_READ_TIME
+        } else {
+            TARGET_READ_TIME
+        };
 
         // While a dead backend is suspected, small carriers stay open for this long before their half-close.
         if self.is_dead_backend_suspected(now) {

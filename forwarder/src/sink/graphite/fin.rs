@@ -112,7 +112,11 @@ pub(super) struct ReceivedFin {
 impl ReceivedFin {
     /// How long a probe must stay open to prove that this FIN was not a timeout.
     pub(super) fn required_probe_wait(self) -> Duration {
-        let possible_timeout = if self.silence < LATE_RESPONSE_TIME { self.latency } else { self.silence };
+        let possible_timeout = if self.silence < LATE_RESPONSE_TIME {
+            self.latency
+        } else {
+            self.silence
+        };
         possible_timeout + SLOW_RESPONSE_TIME
     }
 
@@ -123,7 +127,9 @@ impl ReceivedFin {
 
     /// Whether the FIN arrived a multiple of 5 s after the half-close, which is typical of configured timeouts.
     fn matches_typical_timeout(self) -> bool {
-        let seconds = (self.since_half_close + MAX_TIMER_LAG).saturating_sub(self.round_trip).as_secs();
+        let seconds = (self.since_half_close + MAX_TIMER_LAG)
+            .saturating_sub(self.round_trip)
+            .as_secs();
         let round_timeout = Duration::from_secs(seconds - seconds % TIMEOUT_STEP_SECONDS);
         self.matches_timeout(self.since_half_close, round_timeout)
     }

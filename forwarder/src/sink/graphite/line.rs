@@ -22,13 +22,19 @@ pub(super) fn normalize_lines(text: &mut Vec<u8>, start: usize) {
 }
 
 fn may_need_rewriting(lines: &[u8]) -> bool {
-    if REWRITE_PATTERNS.iter().any(|pattern| memmem::find(lines, pattern).is_some()) {
+    if REWRITE_PATTERNS
+        .iter()
+        .any(|pattern| memmem::find(lines, pattern).is_some())
+    {
         return true;
     }
 
     // A tag that starts with a symbol is rare, and may be mistaken for the series name.
-    memchr_iter(b';', lines)
-        .any(|semicolon| lines.get(semicolon + 1).is_some_and(|byte| !byte.is_ascii_alphanumeric()))
+    memchr_iter(b';', lines).any(|semicolon| {
+        lines
+            .get(semicolon + 1)
+            .is_some_and(|byte| !byte.is_ascii_alphanumeric())
+    })
 }
 
 /// The last line of `text` with the same name and timestamp as its first line.

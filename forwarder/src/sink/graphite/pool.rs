@@ -170,8 +170,9 @@ impl GraphitePool {
 
     /// Classifies the FINs and applies the timeouts at every endpoint.
     fn resolve_fins_and_timeouts(&mut self, timer: &DeadlineTracker) {
-        let reading_indexes: Vec<usize> =
-            (0..self.endpoints.len()).filter(|&index| self.endpoints[index].is_reading(timer)).collect();
+        let reading_indexes: Vec<usize> = (0..self.endpoints.len())
+            .filter(|&index| self.endpoints[index].is_reading(timer))
+            .collect();
 
         for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
             let is_another_reading = reading_indexes.iter().any(|&other_index| other_index != index);
@@ -186,7 +187,9 @@ impl GraphitePool {
         }
 
         for partition in 0..self.context.queue.assigned_endpoints.len() {
-            let Some(index) = self.choose_endpoint(partition, timer) else { continue };
+            let Some(index) = self.choose_endpoint(partition, timer) else {
+                continue;
+            };
 
             if self.spread != LoadBalancing::InTurn
                 && index != self.context.queue.assigned_endpoints[partition]
@@ -304,8 +307,11 @@ impl GraphitePool {
                 );
             }
 
-            self.last_error =
-                if unconfirmed_chunks == 0 { format!("no connection to Graphite: {error}") } else { error };
+            self.last_error = if unconfirmed_chunks == 0 {
+                format!("no connection to Graphite: {error}")
+            } else {
+                error
+            };
             self.last_fault = fault;
         }
 

@@ -97,7 +97,9 @@ impl LeaseQueue {
 
     /// The index of the oldest chunk that is queued for this endpoint.
     pub(super) fn next_chunk_index(&self, endpoint_index: usize) -> Option<usize> {
-        self.unsent_chunks.iter().position(|chunk| self.assigned_endpoints[chunk.partition] == endpoint_index)
+        self.unsent_chunks
+            .iter()
+            .position(|chunk| self.assigned_endpoints[chunk.partition] == endpoint_index)
     }
 
     /// Queues `lease` as one chunk per partition.
@@ -111,13 +113,15 @@ impl LeaseQueue {
 
         let partitions = partition_lines(&lease, self.assigned_endpoints.len());
         let partitioned_lines = if partitions.is_empty() {
-            self.unsent_chunks.push_back(LeaseChunk { lease_id, range: 0..total_bytes, partition: 0 });
+            self.unsent_chunks
+                .push_back(LeaseChunk { lease_id, range: 0..total_bytes, partition: 0 });
             None
         } else {
             let mut text = Vec::with_capacity(total_bytes);
             for (partition, lines) in partitions {
                 let range = text.len()..text.len() + lines.len();
-                self.unsent_chunks.push_back(LeaseChunk { lease_id, range, partition });
+                self.unsent_chunks
+                    .push_back(LeaseChunk { lease_id, range, partition });
                 text.extend(lines);
             }
             Some(text)
@@ -151,7 +155,8 @@ impl LeaseQueue {
             && length < chunk.range.len()
         {
             let split_offset = chunk.range.start + length;
-            self.unsent_chunks.insert(index, LeaseChunk { range: split_offset..chunk.range.end, ..chunk });
+            self.unsent_chunks
+                .insert(index, LeaseChunk { range: split_offset..chunk.range.end, ..chunk });
             chunk.range.end = split_offset;
             text.truncate(start + length);
         }
@@ -169,7 +174,9 @@ impl LeaseQueue {
     pub(super) fn line_to_repeat<'a>(&self, chunks: impl Iterator<Item = &'a LeaseChunk>) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         for chunk in chunks {
-            let Some(entry) = self.leases.get(&chunk.lease_id) else { continue };
+            let Some(entry) = self.leases.get(&chunk.lease_id) else {
+                continue;
+            };
             entry.append_lines_to(chunk.range.clone(), &mut text).ok()?;
         }
 
@@ -181,7 +188,9 @@ impl LeaseQueue {
     pub(super) fn confirm_chunks(&mut self, chunks: &[LeaseChunk]) {
         for chunk in chunks {
             // The lease is gone if another of its chunks was lost.
-            let Some(entry) = self.leases.get_mut(&chunk.lease_id) else { continue };
+            let Some(entry) = self.leases.get_mut(&chunk.lease_id) else {
+                continue;
+            };
 
             entry.unconfirmed_bytes -= chunk.range.len();
             if entry.unconfirmed_bytes > 0 {
@@ -210,7 +219,9 @@ impl LeaseQueue {
     fn requeue_or_return(&mut self, chunks: Vec<LeaseChunk>, may_be_poison: bool) {
         let mut leases = Vec::new();
         for chunk in chunks {
-            let Some(entry) = self.leases.get(&chunk.lease_id) else { continue };
+            let Some(entry) = self.leases.get(&chunk.lease_id) else {
+                continue;
+            };
 
             if entry.is_partly_confirmed() && !may_be_poison {
                 self.unsent_chunks.push_back(chunk);

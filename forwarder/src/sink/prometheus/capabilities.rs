@@ -64,13 +64,21 @@ pub(super) async fn detect_capabilities(client: &mut RemoteWriteClient) -> Resul
 /// Fails if Prometheus has a corrupt WAL. Queries it only when a poll is due.
 pub(super) async fn check_wal_if_due(client: &mut RemoteWriteClient) -> Result<(), RemoteWriteError> {
     // Taking the due time keeps concurrent jobs from polling too.
-    let due_at = client.database.lock().next_wal_poll_at.take_if(|poll_at| *poll_at <= Instant::now());
+    let due_at = client
+        .database
+        .lock()
+        .next_wal_poll_at
+        .take_if(|poll_at| *poll_at <= Instant::now());
     if due_at.is_none() {
         return Ok(());
     }
 
     let metrics = fetch_endpoint(client, METRICS_PATH).await?;
-    let interval = if metrics.is_some() { WAL_POLL_INTERVAL } else { WAL_POLL_RETRY_INTERVAL };
+    let interval = if metrics.is_some() {
+        WAL_POLL_INTERVAL
+    } else {
+        WAL_POLL_RETRY_INTERVAL
+    };
     client.database.lock().next_wal_poll_at = Some(Instant::now() + interval);
 
     match metrics {
@@ -98,7 +106,11 @@ pub(super) async fn fetch_out_of_order_window(
 /// accepts a malformed series with a dotted name but rejects it with a plain name.
 async fn detect_dropped_dotted_names(client: &mut RemoteWriteClient) -> Result<bool, RemoteWriteError> {
     for has_dot in DOTTED_PROBE_PATTERN {
-        let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
+        let name = if has_dot {
+            "packetboat.probe"
+        } else {
+            "packetboat_probe"
+        };
         let malformed_request = RemoteWriteEncoder::invalid_probe_request(name, Clock::system().now_ms());
 
         let is_accepted = match client.post_probe(malformed_request).await {
@@ -123,9 +135,14 @@ async fn fetch_endpoint(
     client: &mut RemoteWriteClient,
     path: &str,
 ) -> Result<Option<Bytes>, RemoteWriteError> {
-    let Some(full_path) = client.api_path(path) else { return Ok(None) };
+    let Some(full_path) = client.api_path(path) else {
+        return Ok(None);
+    };
 
-    match client.send_request(Request::get(full_path), Bytes::new(), STATUS_REQUEST_TIMEOUT).await {
+    match client
+        .send_request(Request::get(full_path), Bytes::new(), STATUS_REQUEST_TIMEOUT)
+        .await
+    {
         Ok(response) => Ok(Some(response.into_body())),
         Err(RemoteWriteError::Timeout | RemoteWriteError::Http(_)) => Ok(None),
         Err(error) => Err(error),
@@ -139,7 +156,9 @@ fn parse_out_of_order_window(config: &[u8]) -> Option<Duration> {
         return None;
     }
 
-    let Some((_, value)) = config.split_once("outofordertimewindow: ") else { return Some(Duration::ZERO) };
+    let Some((_, value)) = config.split_once("outofordertimewindow: ") else {
+        return Some(Duration::ZERO);
+    };
     let digits = value.split(|char: char| !char.is_ascii_digit()).next()?;
     digits.parse().ok().map(Duration::from_millis)
 }
@@ -173,7 +192,9 @@ fn drops_dotted_names(version: (u32, u32)) -> bool {
 /// record. On restart, Prometheus then deletes everything after it, including samples that it acknowledged.
 fn has_corrupt_wal(metrics: &[u8]) -> bool {
     let metrics = String::from_utf8_lossy(metrics);
-    let failure_count = metrics.lines().find_map(|line| line.strip_prefix(WAL_FAILURES_METRIC));
+    let failure_count = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(WAL_FAILURES_METRIC));
     failure_count.is_some_and(|failure_count| failure_count.trim() != "0")
 }
 

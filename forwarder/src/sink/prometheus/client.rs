@@ -222,7 +222,9 @@ impl RemoteWriteClient {
 
         for attempt in 0..MAX_ATTEMPTS {
             let outcome = self.post_with_retries(version, body.clone()).await?;
-            let Some(signature) = self.last_success else { return Ok(outcome) };
+            let Some(signature) = self.last_success else {
+                return Ok(outcome);
+            };
 
             let responder = self.database.lock().signatures.responder(signature);
             match responder {
@@ -233,7 +235,8 @@ impl RemoteWriteClient {
 
             // The database may have the samples, and would then reject the repeat as out of order.
             self.has_lost_response = true;
-            self.verify_rejects_invalid_body(signature.required_probes() + attempt).await?;
+            self.verify_rejects_invalid_body(signature.required_probes() + attempt)
+                .await?;
 
             if responder == ResponderKind::ProbablyDatabase || previous_signature == Some(signature) {
                 self.database.lock().signatures.trust(signature);
@@ -384,8 +387,11 @@ impl RemoteWriteClient {
             }
 
             // Headers in the topology take precedence.
-            let is_configured =
-                self.upstream.headers.iter().any(|(header, _)| header.eq_ignore_ascii_case(name));
+            let is_configured = self
+                .upstream
+                .headers
+                .iter()
+                .any(|(header, _)| header.eq_ignore_ascii_case(name));
             if !is_configured {
                 request = request.header(name, &tenant[..]);
             }
@@ -414,7 +420,10 @@ impl RemoteWriteClient {
         let request = request.body(body)?;
 
         self.database.wait_for_send_time().await;
-        let result = self.transport.send_request(request, timeout, self.progress.clone()).await;
+        let result = self
+            .transport
+            .send_request(request, timeout, self.progress.clone())
+            .await;
 
         let is_response_lost = match &result {
             Ok(response) => GATEWAY_ERROR_STATUSES.contains(&response.status().as_u16()),
@@ -472,7 +481,11 @@ fn choose_witness_samples<'a>(
     // A sample may be in several of the lists.
     let mut seen_ids = HashSet::new();
     let mut witnesses = Vec::new();
-    for sample in oldest_samples.into_iter().chain(per_batch_samples).chain(newest_samples) {
+    for sample in oldest_samples
+        .into_iter()
+        .chain(per_batch_samples)
+        .chain(newest_samples)
+    {
         if seen_ids.insert(sample.id) {
             witnesses.push(sample);
         }

@@ -45,7 +45,11 @@ struct IdleConnection {
 
 impl HttpConnectionPool {
     pub(super) fn new(upstream: &PrometheusUpstream, database: &SharedDatabaseState) -> Self {
-        Self { upstream: upstream.clone(), database: database.clone(), idle: Mutex::default() }
+        Self {
+            upstream: upstream.clone(),
+            database: database.clone(),
+            idle: Mutex::default(),
+        }
     }
 
     /// Removes and returns the most recently used connection that is still usable.
@@ -95,7 +99,9 @@ impl HttpTransport for HttpConnectionPool {
             };
 
             if result.is_ok() {
-                self.idle.lock().push(IdleConnection { connection, path, last_response_at: Instant::now() });
+                self.idle
+                    .lock()
+                    .push(IdleConnection { connection, path, last_response_at: Instant::now() });
             } else {
                 // The connection is discarded, so that a partial response cannot be attributed to another request. The
                 // idle connections may be dead, too.

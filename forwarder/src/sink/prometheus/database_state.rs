@@ -131,7 +131,10 @@ impl SharedDatabaseState {
             (state.request_interval * 2).clamp(MIN_THROTTLE_INTERVAL, MAX_THROTTLE_INTERVAL);
 
         let resume_at = Instant::now() + retry_after.unwrap_or(state.request_interval);
-        if state.next_request_at.is_none_or(|scheduled_at| scheduled_at < resume_at) {
+        if state
+            .next_request_at
+            .is_none_or(|scheduled_at| scheduled_at < resume_at)
+        {
             state.next_request_at = Some(resume_at);
         }
     }

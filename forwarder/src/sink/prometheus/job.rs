@@ -100,10 +100,15 @@ impl RemoteWriteJob {
 
     /// Fails if samples are in the database's future while its clock is far behind ours.
     fn check_clock_skew(&self) -> Result<(), RemoteWriteError> {
-        let Some(skew_ms) = self.search.client.database.lock().clock_skew_ms else { return Ok(()) };
+        let Some(skew_ms) = self.search.client.database.lock().clock_skew_ms else {
+            return Ok(());
+        };
 
         if skew_ms < -MAX_FUTURE_OFFSET_MS
-            && self.search.states.contains(&SampleState::Rejected(SampleError::InFuture))
+            && self
+                .search
+                .states
+                .contains(&SampleState::Rejected(SampleError::InFuture))
         {
             return Err(RemoteWriteError::ClockBehind(Duration::from_millis(skew_ms.unsigned_abs())));
         }
@@ -147,7 +152,13 @@ impl RemoteWriteJob {
 
         for &OutgoingSample { id, series, time_ms, .. } in all_samples(&self.batches).filter(is_generated) {
             if states[id] == SampleState::Accepted {
-                client.database.lock().target_infos.entry(series).or_default().record_sample(time_ms);
+                client
+                    .database
+                    .lock()
+                    .target_infos
+                    .entry(series)
+                    .or_default()
+                    .record_sample(time_ms);
                 continue;
             }
 
@@ -197,7 +208,9 @@ impl RemoteWriteJob {
                 *state = SampleState::Rejected(SampleError::Tenant);
             }
         }
-        self.search.response_texts.insert(SampleError::Tenant, error.to_string());
+        self.search
+            .response_texts
+            .insert(SampleError::Tenant, error.to_string());
         Ok(())
     }
 
@@ -208,7 +221,9 @@ impl RemoteWriteJob {
         let mut rejected_series = HashMap::default();
         let mut new_rejections = BTreeMap::new();
         for sample in all_samples(&self.batches) {
-            let SampleState::Rejected(error) = states[sample.id] else { continue };
+            let SampleState::Rejected(error) = states[sample.id] else {
+                continue;
+            };
             rejected_series.insert(sample.series, error);
             if !sample.is_data_point() {
                 continue;
@@ -254,13 +269,16 @@ impl Drop for RemoteWriteJob {
     fn drop(&mut self) {
         let client = &self.search.client;
         let mut database = client.database.lock();
-        database
-            .stored_samples
-            .extend(self.samples_in_state(SampleState::Accepted).map(OutgoingSample::fingerprint));
+        database.stored_samples.extend(
+            self.samples_in_state(SampleState::Accepted)
+                .map(OutgoingSample::fingerprint),
+        );
 
         let unconfirmed_samples: Vec<_> = self.samples_in_state(SampleState::Unconfirmed).cloned().collect();
         if !unconfirmed_samples.is_empty() {
-            database.unconfirmed_requests.push((client.sender.clone(), unconfirmed_samples));
+            database
+                .unconfirmed_requests
+                .push((client.sender.clone(), unconfirmed_samples));
         }
     }
 }
@@ -273,8 +291,9 @@ pub(super) async fn resolve_unconfirmed_requests(client: &RemoteWriteClient) {
         let mut client = client.for_sender(&sender);
 
         // If the database can be read, the repeated request is looked up, which is exact.
-        let is_readable =
-            lookup::look_up_samples(&client, &[&samples[0]], SampleError::OutOfOrder).await.is_some();
+        let is_readable = lookup::look_up_samples(&client, &[&samples[0]], SampleError::OutOfOrder)
+            .await
+            .is_some();
         if is_readable {
             continue;
         }
@@ -286,7 +305,11 @@ pub(super) async fn resolve_unconfirmed_requests(client: &RemoteWriteClient) {
                 samples = samples.len(),
                 "a request without a response was stored; not resending it"
             );
-            client.database.lock().stored_samples.extend(samples.iter().map(OutgoingSample::fingerprint));
+            client
+                .database
+                .lock()
+                .stored_samples
+                .extend(samples.iter().map(OutgoingSample::fingerprint));
         }
     }
 }

@@ -108,7 +108,9 @@ impl SampleLookup {
         // For a recent sample, the first query has already covered every timestamp that the database accepts.
         let recent_ms = Clock::system().now_ms() + MAX_FUTURE_OFFSET_MS - LOOK_AHEAD_MS;
         series.retain(|samples| {
-            let Some(last_sample) = samples.last() else { return false };
+            let Some(last_sample) = samples.last() else {
+                return false;
+            };
             last_sample.time_ms < recent_ms && !self.findings.contains_key(&last_sample.id)
         });
         self.query_in_chunks(&series, i64::MAX).await
@@ -165,8 +167,9 @@ impl SampleLookup {
         let mut results = ProtobufReader(&response);
         let mut extra_labels = AbsentLabels::new();
         for (query, samples) in queries.iter().zip(series) {
-            let stored_series =
-                query.parse_result(&mut results, &self.absent_labels, &mut extra_labels).ok()?;
+            let stored_series = query
+                .parse_result(&mut results, &self.absent_labels, &mut extra_labels)
+                .ok()?;
             for sample in samples {
                 if let Some(finding) = compare_with_stored(sample, &stored_series, self.error) {
                     self.findings.insert(sample.id, finding);

@@ -152,7 +152,10 @@ pub(super) fn is_exemplar_or_metadata_error(text: &str) -> bool {
 
 /// Returns the cause for the first prefix in `table` with which `text` starts.
 fn find_cause_by_prefix(table: &[(&str, RejectionCause)], text: &str) -> Option<RejectionCause> {
-    table.iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, cause)| *cause)
+    table
+        .iter()
+        .find(|(prefix, _)| text.starts_with(prefix))
+        .map(|(_, cause)| *cause)
 }
 
 /// Classifies an error from Prometheus, Mimir or Cortex.
@@ -197,8 +200,11 @@ fn classify_mimir_error(text: &str) -> Option<RejectionCause> {
         return Some(ExemplarOrMetadata);
     }
 
-    let (_, remainder) =
-        if is_from_ingester { text.split_once(ID_PREFIX)? } else { text.rsplit_once(ID_PREFIX)? };
+    let (_, remainder) = if is_from_ingester {
+        text.split_once(ID_PREFIX)?
+    } else {
+        text.rsplit_once(ID_PREFIX)?
+    };
     let (id, _) = remainder.split_once(')')?;
     find_cause_by_prefix(&MIMIR_ERROR_IDS, id)
 }

@@ -82,7 +82,11 @@ pub(super) fn parse_write_response(
 
     let body = String::from_utf8_lossy(response.body());
     let body = body.trim();
-    let text = body.chars().filter(|char| !char.is_control()).take(MAX_RESPONSE_TEXT_CHARS).collect();
+    let text = body
+        .chars()
+        .filter(|char| !char.is_control())
+        .take(MAX_RESPONSE_TEXT_CHARS)
+        .collect();
 
     let has_count =
         written_samples.is_some() && version == RemoteWriteVersion::V2 && status == StatusCode::BAD_REQUEST;
@@ -99,8 +103,10 @@ pub(super) fn parse_write_response(
     };
 
     let too_old_error = ClassifiedRejection::total(RejectionCause::AllTooOld);
-    let too_old_samples =
-        body.lines().filter(|line| RejectionCause::classify(status, line) == Some(too_old_error)).count();
+    let too_old_samples = body
+        .lines()
+        .filter(|line| RejectionCause::classify(status, line) == Some(too_old_error))
+        .count();
 
     // Mimir and Cortex count all received samples, including rejected ones. Trust the count only with Prometheus
     // errors that identify which samples it covers.
@@ -119,7 +125,9 @@ pub(super) fn parse_write_response(
 /// The number of float and histogram samples that the database reports as written.
 fn parse_written_samples(response: &Response<Bytes>) -> Option<usize> {
     let parse_count = |kind: &str| -> Option<usize> {
-        header_text(response, format!("x-prometheus-remote-write-{kind}-written"))?.parse().ok()
+        header_text(response, format!("x-prometheus-remote-write-{kind}-written"))?
+            .parse()
+            .ok()
     };
 
     let floats = parse_count("samples")?;
@@ -207,7 +215,10 @@ mod tests {
     #[test]
     fn a_server_may_request_a_retry_delay() {
         let delay_seconds = |headers| {
-            parse_test_response(503, headers, "busy").unwrap_err().retry_after.map(|delay| delay.as_secs())
+            parse_test_response(503, headers, "busy")
+                .unwrap_err()
+                .retry_after
+                .map(|delay| delay.as_secs())
         };
         assert_eq!(delay_seconds(&[]), None);
         assert_eq!(delay_seconds(&[("retry-after", "7")]), Some(7));
@@ -237,8 +248,9 @@ mod tests {
     #[test]
     fn an_error_about_a_sample_wins_over_the_count() {
         let written_samples = |text: &'static str| {
-            let response =
-                Response::builder().status(400).header("x-prometheus-remote-write-samples-written", "3");
+            let response = Response::builder()
+                .status(400)
+                .header("x-prometheus-remote-write-samples-written", "3");
             match parse_write_response(&response.body(Bytes::from(text)).unwrap(), RemoteWriteVersion::V2) {
                 Ok(RemoteWriteOutcome::Rejected(rejection)) => rejection.written_samples,
                 other => panic!("{other:?}"),

@@ -63,7 +63,10 @@ mod tests {
     fn stored_reasons_round_trip() {
         // Existing spools contain these names.
         let names = "too_old out_of_order series_limit histograms no_tenant tenant labels too_large in_future duplicate unknown";
-        for reason in names.split(' ').map(|name| format!("{REJECTION_REASON_PREFIX}{name}")) {
+        for reason in names
+            .split(' ')
+            .map(|name| format!("{REJECTION_REASON_PREFIX}{name}"))
+        {
             assert_eq!(SampleError::from_reason(&reason).map(SampleError::reason), Some(reason));
         }
         assert_eq!(SampleError::from_reason("too_old"), None);

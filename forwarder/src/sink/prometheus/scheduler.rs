@@ -87,14 +87,20 @@ fn decode_samples(
     } else {
         remote_write::lines::encode_lines_as_entries(&content, templates, &mut message)?;
         let site = batch.origin.as_ref().map(|origin| origin.site());
-        RemoteWriteSenderInfo { id: fixed_seed_hash(site), ..RemoteWriteSenderInfo::default() }
+        RemoteWriteSenderInfo {
+            id: fixed_seed_hash(site),
+            ..RemoteWriteSenderInfo::default()
+        }
     };
     let message = Bytes::from(message);
     let entries = remote_write::parse_entries(&message)?;
 
     // Yields the part index of each line, and thus of each entry.
-    let mut part_indexes =
-        batch.parts.iter().enumerate().flat_map(|(index, part)| (0..part.lines).map(move |_| index));
+    let mut part_indexes = batch
+        .parts
+        .iter()
+        .enumerate()
+        .flat_map(|(index, part)| (0..part.lines).map(move |_| index));
 
     let tenant = fixed_seed_hash(&sender.tenant);
     let mut samples = Vec::with_capacity(entries.len());
@@ -146,12 +152,15 @@ impl BatchScheduler {
         let may_reallocate =
             self.last_batch_by_series.len() + samples.len() > self.last_batch_by_series.capacity();
         if may_reallocate && self.last_batch_by_series.len() > MAX_TRACKED_SERIES {
-            self.last_batch_by_series.retain(|_, batch_id| self.unfinished_ids.contains(batch_id));
+            self.last_batch_by_series
+                .retain(|_, batch_id| self.unfinished_ids.contains(batch_id));
         }
 
         let mut dependencies = HashSet::default();
         for sample in &samples {
-            let Some(previous_id) = self.last_batch_by_series.insert(sample.series, id) else { continue };
+            let Some(previous_id) = self.last_batch_by_series.insert(sample.series, id) else {
+                continue;
+            };
             if self.unfinished_ids.contains(&previous_id) {
                 dependencies.insert(previous_id);
             }
@@ -160,7 +169,8 @@ impl BatchScheduler {
         self.next_id += 1;
         self.unfinished_ids.insert(id);
         self.weight += lease.batch().weight();
-        self.queue.push_back(SampleBatch { lease, sender, samples, id, dependencies });
+        self.queue
+            .push_back(SampleBatch { lease, sender, samples, id, dependencies });
         None
     }
 
@@ -194,7 +204,10 @@ impl BatchScheduler {
 
     /// Whether `batch` depends on an unfinished batch outside its job.
     fn is_blocked(&self, batch: &SampleBatch, ids_in_job: &HashSet<u64>) -> bool {
-        batch.dependencies.iter().any(|id| !ids_in_job.contains(id) && self.unfinished_ids.contains(id))
+        batch
+            .dependencies
+            .iter()
+            .any(|id| !ids_in_job.contains(id) && self.unfinished_ids.contains(id))
     }
 
     /// Records that every sample in `batch` has been accepted or rejected.

@@ -107,7 +107,11 @@ impl RejectedSampleSearch {
 
         // After a recent unsuccessful search, start at the limit. The first success resets the count.
         let recent_failure = self.take_recent_failed_search();
-        self.splits.since_success = if recent_failure.is_some() { MAX_SPLITS.since_success } else { 0 };
+        self.splits.since_success = if recent_failure.is_some() {
+            MAX_SPLITS.since_success
+        } else {
+            0
+        };
 
         for request in group_into_requests(samples, &mut self.states, self.client.has_partial_writes()) {
             self.resolve_request(&request).await?;
@@ -124,8 +128,9 @@ impl RejectedSampleSearch {
     /// Removes the record of this sender's last unsuccessful search, and returns it unless it has expired.
     fn take_recent_failed_search(&self) -> Option<FailedSearch> {
         let mut database = self.client.database.lock();
-        let failure =
-            database.last_failed_search.take_if(|failure| failure.sender_id == self.client.sender.id);
+        let failure = database
+            .last_failed_search
+            .take_if(|failure| failure.sender_id == self.client.sender.id);
         failure.filter(|failure| failure.ended_at.elapsed() < SEARCH_RETRY_DELAY)
     }
 
@@ -171,8 +176,11 @@ impl RejectedSampleSearch {
 
         while let Some(group) = stack.pop() {
             // Separate this search's suspects only after a success has shown that they are the exception.
-            let mut subgroups =
-                if self.splits.since_success == 0 { self.separate_suspects(group) } else { vec![group] };
+            let mut subgroups = if self.splits.since_success == 0 {
+                self.separate_suspects(group)
+            } else {
+                vec![group]
+            };
             if let [whole_group] = &subgroups[..] {
                 subgroups = self.send_group(whole_group).await?;
             }
@@ -239,7 +247,11 @@ impl RejectedSampleSearch {
 
         // Another lookup is useful only if the database may have stored more samples since the last one.
         let may_have_changed = self.client.has_lost_response || rejection.is_partial_write;
-        if !may_have_changed && group.iter().all(|sample| self.looked_up.contains(&(sample.id, error))) {
+        if !may_have_changed
+            && group
+                .iter()
+                .all(|sample| self.looked_up.contains(&(sample.id, error)))
+        {
             return None;
         }
 
@@ -302,7 +314,9 @@ impl RejectedSampleSearch {
         self.unconfirmed_suspects.clear();
 
         let mut database = self.client.database.lock();
-        database.tenants.insert(self.client.tenant_hash(), TenantStatus::AcceptedAt(Instant::now()));
+        database
+            .tenants
+            .insert(self.client.tenant_hash(), TenantStatus::AcceptedAt(Instant::now()));
 
         // The lowest series is enough, because it is the first witness after a lost response.
         if let Some(lowest_series) = data_points(group).map(|sample| sample.series).min() {
@@ -377,7 +391,11 @@ impl RejectedSampleSearch {
         }
 
         let is_persistent = error.affects_whole_series() || error == Unknown;
-        let limits = if is_persistent { MAX_PERSISTENT_ERROR_SPLITS } else { MAX_SPLITS };
+        let limits = if is_persistent {
+            MAX_PERSISTENT_ERROR_SPLITS
+        } else {
+            MAX_SPLITS
+        };
         let is_unsuccessful = self.splits.since_success >= limits.since_success;
 
         let is_one_series = group.iter().all(|sample| sample.series == group[0].series);
@@ -440,11 +458,17 @@ impl RejectedSampleSearch {
 
     fn are_all_suspects(&self, group: &[&OutgoingSample], error: SampleError) -> bool {
         let database = self.client.database.lock();
-        group.iter().all(|sample| database.suspect_series.get(&sample.series) == Some(&error))
+        group
+            .iter()
+            .all(|sample| database.suspect_series.get(&sample.series) == Some(&error))
     }
 
     fn filter_by_state<'a>(&self, group: &[&'a OutgoingSample], state: SampleState) -> SampleGroup<'a> {
-        group.iter().copied().filter(|sample| self.states[sample.id] == state).collect()
+        group
+            .iter()
+            .copied()
+            .filter(|sample| self.states[sample.id] == state)
+            .collect()
     }
 
     fn set_state(&mut self, group: &[&OutgoingSample], state: SampleState) {
@@ -464,11 +488,13 @@ fn split_by_cause<'a>(group: &[&'a OutgoingSample], cause: RejectionCause) -> Op
     let (mut candidates, remainder): (SampleGroup<'_>, SampleGroup<'_>) = match cause.sample_error() {
         TooOld => {
             let cutoff_ms = too_old_cutoff_ms(group[0].time_ms, Clock::system().now_ms());
-            group.iter().partition(|sample| sample.is_data_point() && sample.time_ms <= cutoff_ms)
+            group
+                .iter()
+                .partition(|sample| sample.is_data_point() && sample.time_ms <= cutoff_ms)
         }
-        Histograms => {
-            group.iter().partition(|sample| sample.is_data_point() && sample.kind != ChunkEntryKind::Float)
-        }
+        Histograms => group
+            .iter()
+            .partition(|sample| sample.is_data_point() && sample.kind != ChunkEntryKind::Float),
         TooLarge => {
             let (first_half, second_half) = group.split_at(group.len() / 2);
             (first_half.to_vec(), second_half.to_vec())
@@ -575,7 +601,11 @@ pub(super) fn group_into_requests<'a>(
 fn too_old_cutoff_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
     let cutoff_ms = oldest_ms.saturating_add(age_ms / CUTOFF_AGE_DIVISOR);
-    if age_ms >= HOUR_MS { cutoff_ms.min(now_ms - HOUR_MS) } else { cutoff_ms }
+    if age_ms >= HOUR_MS {
+        cutoff_ms.min(now_ms - HOUR_MS)
+    } else {
+        cutoff_ms
+    }
 }
 
 #[cfg(test)]

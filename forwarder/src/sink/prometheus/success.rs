@@ -55,13 +55,19 @@ impl ResponseSignature {
         let hash = fixed_seed_hash((response.status(), headers, words));
 
         let is_typical = response.status() == StatusCode::NO_CONTENT
-            || response.headers().contains_key("x-prometheus-remote-write-samples-written");
+            || response
+                .headers()
+                .contains_key("x-prometheus-remote-write-samples-written");
         Self { hash, has_body: !response.body().is_empty(), is_typical }
     }
 
     /// The number of probes that verify this signature.
     pub(super) fn required_probes(self) -> usize {
-        if self.is_typical { TYPICAL_RESPONSE_PROBES } else { ATYPICAL_RESPONSE_PROBES }
+        if self.is_typical {
+            TYPICAL_RESPONSE_PROBES
+        } else {
+            ATYPICAL_RESPONSE_PROBES
+        }
     }
 }
 
@@ -89,8 +95,11 @@ impl SuccessSignatures {
             }
         };
 
-        let responder =
-            if differs_from_database { ResponderKind::MaintenancePage } else { ResponderKind::Unknown };
+        let responder = if differs_from_database {
+            ResponderKind::MaintenancePage
+        } else {
+            ResponderKind::Unknown
+        };
         self.insert(signature, responder);
     }
 

@@ -29,7 +29,12 @@ impl LeaseOwner for NoopLeaseOwner {
 }
 
 fn new_lease(key: u64, lines: &str) -> Lease {
-    let batch = Batch { origin: None, encoding: BatchEncoding::Plain, parts: Vec::new(), accepted_ms: 0..=0 };
+    let batch = Batch {
+        origin: None,
+        encoding: BatchEncoding::Plain,
+        parts: Vec::new(),
+        accepted_ms: 0..=0,
+    };
     let mut lease = Lease::new(LeaseKey(key), batch, Arc::new(NoopLeaseOwner));
     lease.reduce_to(lines.into());
     lease
@@ -48,7 +53,11 @@ async fn send_batches(sink: &mut PrometheusSink, batches: &[String]) -> Result<V
         }
     }
 
-    Ok(String::from_utf8(rejected_lines).unwrap().lines().map(str::to_owned).collect())
+    Ok(String::from_utf8(rejected_lines)
+        .unwrap()
+        .lines()
+        .map(str::to_owned)
+        .collect())
 }
 
 #[derive(Default)]
@@ -80,14 +89,20 @@ async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Rec
         }
         let head = String::from_utf8(head).unwrap().to_lowercase();
 
-        let length =
-            head.split("content-length: ").nth(1).map_or("0", |rest| rest.split('\r').next().unwrap());
+        let length = head
+            .split("content-length: ")
+            .nth(1)
+            .map_or("0", |rest| rest.split('\r').next().unwrap());
         let mut body = vec![0; length.parse().unwrap()];
         stream.read_exact(&mut body).await.ok()?;
 
         if head.starts_with("post") && !head.contains("write.v2") {
             posts.fetch_add(1, Ordering::Relaxed);
-            let samples = if body == INVALID_REQUEST_BODY { None } else { Some(parse_samples(&body)) };
+            let samples = if body == INVALID_REQUEST_BODY {
+                None
+            } else {
+                Some(parse_samples(&body))
+            };
             return Some(samples);
         }
         stream.write_all(http_response(415, "", "").as_bytes()).await.ok()?;
@@ -100,7 +115,13 @@ fn parse_samples(body: &[u8]) -> Vec<String> {
 
     let mut samples = Vec::new();
     while let Some(RemoteWriteItem::Series(series)) = message.next_item().unwrap() {
-        let name = series.labels.iter().find(|(label, _)| *label == NAME_LABEL).unwrap().1.escape_ascii();
+        let name = series
+            .labels
+            .iter()
+            .find(|(label, _)| *label == NAME_LABEL)
+            .unwrap()
+            .1
+            .escape_ascii();
         let point = &series.points[0];
         samples.push(match point.float_bits {
             Some(bits) => format!("{name} {} {}", f64::from_bits(bits), point.time_ms / 1000),
@@ -124,7 +145,9 @@ impl ScriptedWriteServer {
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
         let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ name: p, to: '{to}' }} }} }}");
         let link = Topology::parse(&text).unwrap().agents.remove(0).forward.remove(0);
-        let Upstream::Database(Database::Prometheus(upstream)) = link.upstream else { panic!() };
+        let Upstream::Database(Database::Prometheus(upstream)) = link.upstream else {
+            panic!()
+        };
 
         let requests = Arc::<AtomicUsize>::default();
         let counter = Arc::clone(&requests);
@@ -146,7 +169,12 @@ impl ScriptedWriteServer {
             }
         });
 
-        Self { upstream, recorder: Arc::default(), database_state: SharedDatabaseState::default(), requests }
+        Self {
+            upstream,
+            recorder: Arc::default(),
+            database_state: SharedDatabaseState::default(),
+            requests,
+        }
     }
 
     /// Starts a server that rejects malformed requests, like a real database.
@@ -218,13 +246,23 @@ async fn a_status_of_success_is_a_receipt() {
     assert_eq!(server.send_batch(&mut sink, "a 1 1\n").await, Ok(None));
 
     for _ in 0..2 {
-        assert_eq!(send_batches(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()]).await.unwrap(), ["bad 1 2"]);
+        assert_eq!(
+            send_batches(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()])
+                .await
+                .unwrap(),
+            ["bad 1 2"]
+        );
     }
     assert_eq!(server.rejections(), [(1, SampleError::OutOfOrder)], "a sample counts once");
 
     let standby =
         ScriptedWriteServer::start_database(|_| http_response(202, "", "replicas did not match")).await;
-    assert_eq!(standby.send_batch(&mut standby.open_sink().await.unwrap(), "a 1 1\n").await, Ok(None));
+    assert_eq!(
+        standby
+            .send_batch(&mut standby.open_sink().await.unwrap(), "a 1 1\n")
+            .await,
+        Ok(None)
+    );
 }
 
 #[tokio::test]
@@ -246,8 +284,10 @@ async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
 
     let busy_server =
         ScriptedWriteServer::start_database(|_| http_response(429, "Retry-After: 1\r\n", "slowly")).await;
-    let error =
-        busy_server.send_batch(&mut busy_server.open_sink().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    let error = busy_server
+        .send_batch(&mut busy_server.open_sink().await.unwrap(), "a 1 1\n")
+        .await
+        .unwrap_err();
     let text = "the database answers 429 Too Many Requests: \"slowly\"; retry after 1s";
     assert_eq!(error, SinkError::Upstream(text.to_owned(), LinkErrorKind::Database(429)));
     assert!(busy_server.rejections().is_empty());
@@ -257,7 +297,9 @@ async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
     assert!(start.elapsed() > Duration::from_millis(500), "the server asked for a second");
 
     let closing_server = ScriptedWriteServer::start_database(|_| String::new()).await;
-    let result = closing_server.send_batch(&mut closing_server.open_sink().await.unwrap(), "a 1 1\n").await;
+    let result = closing_server
+        .send_batch(&mut closing_server.open_sink().await.unwrap(), "a 1 1\n")
+        .await;
     assert!(matches!(result, Err(SinkError::Closed(_))));
 }
 
@@ -272,7 +314,10 @@ async fn a_load_balancer_response_is_not_a_receipt() {
 
     let page = http_response(200, "Content-Type: text/html\r\n", "back soon");
     let server = ScriptedWriteServer::start_database(move |_| page.clone()).await;
-    server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    server
+        .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n")
+        .await
+        .unwrap_err();
 }
 
 /// The page appears on an open connection: permanently, for one request, or from one of several backends.
@@ -354,7 +399,10 @@ async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one()
         })
         .await;
 
-        let reason = server.send_batch(&mut server.open_sink().await.unwrap(), lines).await.unwrap();
+        let reason = server
+            .send_batch(&mut server.open_sink().await.unwrap(), lines)
+            .await
+            .unwrap();
         assert_eq!(reason.as_deref(), expected_reason);
     }
 }
@@ -379,7 +427,9 @@ async fn a_database_that_rejects_current_samples_loses_nothing() {
     let rejection = http_response(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
     let server = ScriptedWriteServer::start(move |_| rejection.clone()).await;
 
-    let result = server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1797883190\n").await;
+    let result = server
+        .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1797883190\n")
+        .await;
     assert_eq!(result, Ok(Some(SampleError::TooOld.reason())));
 }
 
@@ -392,13 +442,21 @@ async fn a_server_that_rejects_everything_loses_nothing() {
     .await;
 
     for _ in 0..5 {
-        let error =
-            server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
+        let error = server
+            .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\nb 1 1\n")
+            .await
+            .unwrap_err();
         assert!(matches!(error, SinkError::Upstream(text, _) if text.contains("HTTPS port")));
     }
 
     assert!(server.rejections().is_empty());
-    assert!(check_database(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
+    assert!(
+        check_database(&server.upstream)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("HTTPS port")
+    );
 }
 
 /// The sink cannot determine which clock is skewed.
@@ -409,7 +467,10 @@ async fn a_database_with_a_late_clock_loses_nothing() {
             .await;
     let line = format!("a 1 {}\n", Clock::system().now_seconds());
 
-    let error = server.send_batch(&mut server.open_sink().await.unwrap(), &line).await.unwrap_err();
+    let error = server
+        .send_batch(&mut server.open_sink().await.unwrap(), &line)
+        .await
+        .unwrap_err();
     assert!(matches!(error, SinkError::Upstream(text, _) if text.contains("behind this host")));
     assert!(server.rejections().is_empty());
 }
@@ -455,7 +516,12 @@ async fn on_a_full_disk_every_sample_waits() {
     })
     .await;
     let names = || (0..99).map(|number| format!("m{number}"));
-    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n").await, Ok(None));
+    assert_eq!(
+        server
+            .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n")
+            .await,
+        Ok(None)
+    );
 
     is_full.store(true, Ordering::Relaxed);
     for _ in 0..5 {
@@ -468,7 +534,9 @@ async fn on_a_full_disk_every_sample_waits() {
 
     is_full.store(false, Ordering::Relaxed);
     assert_eq!(
-        server.send_batch(&mut server.open_sink().await.unwrap(), &format_lines(names(), 2)).await,
+        server
+            .send_batch(&mut server.open_sink().await.unwrap(), &format_lines(names(), 2))
+            .await,
         Ok(None)
     );
     assert!(server.rejections().is_empty());
@@ -483,11 +551,15 @@ async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long
     futures_util::future::join_all(rejections.map(async |rejection| {
         let server = ScriptedWriteServer::start_database(reject_prefix("bad", rejection)).await;
         let batches = ["a 1 2\nbad 1 2\n".to_owned()];
-        send_batches(&mut server.open_sink().await.unwrap(), &batches).await.unwrap_err();
+        send_batches(&mut server.open_sink().await.unwrap(), &batches)
+            .await
+            .unwrap_err();
 
         server.backdate_failures();
         assert_eq!(
-            send_batches(&mut server.open_sink().await.unwrap(), &batches).await.unwrap(),
+            send_batches(&mut server.open_sink().await.unwrap(), &batches)
+                .await
+                .unwrap(),
             ["bad 1 2"]
         );
     }))
@@ -497,12 +569,19 @@ async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long
 #[tokio::test]
 async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
     let server = ScriptedWriteServer::start_database(|samples| {
-        if samples.is_empty() { SUCCESS_RESPONSE.to_owned() } else { http_response(500, "", "") }
+        if samples.is_empty() {
+            SUCCESS_RESPONSE.to_owned()
+        } else {
+            http_response(500, "", "")
+        }
     })
     .await;
 
     for _ in 0..3 {
-        server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 2\nb 1 2\n").await.unwrap_err();
+        server
+            .send_batch(&mut server.open_sink().await.unwrap(), "a 1 2\nb 1 2\n")
+            .await
+            .unwrap_err();
         server.backdate_failures();
     }
 }
@@ -511,12 +590,21 @@ async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
 #[tokio::test]
 async fn a_request_that_is_too_large_is_split_in_half() {
     let server = ScriptedWriteServer::start_database(|samples| {
-        if samples.len() > 100 { http_response(413, "", "") } else { SUCCESS_RESPONSE.to_owned() }
+        if samples.len() > 100 {
+            http_response(413, "", "")
+        } else {
+            SUCCESS_RESPONSE.to_owned()
+        }
     })
     .await;
     let batch = format_lines((0..1000).map(|number| format!("m{number}")), 1);
 
-    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), &batch).await, Ok(None));
+    assert_eq!(
+        server
+            .send_batch(&mut server.open_sink().await.unwrap(), &batch)
+            .await,
+        Ok(None)
+    );
 }
 
 #[tokio::test]
@@ -559,7 +647,9 @@ async fn a_rate_limit_slows_the_link_down_and_defers_nothing() {
     .await;
 
     for _ in 0..20 {
-        let Ok(mut sink) = server.open_sink().await else { continue };
+        let Ok(mut sink) = server.open_sink().await else {
+            continue;
+        };
         match server.send_batch(&mut sink, "a 1 1\nb 1 1\n").await {
             Ok(reason) => {
                 assert_eq!(reason, None);
@@ -607,7 +697,9 @@ async fn a_series_limit_blocks_only_new_series() {
     for second in 2..12 {
         assert_eq!(send_batches(&mut sink, &[mixed_batch(second)]).await.unwrap().len(), 20);
         assert_eq!(
-            server.send_batch(&mut sink, &format_lines(names("old", 500), second + 20)).await,
+            server
+                .send_batch(&mut sink, &format_lines(names("old", 500), second + 20))
+                .await,
             Ok(None)
         );
     }
@@ -622,7 +714,9 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
     let stored_samples = Arc::<Mutex<Vec<String>>>::default();
     let store = Arc::clone(&stored_samples);
     let server = ScriptedWriteServer::start_database(move |samples| {
-        store.lock().extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
+        store
+            .lock()
+            .extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
         if let Some(bad) = samples.iter().find(|sample| sample.contains('.')) {
             let text = format!(
                 "received a series with invalid metric name: '{bad}' (err-mimir-metric-name-invalid)"
@@ -635,7 +729,12 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
 
     for second in 1..3 {
         let lines = format!("mail.queue.too-old 1 {second}\nplain;host=a.b 1 {second}\n");
-        assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), &lines).await, Ok(None));
+        assert_eq!(
+            server
+                .send_batch(&mut server.open_sink().await.unwrap(), &lines)
+                .await,
+            Ok(None)
+        );
     }
 
     let mut stored_samples = std::mem::take(&mut *stored_samples.lock());
@@ -659,13 +758,20 @@ async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
             http_response(500, "", "native histograms are disabled")
         }
         Some(samples) => {
-            store.lock().extend(samples.into_iter().filter(|sample| !sample.contains('.')));
+            store
+                .lock()
+                .extend(samples.into_iter().filter(|sample| !sample.contains('.')));
             SUCCESS_RESPONSE.to_owned()
         }
     })
     .await;
 
-    assert_eq!(server.send_batch(&mut server.open_sink().await.unwrap(), "cpu.load 1 1\n").await, Ok(None));
+    assert_eq!(
+        server
+            .send_batch(&mut server.open_sink().await.unwrap(), "cpu.load 1 1\n")
+            .await,
+        Ok(None)
+    );
     assert_eq!(*stored_samples.lock(), ["cpu_load 1 1"]);
 }
 

@@ -24,10 +24,23 @@ impl LeaseOwner for ReleasedLeases {
 
 fn lease_with_body(key: u64, body: Vec<u8>, releases: &Arc<ReleasedLeases>) -> Lease {
     let raw_bytes = u32::try_from(body.len()).unwrap();
-    let part = BatchPart { seq: key, lines: 1, raw_bytes, body: body.into(), plain: None };
-    let origin = BatchOrigin { hops: vec!["us-east".into()], ..BatchOrigin::new("us-east", Epoch([7; 16])) };
-    let batch =
-        Batch { origin: Some(origin), encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 1..=2 };
+    let part = BatchPart {
+        seq: key,
+        lines: 1,
+        raw_bytes,
+        body: body.into(),
+        plain: None,
+    };
+    let origin = BatchOrigin {
+        hops: vec!["us-east".into()],
+        ..BatchOrigin::new("us-east", Epoch([7; 16]))
+    };
+    let batch = Batch {
+        origin: Some(origin),
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: 1..=2,
+    };
     Lease::new(LeaseKey(key), batch, releases.clone())
 }
 
@@ -140,7 +153,9 @@ async fn an_unreadable_batch_does_not_set_adjacent_batches_aside() {
         if key != 2 {
             batch.parts[0].plain = Some(batch.parts[0].body.clone());
         }
-        sink.send(Lease::new(LeaseKey(key), batch, releases.clone())).await.unwrap();
+        sink.send(Lease::new(LeaseKey(key), batch, releases.clone()))
+            .await
+            .unwrap();
     }
 
     assert!(
@@ -194,7 +209,9 @@ async fn the_deadline_for_a_receipt_counts_once_the_batch_has_left() {
     sink.report_progress_to(SendProgressCallback::new(move || progress.send(true).unwrap()));
     tokio::time::pause();
 
-    sink.send(lease_with_body(1, b"a 1 1\n".repeat(QUEUED_BYTES / 6), &Arc::default())).await.unwrap();
+    sink.send(lease_with_body(1, b"a 1 1\n".repeat(QUEUED_BYTES / 6), &Arc::default()))
+        .await
+        .unwrap();
     tokio::select! {
         event = sink.next_event() => panic!("{event:?}"),
         () = read_slowly(&mut remote) => assert!(*has_progress.borrow()),
@@ -275,8 +292,9 @@ async fn the_window_counts_bytes_and_not_batches() {
 
 #[tokio::test]
 async fn a_receipt_read_while_sending_is_reported_afterwards() {
-    let (connection, mut peer) =
-        open_mock_session_with(1000, CONNECTED, &StompClientSettings::default()).await.unwrap();
+    let (connection, mut peer) = open_mock_session_with(1000, CONNECTED, &StompClientSettings::default())
+        .await
+        .unwrap();
     let mut sink = StompSink::new(connection, broker_settings());
     let releases = Arc::default();
     let frames = send_leases(&mut sink, &mut peer, 0..1, &releases).await;
@@ -300,7 +318,11 @@ async fn the_deadline_runs_from_the_last_receipt() {
     let (mut sink, mut peer, releases) = connect_sink().await;
 
     // The deadline does not run while nothing is in flight.
-    assert!(tokio::time::timeout(Duration::from_secs(500), sink.next_event()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(500), sink.next_event())
+            .await
+            .is_err()
+    );
 
     let start = Instant::now();
     let frames = send_leases(&mut sink, &mut peer, 0..2, &releases).await;
@@ -319,8 +341,9 @@ async fn the_deadline_runs_from_the_last_receipt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_stops_reading_counts_as_silent() {
-    let (connection, _peer) =
-        open_mock_session_with(1000, CONNECTED, &StompClientSettings::default()).await.unwrap();
+    let (connection, _peer) = open_mock_session_with(1000, CONNECTED, &StompClientSettings::default())
+        .await
+        .unwrap();
     let mut sink = StompSink::new(connection, broker_settings());
     let releases = Arc::default();
     let large_body = [vec![b'a'; 200_000], b"\n".to_vec()].concat();
@@ -370,8 +393,12 @@ async fn only_an_unreadable_batch_is_rejected() {
     let mut corrupt_batch = one_line_lease(3, &releases).batch().clone();
     corrupt_batch.encoding = BatchEncoding::Zstd;
 
-    sink.send(Lease::new(LeaseKey(3), corrupt_batch, releases.clone())).await.unwrap();
-    let Ok(SinkEvent::Rejected(rejected_lease, reason)) = sink.next_event().await else { panic!() };
+    sink.send(Lease::new(LeaseKey(3), corrupt_batch, releases.clone()))
+        .await
+        .unwrap();
+    let Ok(SinkEvent::Rejected(rejected_lease, reason)) = sink.next_event().await else {
+        panic!()
+    };
     assert_eq!(rejected_lease.end(), LeaseKey(3));
     assert!(reason.contains("does not decode"), "{reason}");
 
@@ -393,7 +420,9 @@ async fn an_unconfirmed_send_is_repeated_once_a_much_later_one_is_confirmed() {
         assert_eq!(next_confirmed_key(&mut sink).await, key);
     }
 
-    let Ok(SinkEvent::Lost { mut leases, may_be_poison: false }) = sink.next_event().await else { panic!() };
+    let Ok(SinkEvent::Lost { mut leases, may_be_poison: false }) = sink.next_event().await else {
+        panic!()
+    };
     let lease = leases.remove(0);
     assert_eq!(lease.key(), LeaseKey(0));
 
@@ -411,8 +440,11 @@ async fn a_receipt_that_rejects_a_batch_confirms_nothing() {
     let frames = send_leases(&mut sink, &mut peer, 0..2, &releases).await;
 
     let receipt_id = frames[0].header("receipt").unwrap();
-    peer.send_bytes(format!("RECEIPT\nreceipt-id:{receipt_id}\npacketboat-refused:a loop\n\n\0")).await;
-    let Ok(SinkEvent::Rejected(lease, reason)) = sink.next_event().await else { panic!() };
+    peer.send_bytes(format!("RECEIPT\nreceipt-id:{receipt_id}\npacketboat-refused:a loop\n\n\0"))
+        .await;
+    let Ok(SinkEvent::Rejected(lease, reason)) = sink.next_event().await else {
+        panic!()
+    };
     assert_eq!(lease.end(), LeaseKey(0));
     assert_eq!(reason, "a loop");
     send_receipt(&mut peer, &frames[1]).await;
@@ -497,12 +529,18 @@ async fn agents_and_brokers_get_each_health_report_once() {
 
     for is_agent in [true, false] {
         let (connection, mut peer) = open_mock_session(CONNECTED).await;
-        let settings =
-            StompSinkSettings { is_agent, sender_status: status_feed.clone(), ..broker_settings() };
+        let settings = StompSinkSettings {
+            is_agent,
+            sender_status: status_feed.clone(),
+            ..broker_settings()
+        };
         let mut sink = StompSink::new(connection, settings);
 
         let frames = send_leases(&mut sink, &mut peer, 0..2, &Arc::default()).await;
-        let backlog_headers: Vec<_> = frames.iter().map(|frame| frame.header("packetboat-waiting")).collect();
+        let backlog_headers: Vec<_> = frames
+            .iter()
+            .map(|frame| frame.header("packetboat-waiting"))
+            .collect();
         assert_eq!(backlog_headers, [Some("12\\c7000"), None], "is_agent: {is_agent}");
         assert_eq!(frames[0].header("packetboat-health"), Some("e30"), "`{{}}` in base64");
         assert_eq!(frames[0].header("packetboat-clock"), Some("9000"));

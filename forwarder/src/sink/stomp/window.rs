@@ -43,8 +43,11 @@ impl LaneWindow {
             Lane::Backlog => MAX_BACKLOG_QUEUE_DELAY,
         };
 
-        let state =
-            LaneWindowState { window: FlowControlWindow::default(), round_trip: None, max_queue_delay };
+        let state = LaneWindowState {
+            window: FlowControlWindow::default(),
+            round_trip: None,
+            max_queue_delay,
+        };
         Self(Arc::new(Mutex::new(state)))
     }
 

@@ -54,7 +54,11 @@ impl LeaseOwner for DroppedLeases {
 
 impl UnconfirmedBatches {
     pub(super) fn new(fresh_first: bool) -> Self {
-        let policy = if fresh_first { BackoffPolicy::LINK } else { BackoffPolicy::IN_ORDER };
+        let policy = if fresh_first {
+            BackoffPolicy::LINK
+        } else {
+            BackoffPolicy::IN_ORDER
+        };
         Self {
             fresh_first,
             queued: Default::default(),
@@ -134,7 +138,9 @@ impl UnconfirmedBatches {
     pub(super) fn has_batches_of(&self, message: MessageKey) -> bool {
         let queued_batches = self.queued.iter().flat_map(BTreeMap::values);
         let leased_batches = self.leased.values().map(Box::as_ref);
-        queued_batches.chain(leased_batches).any(|batch| batch.message == message)
+        queued_batches
+            .chain(leased_batches)
+            .any(|batch| batch.message == message)
     }
 
     /// Requeues the batches whose lease was dropped or whose backoff has expired.

@@ -97,12 +97,15 @@ impl MessageChecker {
         let Some(origin) = decoded.batch.origin.clone() else {
             return CheckedMessage::without_record(self.validate_node_batch(message, decoded));
         };
-        self.hooks.observer.on_batch_arrived(&origin, decoded.sender_status.clone());
+        self.hooks
+            .observer
+            .on_batch_arrived(&origin, decoded.sender_status.clone());
 
         let dedup = if self.hooks.validator.sink_validates_batches() {
             DedupResult::default()
         } else {
-            self.deduplicator.remove_duplicates(key, &mut decoded, &*self.hooks.observer)
+            self.deduplicator
+                .remove_duplicates(key, &mut decoded, &*self.hooks.observer)
         };
         let record = MessageRecord {
             origin,
@@ -114,12 +117,17 @@ impl MessageChecker {
         };
 
         let action = self.validate_node_batch(message, decoded);
-        CheckedMessage { action, record: Some(record), pending_originals: dedup.pending_originals }
+        CheckedMessage {
+            action,
+            record: Some(record),
+            pending_originals: dedup.pending_originals,
+        }
     }
 
     fn validate_node_batch(&mut self, message: &MessageFrame, decoded: DecodedBatch) -> MessageAction {
         if let Some(mesh) = &decoded.other_mesh {
-            self.foreign_mesh_logger.on_batch_received(mesh, &self.describe_message(message));
+            self.foreign_mesh_logger
+                .on_batch_received(mesh, &self.describe_message(message));
             return self.validate_lines(message, Some(&decoded.content), None);
         }
         if decoded.batch.parts.is_empty() {
@@ -143,7 +151,10 @@ impl MessageChecker {
     ) -> MessageAction {
         let is_from_node = decoded_lines.is_some();
         let lines = decoded_lines.unwrap_or(&message.body);
-        let body = self.hooks.validator.validate(lines, &self.describe_message(message), is_from_node);
+        let body = self
+            .hooks
+            .validator
+            .validate(lines, &self.describe_message(message), is_from_node);
 
         let valid_batches = match node_batch {
             Some(batch) if body.lines == lines => vec![batch],
@@ -179,7 +190,9 @@ impl MessageChecker {
             return MessageAction::Reject(reason);
         }
         let dead_letter =
-            self.hooks.validator.store_dead_letter(&message.body, &reason, &self.describe_message(message));
+            self.hooks
+                .validator
+                .store_dead_letter(&message.body, &reason, &self.describe_message(message));
         MessageAction::Accept(Vec::new(), Some(dead_letter))
     }
 
@@ -221,5 +234,10 @@ fn build_plain_batch(body: Bytes, accepted_ms: RangeInclusive<i64>) -> Batch {
         body,
         plain: None,
     };
-    Batch { origin: None, encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms }
+    Batch {
+        origin: None,
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms,
+    }
 }

@@ -42,7 +42,9 @@ impl CreditController {
     pub(super) fn max_pending_messages(&self) -> usize {
         let accepted_in_interval = self.total_accepted - self.total_at_interval_start;
         let throughput = self.accepted_in_last_interval.max(accepted_in_interval);
-        usize::try_from(throughput).unwrap_or(usize::MAX).max(self.initial_prefetch)
+        usize::try_from(throughput)
+            .unwrap_or(usize::MAX)
+            .max(self.initial_prefetch)
     }
 
     /// Returns how many more messages to allow while `pending_messages` are buffered or in transit. `total_accepted` is

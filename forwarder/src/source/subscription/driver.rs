@@ -272,7 +272,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             self.apply_duplicate_outcomes();
         }
 
-        self.shared.unfinished_records.get_or_init(|| self.unfinished_records());
+        self.shared
+            .unfinished_records
+            .get_or_init(|| self.unfinished_records());
 
         while let Some(key) = self.pending_records.next().await {
             self.acknowledge_if_done(key);
@@ -287,7 +289,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
             if message.dead_letter_bytes.is_some() {
                 continue;
             }
-            let Some(record) = message.record.as_deref() else { continue };
+            let Some(record) = message.record.as_deref() else {
+                continue;
+            };
 
             // The send sequence number also covers the duplicates, so only the redelivered message may record it.
             let parts = self.checker.deduplicator.batches_owned_by(key, &record.parts);
@@ -320,8 +324,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
 
         // Without this header, Artemis multicasts every message to all consumers, and disconnected consumers miss it.
-        let has_subscription_type =
-            subscribe_headers.iter().any(|(name, _)| name == SUBSCRIPTION_TYPE_HEADER);
+        let has_subscription_type = subscribe_headers
+            .iter()
+            .any(|(name, _)| name == SUBSCRIPTION_TYPE_HEADER);
         if !has_subscription_type {
             headers.push((SUBSCRIPTION_TYPE_HEADER, "ANYCAST"));
         }
@@ -403,7 +408,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     /// Whether the last added subscription is in use, and the oldest unfinished message arrived after it was added.
     fn has_last_increase_settled(&self) -> bool {
         // Skip messages with unsaved invalid lines, which may wait a long time for disk space.
-        let oldest = self.unacked.iter().find(|(_, message)| message.dead_letter_bytes.is_none());
+        let oldest = self
+            .unacked
+            .iter()
+            .find(|(_, message)| message.dead_letter_bytes.is_none());
         self.pending_subscription.is_none()
             && oldest.is_some_and(|(key, _)| *key >= self.first_after_increase)
     }
@@ -433,7 +441,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
         }
 
         let credit_end = self.next_message + self.prefetch_slots.available() as u64;
-        let pause = self.read_pause.get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
+        let pause = self
+            .read_pause
+            .get_or_insert(ReadPause { started_at: Instant::now(), credit_end });
         if pause.started_at.elapsed() >= READ_PAUSE_TIMEOUT {
             let safe_prefetch = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
             let is_first_report = self.shared.overrun.0.set(safe_prefetch).is_ok();
@@ -512,8 +522,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     /// Checks a message, and passes its batches to the subscription.
     fn on_message(&mut self, message: &MessageFrame) {
         // An added subscription counts towards the prefetch from its first message.
-        if let Some(subscription) =
-            self.pending_subscription.take_if(|pending| pending.id == message.subscription)
+        if let Some(subscription) = self
+            .pending_subscription
+            .take_if(|pending| pending.id == message.subscription)
         {
             self.prefetch_slots.add_window(subscription.window);
         }
@@ -545,7 +556,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 unacked.pending_batches = batches.len() + pending_originals;
                 if let Some(dead_letters) = dead_letters {
                     unacked.dead_letter_bytes = Some(dead_letters.bytes);
-                    self.dead_letter_writes.push(dead_letters.write.map(move |result| (key, result)).boxed());
+                    self.dead_letter_writes
+                        .push(dead_letters.write.map(move |result| (key, result)).boxed());
                 }
 
                 self.unacked.insert(key, unacked);
@@ -611,12 +623,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
                 self.acknowledge_if_done(key);
             }
             LeasedBatchOutcome::Rejected(reason) => {
-                let Some(message) = self.remove_unacked(key) else { return };
+                let Some(message) = self.remove_unacked(key) else {
+                    return;
+                };
                 self.send_nack(&message, &reason);
 
                 let parts = message.record.map(|record| record.parts).unwrap_or_default();
                 for duplicate in self.checker.deduplicator.finish_message(key, &parts) {
-                    self.duplicate_outcomes.push((duplicate, LeasedBatchOutcome::Rejected(reason.clone())));
+                    self.duplicate_outcomes
+                        .push((duplicate, LeasedBatchOutcome::Rejected(reason.clone())));
                 }
             }
         }
@@ -631,7 +646,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
     /// Queues the ACK of a message once its batches are done, its invalid lines are durable, and it is recorded. Called
     /// after each of these steps.
     fn acknowledge_if_done(&mut self, key: MessageKey) {
-        let Some(message) = self.unacked.get_mut(&key) else { return };
+        let Some(message) = self.unacked.get_mut(&key) else {
+            return;
+        };
         if message.pending_batches > 0 {
             return;
         }
@@ -643,7 +660,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionDriver<S> {
 
         if let Some(record) = message.record.take() {
             for duplicate in self.checker.deduplicator.finish_message(key, &record.parts) {
-                self.duplicate_outcomes.push((duplicate, LeasedBatchOutcome::Accepted));
+                self.duplicate_outcomes
+                    .push((duplicate, LeasedBatchOutcome::Accepted));
             }
             if let Some(pending_record) = self.checker.hooks.observer.record_message(*record) {
                 self.set_message_memory(key, 0);

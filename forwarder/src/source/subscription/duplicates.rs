@@ -40,14 +40,20 @@ impl BatchDeduplicator {
         observer: &dyn DeliveryObserver,
     ) -> DedupResult {
         let DecodedBatch { batch, content, .. } = decoded;
-        let Some(origin) = &batch.origin else { return DedupResult::default() };
+        let Some(origin) = &batch.origin else {
+            return DedupResult::default();
+        };
 
         let mut all_parts = Vec::new();
         let mut originals = BTreeSet::new();
         let mut start = 0;
         batch.parts.retain(|part| {
             let end = content.len().min(start + part.raw_bytes as usize);
-            let id = DedupKey { epoch: origin.epoch, seq: part.seq, checksum: crc32c(&content[start..end]) };
+            let id = DedupKey {
+                epoch: origin.epoch,
+                seq: part.seq,
+                checksum: crc32c(&content[start..end]),
+            };
             all_parts.push(id);
 
             let is_duplicate = match self.owners.get(&id) {
@@ -92,6 +98,10 @@ impl BatchDeduplicator {
 
     /// Returns the `batches` that the message `key` writes itself, without its duplicates.
     pub(super) fn batches_owned_by(&self, key: MessageKey, batches: &[DedupKey]) -> Vec<DedupKey> {
-        batches.iter().copied().filter(|id| self.owners.get(id) == Some(&key)).collect()
+        batches
+            .iter()
+            .copied()
+            .filter(|id| self.owners.get(id) == Some(&key))
+            .collect()
     }
 }

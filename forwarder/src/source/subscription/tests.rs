@@ -48,7 +48,11 @@ impl MockReaderNode {
     }
 
     fn dead_letter_reasons(&self) -> Vec<String> {
-        self.dead_letters.lock().iter().map(|(_, reason)| reason.clone()).collect()
+        self.dead_letters
+            .lock()
+            .iter()
+            .map(|(_, reason)| reason.clone())
+            .collect()
     }
 }
 

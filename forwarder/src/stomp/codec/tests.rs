@@ -28,10 +28,16 @@ fn parse_message(head: &str, version: StompVersion) -> MessageFrame {
 /// `receipt` or be persistent. When this test fails, `put_frame` may be unnecessary.
 #[test]
 fn tokio_stomp_omits_extra_headers_so_we_write_them() {
-    let send = || ToServer::Send { destination: "/queue/q".into(), transaction: None, body: None };
+    let send = || ToServer::Send {
+        destination: "/queue/q".into(),
+        transaction: None,
+        body: None,
+    };
     let extra_headers = vec![(b"receipt".to_vec(), b"1".to_vec())];
     let without_headers = write_to_string(|out| {
-        ClientCodec.encode(tokio_stomp::Message { content: send(), extra_headers }, out).unwrap();
+        ClientCodec
+            .encode(tokio_stomp::Message { content: send(), extra_headers }, out)
+            .unwrap();
     });
     assert_eq!(without_headers, "SEND\ndestination:/queue/q\n\n\0");
 
@@ -119,7 +125,9 @@ fn unknown_commands_and_versions_are_errors() {
 
 #[track_caller]
 fn assert_error_text(head: &str, body: &'static str, expected: &str) {
-    let UpstreamFrame::Error(message) = parse_text_frame(head, body, StompVersion::V1_2) else { panic!() };
+    let UpstreamFrame::Error(message) = parse_text_frame(head, body, StompVersion::V1_2) else {
+        panic!()
+    };
     assert_eq!(message, expected);
 }
 

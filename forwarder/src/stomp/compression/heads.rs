@@ -94,7 +94,10 @@ impl FrameHeadDictionary {
                 index = self.insert_shape(shape);
             }
 
-            let chunk = self.chunks.get_mut(usize::from(index)).ok_or(SeriesDecodeError::Corrupt)?;
+            let chunk = self
+                .chunks
+                .get_mut(usize::from(index))
+                .ok_or(SeriesDecodeError::Corrupt)?;
             if tag & HAS_DELTAS_FLAG != 0 {
                 for number in &mut chunk.numbers {
                     *number = read_delta(&mut input, *number)?;

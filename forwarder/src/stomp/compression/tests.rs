@@ -135,7 +135,10 @@ fn all_dictionaries_together_stay_within_their_budget_and_return_it() {
             link.send_batch_per_host(25, 1);
         }
 
-        let dictionary_bytes: usize = links.iter().map(|link| link.receiver.decoder.dictionary_bytes()).sum();
+        let dictionary_bytes: usize = links
+            .iter()
+            .map(|link| link.receiver.decoder.dictionary_bytes())
+            .sum();
         assert!((BYTES / 2..=BYTES).contains(&dictionary_bytes), "{dictionary_bytes}");
     }
 }

@@ -14,7 +14,11 @@ async fn wait_for_session_error(connection: &mut StompClientConnection<DuplexStr
 #[tokio::test(start_paused = true)]
 async fn heartbeats_are_sent_at_half_of_the_agreed_interval() {
     let (mut connection, mut peer) = open_mock_session(CONNECTED_WITH_HEARTBEATS).await;
-    let client = async { timeout(Duration::from_secs(26), connection.next_frame()).await.unwrap_err() };
+    let client = async {
+        timeout(Duration::from_secs(26), connection.next_frame())
+            .await
+            .unwrap_err()
+    };
     let server = async {
         // The peer's heartbeats keep the session alive. The peer counts ours.
         for _ in 0..5 {
@@ -91,7 +95,11 @@ async fn a_delayed_process_reads_before_it_declares_the_peer_dead() {
 #[tokio::test(start_paused = true)]
 async fn without_heartbeats_silence_does_not_end_the_connection() {
     let (mut connection, peer) = open_mock_session(CONNECTED).await;
-    assert!(timeout(Duration::from_secs(100_000), connection.next_frame()).await.is_err());
+    assert!(
+        timeout(Duration::from_secs(100_000), connection.next_frame())
+            .await
+            .is_err()
+    );
     drop(connection);
     assert_eq!(count_heartbeats_until_eof(peer).await, 0);
 }
@@ -105,7 +113,11 @@ async fn count_heartbeats_until_eof(mut peer: MockStompPeer) -> usize {
 async fn a_receiver_applying_backpressure_sends_heartbeats_and_never_times_out() {
     let (mut connection, mut peer) = open_mock_session(CONNECTED_WITH_HEARTBEATS).await;
     peer.send_bytes("RECEIPT\nreceipt-id:7\n\n\0").await;
-    assert!(timeout(Duration::from_secs(101), connection.run_without_reading()).await.is_err());
+    assert!(
+        timeout(Duration::from_secs(101), connection.run_without_reading())
+            .await
+            .is_err()
+    );
 
     // The peer's silence counts from here on only.
     assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
@@ -127,8 +139,9 @@ async fn a_peer_with_a_stalled_write_counts_as_silent() {
 
 #[tokio::test]
 async fn the_connection_reads_while_it_writes() {
-    let (mut connection, mut peer) =
-        open_mock_session_with(1000, CONNECTED, &StompClientSettings::default()).await.unwrap();
+    let (mut connection, mut peer) = open_mock_session_with(1000, CONNECTED, &StompClientSettings::default())
+        .await
+        .unwrap();
     connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 500_000].into());
 
     // The peer reads only once all its receipts went out, and both pipes hold 1000 bytes.
@@ -154,7 +167,8 @@ async fn the_connection_reads_while_it_writes() {
 #[tokio::test]
 async fn an_error_frame_ends_the_connection_with_the_text_of_the_peer() {
     let (mut connection, mut peer) = open_mock_session(CONNECTED).await;
-    peer.send_bytes("RECEIPT\nreceipt-id:1\n\n\0\nERROR\nmessage:stop\n\nnot here\0\n").await;
+    peer.send_bytes("RECEIPT\nreceipt-id:1\n\n\0\nERROR\nmessage:stop\n\nnot here\0\n")
+        .await;
 
     assert!(matches!(connection.next_frame().await, Ok(IncomingFrame::Receipt(_))));
     assert_eq!(
@@ -239,7 +253,10 @@ async fn a_failed_write_without_an_error_frame_ends_the_connection_soon() {
         StompClientConnection::from_stream(stream, "mq1:61613", &StompClientSettings::default());
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
 
-    let error = timeout(Duration::from_secs(10), connection.next_frame()).await.unwrap().unwrap_err();
+    let error = timeout(Duration::from_secs(10), connection.next_frame())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert!(matches!(error, StompSessionError::Closed(_)), "{error}");
 }
 
@@ -269,7 +286,8 @@ async fn close_ends_the_subscriptions_before_the_session() {
             "it waits for both receipts"
         );
         peer.send_bytes("ERROR\nmessage:no subscription\n\n\0").await;
-        peer.send_bytes("RECEIPT\nreceipt-id:unsubscribe\n\n\0".repeat(2)).await;
+        peer.send_bytes("RECEIPT\nreceipt-id:unsubscribe\n\n\0".repeat(2))
+            .await;
         peer.confirm_all().await
     };
 
@@ -290,8 +308,11 @@ async fn a_small_message_does_not_keep_a_whole_read_buffer_in_memory() {
     let (mut connection, mut peer) = open_mock_session(CONNECTED).await;
     let mut bodies = Vec::new();
     for _ in 0..1000 {
-        peer.send_bytes("MESSAGE\ndestination:/q\nmessage-id:1\nsubscription:0\n\na 1 1\0\n").await;
-        let Ok(IncomingFrame::Message(message)) = connection.next_frame().await else { panic!() };
+        peer.send_bytes("MESSAGE\ndestination:/q\nmessage-id:1\nsubscription:0\n\na 1 1\0\n")
+            .await;
+        let Ok(IncomingFrame::Message(message)) = connection.next_frame().await else {
+            panic!()
+        };
         bodies.push(message.body);
     }
 

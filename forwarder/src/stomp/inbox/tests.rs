@@ -27,7 +27,11 @@ fn parse_in_chunks(
 }
 
 fn raw_frame(head: &str, body: &str, cut_bytes: usize) -> RawFrame {
-    RawFrame { head: head.to_owned().into(), body: body.to_owned().into(), truncated_bytes: cut_bytes }
+    RawFrame {
+        head: head.to_owned().into(),
+        body: body.to_owned().into(),
+        truncated_bytes: cut_bytes,
+    }
 }
 
 #[track_caller]
@@ -83,7 +87,9 @@ fn a_body_over_the_limit_is_truncated_and_the_next_frame_is_read() {
 #[test]
 fn a_large_body_is_skipped_without_buffering() {
     let mut inbox = FrameInbox::new(SMALL_LIMITS);
-    inbox.buffer_mut().extend_from_slice(b"MESSAGE\ncontent-length:99999999999\n\n");
+    inbox
+        .buffer_mut()
+        .extend_from_slice(b"MESSAGE\ncontent-length:99999999999\n\n");
 
     for _ in 0..100 {
         inbox.buffer_mut().extend_from_slice(&[b'x'; 1000]);
@@ -149,8 +155,11 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     (body, any::<bool>(), any::<bool>(), heartbeats).prop_map(|(body, has_length, crlf, heartbeats)| {
         let line_end = if crlf { "\r\n" } else { "\n" };
         let body: Vec<u8> = body.into_iter().filter(|&byte| has_length || byte != 0).collect();
-        let length =
-            if has_length { format!("content-length:{}{line_end}", body.len()) } else { String::new() };
+        let length = if has_length {
+            format!("content-length:{}{line_end}", body.len())
+        } else {
+            String::new()
+        };
         let head = format!("MESSAGE{line_end}x:y{line_end}{length}{line_end}");
         [head.as_bytes(), &body, b"\0", heartbeats.concat().as_bytes()].concat()
     })

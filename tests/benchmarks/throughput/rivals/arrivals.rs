@@ -25,7 +25,9 @@ impl LineSendTimes {
     /// Records that these lines are sent now.
     pub(crate) fn record_sent(&self, lines: std::ops::Range<usize>) {
         let now = self.micros_since_start(Instant::now());
-        let Some(send_times) = self.sent_micros.get(lines) else { return };
+        let Some(send_times) = self.sent_micros.get(lines) else {
+            return;
+        };
         for send_time in send_times {
             send_time.store(now, Ordering::Relaxed);
         }

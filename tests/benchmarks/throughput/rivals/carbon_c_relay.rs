@@ -35,6 +35,9 @@ fn command(environment: &RivalEnvironment) -> Command {
 
     let mut command = ChildProcess::command(find_program("carbon-c-relay"));
     // `-s` turns its own statistics off. `-E` keeps idle connections open.
-    command.arg("-f").arg(configuration).args(["-s", "-E", "-w", "2", "-b", "2500", "-q", QUEUE_LINES]);
+    command
+        .arg("-f")
+        .arg(configuration)
+        .args(["-s", "-E", "-w", "2", "-b", "2500", "-q", QUEUE_LINES]);
     command
 }

@@ -69,7 +69,9 @@ impl RivalRun<'_> {
         sink.wait_for_lines(paced_lines, FIRST_LINE_TIMEOUT);
 
         let arrivals = sink.arrivals();
-        let last = arrivals.last_arrival_at.context("nothing of a paced stream came out")?;
+        let last = arrivals
+            .last_arrival_at
+            .context("nothing of a paced stream came out")?;
         self.add_result("latency", "lines/s", arrivals.lines as f64 / (last - start).as_secs_f64());
         for (unit, share) in [("p50 ms", 0.5), ("p99 ms", 0.99)] {
             let delay = arrivals.latency_quantile(share).context("nothing was timed")?;
@@ -119,8 +121,11 @@ impl RivalRun<'_> {
         let sink = RivalSink::open(self.rival.output, server.output_address(), self.rival.lines * 2)?;
         let start = Instant::now();
         server.start()?;
-        let timeout =
-            if self.rival.loses_backlog_on_exit { LOST_BACKLOG_TIMEOUT } else { FIRST_LINE_TIMEOUT };
+        let timeout = if self.rival.loses_backlog_on_exit {
+            LOST_BACKLOG_TIMEOUT
+        } else {
+            FIRST_LINE_TIMEOUT
+        };
         sink.wait_for_lines(saturating_usize(sent.lines), timeout);
         wait_for_idle(&server.process_ids())?;
 
@@ -167,7 +172,11 @@ impl RivalRun<'_> {
         arrivals: &ArrivalTracker,
     ) {
         if let Some(last) = arrivals.last_arrival_at {
-            let transfer = TransferStats { lines: arrivals.lines as u64, elapsed: last - start, cpu_seconds };
+            let transfer = TransferStats {
+                lines: arrivals.lines as u64,
+                elapsed: last - start,
+                cpu_seconds,
+            };
             self.add_result(group, "lines/s", transfer.lines_per_second());
             self.add_result(group, "CPU s/M lines", transfer.cpu_seconds_per_million());
         }
@@ -199,7 +208,9 @@ fn saturating_usize(count: u64) -> usize {
 
 /// The disk space of all files below `folder`, in bytes. Holes in files do not count.
 fn disk_bytes(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+    let Ok(entries) = std::fs::read_dir(folder) else {
+        return 0;
+    };
 
     let mut bytes = 0;
     for entry in entries.flatten() {

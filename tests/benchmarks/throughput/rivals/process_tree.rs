@@ -18,7 +18,10 @@ pub(crate) fn peak_rss_mib(roots: &[u32]) -> Result<f64> {
 
 fn sum_over_process_tree(roots: &[u32], read_usage: fn(u32) -> Result<f64>) -> Result<f64> {
     // Descendants may have exited, but the root processes must run until the benchmark stops them.
-    let values: Vec<f64> = process_tree(roots).into_iter().filter_map(|id| read_usage(id).ok()).collect();
+    let values: Vec<f64> = process_tree(roots)
+        .into_iter()
+        .filter_map(|id| read_usage(id).ok())
+        .collect();
     ensure!(values.len() >= roots.len(), "a rival has ended while it was measured");
     Ok(values.into_iter().sum())
 }
@@ -35,11 +38,15 @@ fn process_tree(roots: &[u32]) -> Vec<u32> {
 
 /// The children of all threads of a process, because `/proc` lists them by thread (proc(5)).
 fn child_process_ids(id: u32) -> Vec<u32> {
-    let Ok(threads) = fs::read_dir(format!("/proc/{id}/task")) else { return Vec::new() };
+    let Ok(threads) = fs::read_dir(format!("/proc/{id}/task")) else {
+        return Vec::new();
+    };
 
     let mut child_ids = Vec::new();
     for thread in threads.flatten() {
-        let Ok(list) = fs::read_to_string(thread.path().join("children")) else { continue };
+        let Ok(list) = fs::read_to_string(thread.path().join("children")) else {
+            continue;
+        };
         child_ids.extend(list.split_whitespace().filter_map(|id| id.parse::<u32>().ok()));
     }
     child_ids

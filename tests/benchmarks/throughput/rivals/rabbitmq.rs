@@ -70,7 +70,9 @@ impl RivalServer for RabbitMqServer {
     }
 
     fn input_address(&self) -> SocketAddr {
-        self.0.as_ref().map_or((Ipv4Addr::UNSPECIFIED, 0).into(), BrokerServer::address)
+        self.0
+            .as_ref()
+            .map_or((Ipv4Addr::UNSPECIFIED, 0).into(), BrokerServer::address)
     }
 
     fn output_address(&self) -> SocketAddr {

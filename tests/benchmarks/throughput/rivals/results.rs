@@ -35,7 +35,8 @@ impl RivalResults {
     pub(crate) fn add_rival(&mut self, rival: &RivalConfig, version: String) {
         if !self.notes.iter().any(|note| note.rival == rival.name) {
             let RivalConfig { name, durability, .. } = *rival;
-            self.notes.push(RivalNote { rival: name, version, durability, errors: Vec::new() });
+            self.notes
+                .push(RivalNote { rival: name, version, durability, errors: Vec::new() });
         }
     }
 
@@ -51,9 +52,15 @@ impl RivalResults {
 
     /// Adds the value of one run.
     pub(crate) fn add(&mut self, rival: &RivalConfig, group: &'static str, unit: &'static str, value: f64) {
-        match self.results.iter_mut().find(|result| result.has_key(rival.name, group, unit)) {
+        match self
+            .results
+            .iter_mut()
+            .find(|result| result.has_key(rival.name, group, unit))
+        {
             Some(result) => result.values.push(value),
-            None => self.results.push(RivalResult { rival: rival.name, group, unit, values: vec![value] }),
+            None => self
+                .results
+                .push(RivalResult { rival: rival.name, group, unit, values: vec![value] }),
         }
     }
 
@@ -62,7 +69,10 @@ impl RivalResults {
         let mut text = String::new();
         for group in distinct(self.results.iter().map(|result| result.group)) {
             let units = distinct(
-                self.results.iter().filter(|result| result.group == group).map(|result| result.unit),
+                self.results
+                    .iter()
+                    .filter(|result| result.group == group)
+                    .map(|result| result.unit),
             );
             self.write_table(group, &units, &mut text);
         }
@@ -84,7 +94,11 @@ impl RivalResults {
         for note in &self.notes {
             let results: Vec<_> = units
                 .iter()
-                .map(|unit| self.results.iter().find(|result| result.has_key(note.rival, group, unit)))
+                .map(|unit| {
+                    self.results
+                        .iter()
+                        .find(|result| result.has_key(note.rival, group, unit))
+                })
                 .collect();
             if results.iter().all(Option::is_none) {
                 continue;
@@ -176,8 +190,11 @@ mod tests {
         let tables = results.format_tables();
         assert!(tables.contains("200 (100 .. 300)") && tables.contains("not measured: it ended"), "{tables}");
 
-        let lines: Vec<serde_json::Value> =
-            results.json_lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let lines: Vec<serde_json::Value> = results
+            .json_lines()
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
         assert_eq!(lines.len(), 3);
         assert_eq!((&lines[0]["rival"], &lines[0]["median"]), (&json!(first.name), &json!(200.0)));
         assert_eq!((&lines[2]["version"], &lines[2]["not_measured"]), (&json!("2"), &json!("it ended")));

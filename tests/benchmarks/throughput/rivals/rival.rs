@@ -148,7 +148,13 @@ impl SingleProcessRival {
         command: fn(&RivalEnvironment) -> Command,
     ) -> Box<dyn RivalServer> {
         let environment = RivalEnvironment::new();
-        Box::new(Self { process: None, name, command, data_dir: environment.data_dir(), environment })
+        Box::new(Self {
+            process: None,
+            name,
+            command,
+            data_dir: environment.data_dir(),
+            environment,
+        })
     }
 }
 
@@ -157,7 +163,9 @@ impl RivalServer for SingleProcessRival {
         std::fs::create_dir_all(&self.data_dir).context("the folder of a rival cannot be made")?;
         let mut command = (self.command)(&self.environment);
         let log = self.environment.path("log");
-        let process = self.process.insert(ChildProcess::spawn(self.name, &mut command, &log));
+        let process = self
+            .process
+            .insert(ChildProcess::spawn(self.name, &mut command, &log));
 
         let address = self.environment.input.address();
         wait_for(START_TIMEOUT, "it to take connections", || {
@@ -169,7 +177,9 @@ impl RivalServer for SingleProcessRival {
     }
 
     fn stop(&mut self) -> Result<()> {
-        let Some(mut process) = self.process.take() else { return Ok(()) };
+        let Some(mut process) = self.process.take() else {
+            return Ok(());
+        };
         process.signal(Signal::TERM);
         wait_for(STOP_TIMEOUT, "its end", || Ok(process.exit_status())).map(drop)
     }
@@ -212,14 +222,18 @@ impl RivalConfig {
         let program = (self.program)();
         ensure!(program.is_file(), "{} is not installed", program.display());
 
-        let Some(package) = self.package else { return Ok(env!("CARGO_PKG_VERSION").to_owned()) };
+        let Some(package) = self.package else {
+            return Ok(env!("CARGO_PKG_VERSION").to_owned());
+        };
         if program.starts_with(debian_testing_path("")) {
             return Ok(std::fs::read_to_string(debian_testing_path(&format!("{package}.version")))?
                 .trim()
                 .to_owned());
         }
 
-        let output = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output()?;
+        let output = Command::new("dpkg-query")
+            .args(["-W", "-f", "${Version}", package])
+            .output()?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         ensure!(output.status.success() && !version.is_empty(), "dpkg-query does not know {package}");
         Ok(version)

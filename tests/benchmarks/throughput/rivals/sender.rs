@@ -34,12 +34,14 @@ impl PayloadCache {
 
     /// Generates the lines now, so that this takes no time during a measurement.
     pub(crate) fn prepare(&mut self, rival: &RivalConfig) -> &BenchPayload {
-        self.0.entry((rival.lines, rival.input)).or_insert_with(|| match rival.input {
-            RivalInputProtocol::Plaintext => BenchPayload::plaintext(rival.lines),
-            RivalInputProtocol::Stomp { lines_per_message } => {
-                BenchPayload::stomp(rival.lines, lines_per_message)
-            }
-        })
+        self.0
+            .entry((rival.lines, rival.input))
+            .or_insert_with(|| match rival.input {
+                RivalInputProtocol::Plaintext => BenchPayload::plaintext(rival.lines),
+                RivalInputProtocol::Stomp { lines_per_message } => {
+                    BenchPayload::stomp(rival.lines, lines_per_message)
+                }
+            })
     }
 }
 
@@ -49,8 +51,14 @@ pub(crate) fn send_paced(rival: &RivalConfig, to: SocketAddr, lines: usize, sink
         RivalInputProtocol::Plaintext => (rival.paced_rate / 1000).max(1),
         way_in => way_in.lines_per_message().min(PACED_LINES_PER_MESSAGE),
     };
-    let mut pacer =
-        MessagePacer { rate: rival.paced_rate, per_message, lines, sent: 0, start: Instant::now(), sink };
+    let mut pacer = MessagePacer {
+        rate: rival.paced_rate,
+        per_message,
+        lines,
+        sent: 0,
+        start: Instant::now(),
+        sink,
+    };
 
     match rival.input {
         RivalInputProtocol::Plaintext => {
@@ -82,7 +90,9 @@ fn send_paced_frames(mut stream: TcpStream, pacer: &mut MessagePacer<'_>) -> Res
             }
 
             // If the session ended now, messages that the rival has not read yet would be lost.
-            pacer.sink.wait_for_lines(pacer.lines, super::sink::FIRST_LINE_TIMEOUT);
+            pacer
+                .sink
+                .wait_for_lines(pacer.lines, super::sink::FIRST_LINE_TIMEOUT);
             Ok(())
         };
         let result = send();

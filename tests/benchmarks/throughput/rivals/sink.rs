@@ -67,11 +67,17 @@ impl RivalSink {
         let thread = thread::spawn({
             let state = Arc::clone(&state);
             move || {
-                for connection in listener.incoming().take_while(|_| !state.closed.is_cancelled()).flatten() {
+                for connection in listener
+                    .incoming()
+                    .take_while(|_| !state.closed.is_cancelled())
+                    .flatten()
+                {
                     let state = Arc::clone(&state);
                     // An error on a connection shows up as missing lines.
                     thread::spawn(move || {
-                        state.register_connection(&connection).and_then(|()| serve(connection, &state))
+                        state
+                            .register_connection(&connection)
+                            .and_then(|()| serve(connection, &state))
                     });
                 }
             }
@@ -125,7 +131,11 @@ impl RivalSink {
                 Some(last) => last.max(start).elapsed() > SILENCE_TIMEOUT,
                 None => start.elapsed() > first_limit,
             };
-            if arrivals.lines >= lines || is_silent { Ok(Some(())) } else { Ok(None) }
+            if arrivals.lines >= lines || is_silent {
+                Ok(Some(()))
+            } else {
+                Ok(None)
+            }
         })
         .ok();
     }

@@ -95,13 +95,21 @@ fn fill_and_drain(
     stub.wait_for_lines(sent.lines);
 
     let first_send_at = stub.first_send_at().context("lines without a first one")?;
-    let max_seconds = if LARGE_BACKLOG_MILLIONS.contains(&millions) { 0.2 } else { 0.1 };
+    let max_seconds = if LARGE_BACKLOG_MILLIONS.contains(&millions) {
+        0.2
+    } else {
+        0.1
+    };
     let seconds = (first_send_at - start).as_secs_f64();
     report.add_with_target(group, "s from start to first line", seconds, BenchTarget::AtMost(max_seconds));
 
     let received = stub.totals();
     let cpu_seconds = cpu_seconds(agent.process_id())?;
-    let drained = TransferStats { lines: received.lines, elapsed: received.elapsed, cpu_seconds };
+    let drained = TransferStats {
+        lines: received.lines,
+        elapsed: received.elapsed,
+        cpu_seconds,
+    };
     report.add(group, "lines/s drained", drained.lines_per_second());
     report.add(group, "CPU s/M lines drained", drained.cpu_seconds_per_million());
     report.add_with_target(group, "peak RSS MiB, draining", agent.peak_rss_mib()?, PEAK_RSS_TARGET);

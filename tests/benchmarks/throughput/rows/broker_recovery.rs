@@ -58,8 +58,11 @@ fn measure_with_settings(
     bench: &BenchContext,
     report: &mut BenchReport,
 ) -> Result<()> {
-    let ExtraSettings { broker: broker_settings, link: link_settings, consumer: consumer_settings } =
-        settings;
+    let ExtraSettings {
+        broker: broker_settings,
+        link: link_settings,
+        consumer: consumer_settings,
+    } = settings;
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let carbon = CarbonCache::start();
     let queue = unique_queue("bench");

@@ -92,5 +92,9 @@ fn measure_latency(
 
     let delays = lines.wait_for_latencies(&send_times)?;
     let cpu_percent = 100.0 * sent.cpu_seconds / sent.elapsed.as_secs_f64();
-    Ok(LatencyResults { p50_ms: percentile_ms(&delays, 50), p99_ms: percentile_ms(&delays, 99), cpu_percent })
+    Ok(LatencyResults {
+        p50_ms: percentile_ms(&delays, 50),
+        p99_ms: percentile_ms(&delays, 99),
+        cpu_percent,
+    })
 }

@@ -81,7 +81,11 @@ fn measure_drain(
         stub.wait_for_lines(lines);
         let received = stub.totals();
         lines_per_send = received.lines as f64 / received.sends_f64();
-        Ok(TransferStats { lines: received.lines, elapsed: received.elapsed, cpu_seconds: 0.0 })
+        Ok(TransferStats {
+            lines: received.lines,
+            elapsed: received.elapsed,
+            cpu_seconds: 0.0,
+        })
     })?;
     Ok((drained, lines_per_send))
 }

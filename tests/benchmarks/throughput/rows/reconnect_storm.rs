@@ -44,8 +44,9 @@ async fn connect_all(to: SocketAddr, count: usize) -> Result<Duration> {
         let due = start + CONNECT_WINDOW.mul_f64(number as f64 / count as f64);
         sessions.spawn(async move {
             sleep_until(due).await;
-            let stream =
-                timeout(CONNECT_TIMEOUT, open_session(to, number)).await.context("no CONNECTED came")??;
+            let stream = timeout(CONNECT_TIMEOUT, open_session(to, number))
+                .await
+                .context("no CONNECTED came")??;
             Ok::<_, anyhow::Error>((due.elapsed(), stream))
         });
     }

@@ -142,7 +142,9 @@ impl Drop for ConnectionRelay {
     fn drop(&mut self) {
         if let (Some(ledger), Ok(reader)) = (&self.proxy.ledger, self.recorder.lock()) {
             reader.on_close(ledger);
-            self.proxy.lost_lines.fetch_add(reader.unconfirmed_lines(), Ordering::SeqCst);
+            self.proxy
+                .lost_lines
+                .fetch_add(reader.unconfirmed_lines(), Ordering::SeqCst);
         }
         if let (Some(monitor), Ok(session)) = (&self.proxy.in_flight, self.session.lock()) {
             session.on_close(monitor);
@@ -258,7 +260,9 @@ impl<'a> StreamCopier<'a> {
 
             let written_bytes =
                 write_and_track(self.relay, self.direction, self.to, &chunk[..allowed_bytes])?;
-            self.relay.proxy.refund_byte_budget(self.direction, allowed_bytes - written_bytes);
+            self.relay
+                .proxy
+                .refund_byte_budget(self.direction, allowed_bytes - written_bytes);
             if self.direction == TrafficDirection::Up {
                 self.relay.on_forwarded_to_upstream(&chunk[..written_bytes]);
             }

@@ -36,8 +36,9 @@ impl RabbitMqCluster {
     pub fn start(size: usize) -> Self {
         let scratch = ScratchDir::new("rabbitmq-cluster");
         let epmd_port = Arc::new(TestPort::reserve());
-        let node_ports: Vec<BrokerPorts> =
-            (0..size).map(|_| BrokerPorts::reserve(Arc::clone(&epmd_port))).collect();
+        let node_ports: Vec<BrokerPorts> = (0..size)
+            .map(|_| BrokerPorts::reserve(Arc::clone(&epmd_port)))
+            .collect();
         let epmd = rabbitmq::launch_epmd(scratch.path(), &node_ports[0]);
         let formation = peer_discovery_settings(&node_ports);
 

@@ -38,7 +38,11 @@ pub(super) fn rabbitmqctl(kind: BrokerKind, dir: &Path, ports: &BrokerPorts, arg
     let output = poll_until(START_TIMEOUT, "the end of RabbitMQ's start", || {
         let output = command.output().expect("rabbitmqctl can be run");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        if stderr.contains("requires the 'rabbit' app to be running") { Err(stderr) } else { Ok(output) }
+        if stderr.contains("requires the 'rabbit' app to be running") {
+            Err(stderr)
+        } else {
+            Ok(output)
+        }
     });
 
     let stdout = String::from_utf8_lossy(&output.stdout);

@@ -33,5 +33,8 @@ pub fn format_lines(points: &[(String, i64, f64)]) -> String {
 
 /// How many of the points carbon has not written.
 pub fn count_missing(whisper: &WhisperDir, points: &[(String, i64, f64)]) -> usize {
-    points.iter().filter(|(name, time, value)| whisper.value(name, *time) != Some(*value)).count()
+    points
+        .iter()
+        .filter(|(name, time, value)| whisper.value(name, *time) != Some(*value))
+        .count()
 }

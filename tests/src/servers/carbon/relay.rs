@@ -34,7 +34,9 @@ impl CarbonRelayProcess {
         let line_port = TestPort::reserve();
 
         let dir_keys = ["STORAGE_DIR", "LOCAL_DATA_DIR", "CONF_DIR", "LOG_DIR", "PID_DIR"];
-        let dir_settings = dir_keys.map(|key| format!("{key} = {}\n", scratch.path().display())).concat();
+        let dir_settings = dir_keys
+            .map(|key| format!("{key} = {}\n", scratch.path().display()))
+            .concat();
         let text = format!(
             "[relay]\n{settings}\n{dir_settings}USER =\nLINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\n\
              PICKLE_RECEIVER_PORT = 0\nDESTINATION_PROTOCOL = line\nMAX_QUEUE_SIZE = 1000000\nCARBON_METRIC_INTERVAL = 0\n",
@@ -44,8 +46,13 @@ impl CarbonRelayProcess {
         scratch.write("relay-rules.conf", rules);
 
         let mut command = ChildProcess::command(PYTHON);
-        command.args(["/usr/bin/carbon-relay", "--config"]).arg(scratch.write("carbon.conf", &text));
-        command.arg("--pidfile").arg(scratch.path().join("relay.pid")).args(["--nodaemon", "start"]);
+        command
+            .args(["/usr/bin/carbon-relay", "--config"])
+            .arg(scratch.write("carbon.conf", &text));
+        command
+            .arg("--pidfile")
+            .arg(scratch.path().join("relay.pid"))
+            .args(["--nodaemon", "start"]);
         let process = ChildProcess::spawn("carbon-relay", &mut command, &scratch.path().join("relay.log"));
         Self::from_process(process, line_port, scratch)
     }
@@ -58,8 +65,12 @@ impl CarbonRelayProcess {
         let text = format!("listen type linemode {} proto tcp;\n{configuration}", line_port.address());
 
         let mut command = ChildProcess::command("carbon-c-relay");
-        command.args(["-s", "-w", "1", "-q", "1000000", "-f"]).arg(scratch.write("relay.conf", &text));
-        command.arg("-c").arg(OsStr::from_bytes(format!("-_:#{extra_chars}").as_bytes()));
+        command
+            .args(["-s", "-w", "1", "-q", "1000000", "-f"])
+            .arg(scratch.write("relay.conf", &text));
+        command
+            .arg("-c")
+            .arg(OsStr::from_bytes(format!("-_:#{extra_chars}").as_bytes()));
         let process = ChildProcess::spawn("carbon-c-relay", &mut command, &scratch.path().join("relay.log"));
         Self::from_process(process, line_port, scratch)
     }
@@ -83,10 +94,14 @@ impl CarbonRelayProcess {
 /// Sends lines over a new connection, and waits until the receiver has closed it.
 pub fn send_and_wait_for_close(address: SocketAddr, lines: &str) {
     let mut stream = TcpStream::connect(address).expect("the receiver listens");
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the limit is not zero");
+    stream
+        .set_read_timeout(Some(WAIT_TIMEOUT))
+        .expect("the limit is not zero");
     stream.write_all(lines.as_bytes()).expect("the receiver reads");
     stream.shutdown(Shutdown::Write).expect("the connection stands");
-    stream.read_to_end(&mut Vec::new()).expect("the receiver closes the connection");
+    stream
+        .read_to_end(&mut Vec::new())
+        .expect("the receiver closes the connection");
 }
 
 /// Maps each name to the sorted indexes of the shards that received it, with one entry per copy.

@@ -18,7 +18,10 @@ impl GraphiteWeb {
     pub fn start(carbon: &CarbonCache) -> Self {
         let port = TestPort::reserve();
         let mut command = ChildProcess::command(PYTHON);
-        command.arg(SERVER_SCRIPT).arg(carbon.storage_dir()).arg(port.number().to_string());
+        command
+            .arg(SERVER_SCRIPT)
+            .arg(carbon.storage_dir())
+            .arg(port.number().to_string());
 
         let mut process =
             ChildProcess::spawn("graphite-web", &mut command, &carbon.storage_dir().join("web.log"));

@@ -31,7 +31,11 @@ fn a_wrong_passcode_is_reported(kind: BrokerKind) {
 
     let link = poll_until(WAIT_TIMEOUT, "the refusal", || {
         let link = consumer.link_status();
-        if link["last_error"].is_null() { Err(link) } else { Ok(link) }
+        if link["last_error"].is_null() {
+            Err(link)
+        } else {
+            Ok(link)
+        }
     });
     assert_eq!(link["state"], "down", "{link}");
     let error = link["last_error"].as_str().unwrap();
@@ -39,7 +43,9 @@ fn a_wrong_passcode_is_reported(kind: BrokerKind) {
     assert!(error.contains(&expected_error) && error.contains("passcode_file"), "{error}");
 
     let log = consumer.process.log();
-    let warning = log.lines().find(|line| line.contains(" WARN ") && line.contains(&expected_error));
+    let warning = log
+        .lines()
+        .find(|line| line.contains(" WARN ") && line.contains(&expected_error));
     assert!(warning.is_some_and(|line| line.contains("drain-0")), "{log}");
     assert!(!log.contains(WRONG_PASSCODE) && !link.to_string().contains(WRONG_PASSCODE), "{log}");
 

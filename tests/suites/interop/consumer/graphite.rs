@@ -66,7 +66,14 @@ fn without_graphite_messages_go_to_other_consumers(kind: BrokerKind, start_outag
         let is_complete = affected_count + healthy_count == 2 * POINT_COUNT;
         ok_if(is_complete && affected_count > 0, format!("{:?}", (affected_count, healthy_count)))
     });
-    assert_eq!(healthy_consumer.sink.ledger().compare(&points, points.all()).duplicates, 0);
+    assert_eq!(
+        healthy_consumer
+            .sink
+            .ledger()
+            .compare(&points, points.all())
+            .duplicates,
+        0
+    );
     assert_eq!(healthy_consumer.reconnects(), 0);
     group.stop_and_assert_empty();
 }
@@ -83,7 +90,10 @@ fn check_each_cause_is_logged_once_a_minute(log: &str, since: Instant) {
 
 /// The words of a log line, without its timestamp and without any field other than `error`.
 fn cause_words(line: &str) -> Vec<&str> {
-    line.split(' ').skip(1).filter(|word| !word.contains('=') || word.starts_with("error=")).collect()
+    line.split(' ')
+        .skip(1)
+        .filter(|word| !word.contains('=') || word.starts_with("error="))
+        .collect()
 }
 
 #[test]
@@ -125,9 +135,12 @@ fn a_slow_graphite_does_not_end_the_session(kind: BrokerKind) {
 fn with_confirm_kernel_a_receiver_need_not_respond_to_the_half_close() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let sinks = vec![MockGraphite::without_receipts()];
-    let group =
-        ConsumerGroupConfig { sinks, setting: "confirm: kernel", ..ConsumerGroupConfig::new(broker, 0) }
-            .start_and_subscribe();
+    let group = ConsumerGroupConfig {
+        sinks,
+        setting: "confirm: kernel",
+        ..ConsumerGroupConfig::new(broker, 0)
+    }
+    .start_and_subscribe();
 
     let points = TestPoints::new("kernel", 100, POINT_COUNT);
     group.fill_queue(&points, points.all());

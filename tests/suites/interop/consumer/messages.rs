@@ -43,9 +43,15 @@ fn good_lines_arrive_and_bad_ones_are_set_aside(kind: BrokerKind) {
     consumer.wait_for_all_confirmed(&points);
 
     let dead_letters = consumer.read_dead_letters();
-    let reasons: Vec<&str> = dead_letters.iter().map(|letter| letter["reason"].as_str().unwrap()).collect();
+    let reasons: Vec<&str> = dead_letters
+        .iter()
+        .map(|letter| letter["reason"].as_str().unwrap())
+        .collect();
     assert_eq!(reasons, ["fields", "value", "timestamp", "value", "name"]);
-    let lines: Vec<&str> = dead_letters.iter().map(|letter| letter["line"].as_str().unwrap()).collect();
+    let lines: Vec<&str> = dead_letters
+        .iter()
+        .map(|letter| letter["line"].as_str().unwrap())
+        .collect();
     assert_eq!(
         lines[..4],
         ["no.value", "inf.value inf 1700000000", "all.bad 1 tomorrow", "all,bad one 1700000000"]
@@ -53,7 +59,9 @@ fn good_lines_arrive_and_bad_ones_are_set_aside(kind: BrokerKind) {
 
     let sender = format!(" of {} at {}", group.queue, group.broker.address());
     assert!(
-        dead_letters.iter().all(|letter| letter["sender"].as_str().unwrap().ends_with(&sender)),
+        dead_letters
+            .iter()
+            .all(|letter| letter["sender"].as_str().unwrap().ends_with(&sender)),
         "{dead_letters:?}"
     );
 
@@ -70,7 +78,9 @@ fn a_damaged_batch_becomes_one_dead_letter() {
     let mut session = group.broker.connect();
     let mut send = |headers: &[(&str, &str)]| {
         let common_headers = [("destination", &*group.queue), ("receipt", "sent")];
-        session.write_frame("SEND", &[&common_headers, headers].concat(), body.as_bytes()).unwrap();
+        session
+            .write_frame("SEND", &[&common_headers, headers].concat(), body.as_bytes())
+            .unwrap();
         session.read_receipt().unwrap();
     };
 
@@ -80,7 +90,10 @@ fn a_damaged_batch_becomes_one_dead_letter() {
     let consumer = &group.consumers[0];
     consumer.wait_for_all_confirmed(&points);
     let dead_letters = consumer.read_dead_letters();
-    let reasons: Vec<&str> = dead_letters.iter().map(|letter| letter["reason"].as_str().unwrap()).collect();
+    let reasons: Vec<&str> = dead_letters
+        .iter()
+        .map(|letter| letter["reason"].as_str().unwrap())
+        .collect();
     assert!(reasons[0].contains("CRC32C"), "{reasons:?}");
     assert_eq!(reasons.len(), 1);
     assert!(dead_letters.iter().all(|letter| letter["line"] == body), "{dead_letters:?}");
@@ -95,14 +108,20 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
     let mut session = group.broker.connect();
     let mut send = |headers: &[(&str, &str)], body: &[u8]| {
         let common_headers = [("destination", &*group.queue), ("receipt", "sent")];
-        session.write_frame("SEND", &[&common_headers, headers].concat(), body).unwrap();
+        session
+            .write_frame("SEND", &[&common_headers, headers].concat(), body)
+            .unwrap();
         session.read_receipt().unwrap();
     };
 
     send(&[("packetboat-wire", "3")], b"later");
     send(&[], points.lines(0..50).as_bytes());
     let foreign_batch = encode_batch_from_other_mesh(points.lines(50..100));
-    let headers: Vec<_> = foreign_batch.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let headers: Vec<_> = foreign_batch
+        .headers
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()))
+        .collect();
     send(&headers, &foreign_batch.body);
 
     let consumer = &mut group.consumers[0];
@@ -134,7 +153,9 @@ fn a_message_with_very_large_headers_is_delivered() {
         let mut headers = vec![("destination", &*group.queue), ("receipt", "sent")];
         headers.extend(names.iter().map(|name| (name.as_str(), note.as_str())));
 
-        session.write_frame("SEND", &headers, points.lines(0..50).as_bytes()).unwrap();
+        session
+            .write_frame("SEND", &headers, points.lines(0..50).as_bytes())
+            .unwrap();
         session.read_receipt().unwrap();
         session.send(&group.queue, points.lines(50..100).as_bytes()).unwrap();
 
@@ -152,8 +173,12 @@ fn encode_batch_from_other_mesh(lines: String) -> wire::EncodedBatch {
         body: lines.into(),
         plain: None,
     };
-    let batch =
-        Batch { origin: Some(origin), encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    let batch = Batch {
+        origin: Some(origin),
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: 1..=1,
+    };
 
     wire::encode(&batch, "other", "web", model::LinkEncoding::Plain).unwrap()
 }

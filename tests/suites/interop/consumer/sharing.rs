@@ -26,8 +26,11 @@ fn two_consumers_share_a_queue(kind: BrokerKind) {
 
     group.fill_queue(&points, points.all());
     poll_until(WAIT_TIMEOUT, "a receipt for every line", || {
-        let delivered: Vec<usize> =
-            group.consumers.iter().map(|consumer| consumer.delivered_count()).collect();
+        let delivered: Vec<usize> = group
+            .consumers
+            .iter()
+            .map(|consumer| consumer.delivered_count())
+            .collect();
         ok_if(delivered.iter().sum::<usize>() == POINT_COUNT, format!("{delivered:?}"))
     });
 

@@ -32,7 +32,10 @@ match ^web\. send to store stop;"
 
     let on_free_port = |text: &str| text.replace("127.0.0.1:12003", &port.address().to_string());
     let notes = stderr_text(&output);
-    let advice = notes.split_once("old.conf:1: check: replace this statement with `").unwrap().1;
+    let advice = notes
+        .split_once("old.conf:1: check: replace this statement with `")
+        .unwrap()
+        .1;
 
     sink.proxy().go_offline();
     let mut agent =
@@ -41,7 +44,9 @@ match ^web\. send to store stop;"
     let relay = CarbonRelayProcess::start_carbon_c_relay(&old_config.replace(&cluster, &new_cluster), "");
 
     let now = now_seconds();
-    let hits: String = (1..=100).map(|host| format!("web.h{host}.hits {host} {now}\n")).collect();
+    let hits: String = (1..=100)
+        .map(|host| format!("web.h{host}.hits {host} {now}\n"))
+        .collect();
     send_and_wait_for_close(relay.address(), &hits);
 
     let spool = scratch.path().join("edge");

@@ -62,8 +62,11 @@ fn random_cluster(number: usize) -> String {
     let port = if kind == "forward" { 3000 } else { 3001 + number };
     let min_members = if is_ring { 2 } else { 1 };
     let members = join_random_count(min_members..=4, " ", |member| {
-        let instance =
-            if is_ring { instance.replace('@', &(11 - member).to_string()) } else { String::new() };
+        let instance = if is_ring {
+            instance.replace('@', &(11 - member).to_string())
+        } else {
+            String::new()
+        };
         format!("127.0.0.{}:{port}{instance}", member + 1)
     });
 

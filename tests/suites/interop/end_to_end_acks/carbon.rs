@@ -63,9 +63,14 @@ impl AckedMesh {
         const CHUNKS: usize = 20;
 
         poll_until(WAIT_TIMEOUT, "both subscriptions", || {
-            let links: Vec<_> =
-                self.consumers.iter().map(|consumer| consumer.metrics().sum("packetboat_link_up")).collect();
-            let are_subscribed = links.iter().all(|links_up| links_up.is_some_and(|count| count >= 1.0));
+            let links: Vec<_> = self
+                .consumers
+                .iter()
+                .map(|consumer| consumer.metrics().sum("packetboat_link_up"))
+                .collect();
+            let are_subscribed = links
+                .iter()
+                .all(|links_up| links_up.is_some_and(|count| count >= 1.0));
             ok_if(are_subscribed, format!("{links:?}"))
         });
 
@@ -245,7 +250,12 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
     for expected_text in ["droppedCreates is rising", "MAX_CREATES_PER_MINUTE", "packetboat replay"] {
         poll_until(WAIT_TIMEOUT, expected_text, || check_problem_reported(&mesh.consumers[0], expected_text));
     }
-    assert!(mesh.consumers[0].metrics().sum("packetboat_carbon_dropped_since_timestamp_seconds") > Some(0.0));
+    assert!(
+        mesh.consumers[0]
+            .metrics()
+            .sum("packetboat_carbon_dropped_since_timestamp_seconds")
+            > Some(0.0)
+    );
 
     carbon.stop();
     carbon.change_setting("MAX_CREATES_PER_MINUTE = inf");

@@ -36,14 +36,20 @@ impl AckedMesh {
     }
 
     fn missing_count(&self) -> usize {
-        self.graphite.ledger().compare(&self.points, 0..self.sent_count).missing.len()
+        self.graphite
+            .ledger()
+            .compare(&self.points, 0..self.sent_count)
+            .missing
+            .len()
     }
 }
 
 fn is_nearly_full(spool: &Value) -> bool {
     const SPOOL_BYTES: u64 = 16 << 20;
 
-    spool["used_bytes"].as_u64().is_some_and(|used_bytes| used_bytes > SPOOL_BYTES * 76 / 100)
+    spool["used_bytes"]
+        .as_u64()
+        .is_some_and(|used_bytes| used_bytes > SPOOL_BYTES * 76 / 100)
 }
 
 #[test]
@@ -158,7 +164,10 @@ fn a_cloned_agent_is_reported() {
     let clone = NodeFixture::new("us");
     let host = ScratchDir::new("clone");
     let topology = std::fs::read_to_string(mesh.file_path("topology.yaml")).unwrap();
-    let original_entry = mesh.deployment.node("us").topology_entry(mesh.deployment.scratch(), &[]);
+    let original_entry = mesh
+        .deployment
+        .node("us")
+        .topology_entry(mesh.deployment.scratch(), &[]);
     let topology = topology.replace(&original_entry, &clone.topology_entry(&host, &[]));
     let _clone = clone.start(&host.write("topology.yaml", &topology), &host);
 
@@ -180,7 +189,11 @@ fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
 
     for (number, name) in ["us", "asia"].into_iter().enumerate() {
         mesh.sites[number].kill();
-        assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path(name)]).status.success());
+        assert!(
+            run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path(name)])
+                .status
+                .success()
+        );
         mesh.sites[number] = mesh.deployment.start_agent_binary(&old_binary, name, &topology);
     }
     for site in &mesh.sites {
@@ -189,12 +202,21 @@ fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     broker.purge_queue(&mesh.queue);
 
     mesh.sites[0].kill();
-    assert_eq!(lossy_text(&mesh.run_on_us("spool export --unacknowledged").stdout).lines().count(), 10_000);
+    assert_eq!(
+        lossy_text(&mesh.run_on_us("spool export --unacknowledged").stdout)
+            .lines()
+            .count(),
+        10_000
+    );
     mesh.sites[0] = mesh.deployment.start_agent("us", &topology);
     assert_eq!(mesh.sites[0].link_status("eu")["unacknowledged"]["lines"], 10_000);
     assert!(mesh.run_on_us("spool verify").status.success());
 
-    assert!(run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")]).status.success());
+    assert!(
+        run_packetboat(&["spool", "downgrade", "--dir", &mesh.file_path("c2")])
+            .status
+            .success()
+    );
     mesh.consumers = vec![
         mesh.start_consumer(0, &binary_path(), &topology),
         mesh.start_consumer(1, &old_binary, &topology),

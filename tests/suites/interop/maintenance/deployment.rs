@@ -45,7 +45,11 @@ pub(super) struct MaintenanceHosts {
 }
 
 fn reference_deployment_block(heading: &str, number: usize) -> String {
-    ManualPage::from_docs("reference-deployment.md").section(heading).code_blocks().swap_remove(number).text
+    ManualPage::from_docs("reference-deployment.md")
+        .section(heading)
+        .code_blocks()
+        .swap_remove(number)
+        .text
 }
 
 /// Returns a list from a status. Older releases lack some lists.
@@ -67,7 +71,10 @@ impl MaintenanceHosts {
     pub(super) fn start(days: u32) -> Self {
         let names = [&CONSUMERS[..], &AGENTS].concat();
         let mut deployment = Self {
-            hosts: names.iter().map(|&name| (name, EmulatedHost::new(name, "eu"))).collect(),
+            hosts: names
+                .iter()
+                .map(|&name| (name, EmulatedHost::new(name, "eu")))
+                .collect(),
             brokers: BTreeMap::new(),
             has_acks: true,
             graphite: MockGraphite::standalone(),
@@ -92,9 +99,13 @@ impl MaintenanceHosts {
         let port = TestPort::reserve();
         let etc = self.workstation.path().join("etc");
         let setup = reference_deployment_block("4. Set up RabbitMQ", 0);
-        let tls: String = setup.split_inclusive('\n').filter(|line| line.contains("ssl")).collect();
-        let tls =
-            tls.replace("61614", &port.address().to_string()).replace("/etc/rabbitmq", etc.to_str().unwrap());
+        let tls: String = setup
+            .split_inclusive('\n')
+            .filter(|line| line.contains("ssl"))
+            .collect();
+        let tls = tls
+            .replace("61614", &port.address().to_string())
+            .replace("/etc/rabbitmq", etc.to_str().unwrap());
 
         let users = self.workstation.write("users.json", &self.broker_definitions());
         let server = BrokerServer::start_rabbitmq_with_settings(&format!(
@@ -135,8 +146,10 @@ impl MaintenanceHosts {
     /// Installs the topology and the secrets on new hosts.
     pub(super) fn install_config(&mut self, names: &[&str]) {
         let script = reference_deployment_block("5. Start the nodes", 0);
-        let script: String =
-            script.split_inclusive('\n').filter(|line| line.starts_with("install ")).collect();
+        let script: String = script
+            .split_inclusive('\n')
+            .filter(|line| line.starts_with("install "))
+            .collect();
         self.run_on_hosts(names, &script);
     }
 
@@ -179,7 +192,11 @@ impl MaintenanceHosts {
     /// Runs a script on the host of the broker `eu`.
     pub(super) fn run_on_broker_host(&mut self, node: &str, script: &str) {
         for line in self.run_on_workstation(node, script).lines() {
-            self.brokers.get_mut("eu").unwrap().server.rabbitmqctl(&line.split('\t').collect::<Vec<_>>());
+            self.brokers
+                .get_mut("eu")
+                .unwrap()
+                .server
+                .rabbitmqctl(&line.split('\t').collect::<Vec<_>>());
         }
     }
 
@@ -209,10 +226,17 @@ impl MaintenanceHosts {
     }
 
     fn send_points(&mut self) {
-        for host in self.hosts.values().filter(|host| host.has_producers && host.node.is_some()) {
+        for host in self
+            .hosts
+            .values()
+            .filter(|host| host.has_producers && host.node.is_some())
+        {
             let point = |number| (format!("{}.m{}", host.name, number % SERIES_COUNT), now_seconds());
             let points: Vec<_> = (self.sent_points.len()..).take(POINTS_PER_SEND).map(point).collect();
-            let lines: Vec<_> = points.iter().map(|(name, time)| format!("{name} 1 {time}\n")).collect();
+            let lines: Vec<_> = points
+                .iter()
+                .map(|(name, time)| format!("{name} 1 {time}\n"))
+                .collect();
             send_lines(host.graphite.address(), &lines.concat());
             self.sent_points.extend(points);
         }
@@ -250,8 +274,9 @@ impl MaintenanceHosts {
                     assert!(status_list(&status, key).is_empty(), "{key} of {name}: {}", status[key]);
                 }
 
-                let has_warning =
-                    status_list(&status, "problems").iter().any(|problem| problem["severity"] != "info");
+                let has_warning = status_list(&status, "problems")
+                    .iter()
+                    .any(|problem| problem["severity"] != "info");
                 if has_warning {
                     return Err(format!("{name}: {}", status["problems"]));
                 }

@@ -44,13 +44,18 @@ pub(super) fn run_shell_script(
     }
 
     let mut bash = Command::new("bash");
-    bash.args(["-euc", &format!("{SHELL_SHIMS}{script}")]).current_dir(dir);
+    bash.args(["-euc", &format!("{SHELL_SHIMS}{script}")])
+        .current_dir(dir);
     bash.env("STATE_DIRECTORY", dir.join("lib").join(node));
     let output = bash.env("node", node).env("binary", binary).output().unwrap();
 
     let stdout = lossy_text(&output.stdout);
     let stderr = lossy_text(&output.stderr);
-    if output.status.success() { Ok(stdout) } else { Err(format!("{node}: {script}\n{stdout}{stderr}")) }
+    if output.status.success() {
+        Ok(stdout)
+    } else {
+        Err(format!("{node}: {script}\n{stdout}{stderr}"))
+    }
 }
 
 pub(super) fn is_consumer(name: &str) -> bool {

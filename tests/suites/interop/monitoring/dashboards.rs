@@ -35,8 +35,12 @@ impl Dashboard {
     /// All panels, including those in collapsed rows.
     pub(crate) fn panels(&self) -> Vec<DashboardPanel<'_>> {
         let top_level = self.json["panels"].as_array().unwrap();
-        let all = top_level.iter().flat_map(|panel| std::iter::once(panel).chain(row_panels(panel)));
-        all.filter(|panel| panel["type"] != "row").map(|json| DashboardPanel { json }).collect()
+        let all = top_level
+            .iter()
+            .flat_map(|panel| std::iter::once(panel).chain(row_panels(panel)));
+        all.filter(|panel| panel["type"] != "row")
+            .map(|json| DashboardPanel { json })
+            .collect()
     }
 
     /// The query that populates the node drop-down.
@@ -48,7 +52,10 @@ impl Dashboard {
     /// The Grafana URL suffix of each panel, as used in alerts.
     pub(crate) fn panel_urls(&self) -> Vec<String> {
         let uid = self.json["uid"].as_str().unwrap();
-        self.panels().iter().map(|panel| format!("/d/{uid}?viewPanel={}", panel.json["id"])).collect()
+        self.panels()
+            .iter()
+            .map(|panel| format!("/d/{uid}?viewPanel={}", panel.json["id"]))
+            .collect()
     }
 }
 
@@ -64,7 +71,10 @@ impl DashboardPanel<'_> {
     /// The queries, which are in the key `expr` for Prometheus and in `target` for Graphite.
     pub(crate) fn queries(&self, key: &str) -> Vec<String> {
         let targets = self.json["targets"].as_array().unwrap();
-        targets.iter().map(|target| target[key].as_str().unwrap().to_owned()).collect()
+        targets
+            .iter()
+            .map(|target| target[key].as_str().unwrap().to_owned())
+            .collect()
     }
 
     fn check(&self) {
@@ -106,7 +116,10 @@ fn the_dashboards_follow_the_rules_of_grafanas_linter() {
         assert!((39..=41).contains(&json["schemaVersion"].as_i64().unwrap()), "{name}");
 
         let panels = dashboard.panels();
-        let ids: BTreeSet<i64> = panels.iter().map(|panel| panel.json["id"].as_i64().unwrap()).collect();
+        let ids: BTreeSet<i64> = panels
+            .iter()
+            .map(|panel| panel.json["id"].as_i64().unwrap())
+            .collect();
         assert_eq!(ids.len(), panels.len(), "two panels of {name} have the same id");
 
         for panel in panels {

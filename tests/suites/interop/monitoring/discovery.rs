@@ -36,7 +36,9 @@ fn prometheus_follows_the_list_of_targets() {
     );
 
     let mut prometheus = ChildProcess::command("prometheus");
-    prometheus.arg("--config.file").arg(scratch.write("prometheus.yaml", &config));
+    prometheus
+        .arg("--config.file")
+        .arg(scratch.write("prometheus.yaml", &config));
     prometheus.arg("--storage.tsdb.path").arg(scratch.path().join("data"));
     prometheus.arg(format!("--web.listen-address={}", port.address()));
     let _prometheus =

@@ -45,7 +45,9 @@ fn beginnings() -> Vec<[Version; 3]> {
     let count = released.len();
     let all = (0..count.pow(3)).map(|number| [0, 1, 2].map(|place| number / count.pow(place) % count));
     let wanted = all.filter(|places| short_or_full(*places == [places[0]; 3], true));
-    wanted.map(|places| places.map(|place| released[place].clone())).collect()
+    wanted
+        .map(|places| places.map(|place| released[place].clone()))
+        .collect()
 }
 
 struct Chain {
@@ -71,11 +73,18 @@ impl Chain {
         let addresses = [links[0].0.address(), stomp, links[1].0.address()];
         let topologies = addresses.map(|address| topology.replace(&stomp.to_string(), &address.to_string()));
         let [relay, edge, hub] = [1, 0, 2].map(|it| mesh.start(AGENTS[it], &versions[it], &topologies[it]));
-        Self { agents: [edge, relay, hub], topologies, links, sent: Vec::new(), mesh }
+        Self {
+            agents: [edge, relay, hub],
+            topologies,
+            links,
+            sent: Vec::new(),
+            mesh,
+        }
     }
 
     fn send(&mut self) {
-        self.sent.push(self.mesh.send("edge", &format!("part{}", self.sent.len()), POINTS));
+        self.sent
+            .push(self.mesh.send("edge", &format!("part{}", self.sent.len()), POINTS));
     }
 
     /// Sends points, and waits until all are at the hub. Both links are up then.
@@ -89,7 +98,9 @@ impl Chain {
     /// else as the same version.
     fn kill_in_flight(&mut self, agent: usize, version: Option<&Version>) {
         self.cross();
-        self.links.iter().for_each(|(link, receipts)| link.stall_after_bytes(*receipts, 1));
+        self.links
+            .iter()
+            .for_each(|(link, receipts)| link.stall_after_bytes(*receipts, 1));
         self.send();
         for (link, _) in &self.links {
             poll_until(LIMIT, "a receipt on its way", || ok_if(link.is_stalled(), "none"));
@@ -117,8 +128,10 @@ impl Chain {
         let sent: String = self.sent.iter().map(|points| points.lines(points.all())).collect();
         let arrived = self.mesh.spool("hub", "export");
         let [sent, arrived] = [&sent, &arrived].map(|text| {
-            let mut lines: Vec<&str> =
-                text.lines().filter(|line| !line.starts_with("carbon.packetboat.")).collect();
+            let mut lines: Vec<&str> = text
+                .lines()
+                .filter(|line| !line.starts_with("carbon.packetboat."))
+                .collect();
             lines.sort_unstable();
             lines
         });

@@ -79,7 +79,11 @@ fn the_complete_time_is_unknown_behind_a_released_node() {
     mesh.arrive(&[mesh.send("edge", "far", POINTS)]);
     poll_until(LIMIT, "the times of the new nodes", || {
         let times = hub.status()["complete"].clone();
-        let known = times.as_array().unwrap().iter().filter(|time| !time["until_ms"].is_null());
+        let known = times
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|time| !time["until_ms"].is_null());
         ok_if(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
     });
 }

@@ -23,7 +23,10 @@ pub(crate) struct MixedVersionMesh {
 
 impl MixedVersionMesh {
     pub(crate) fn new(names: &[&'static str]) -> Self {
-        Self { sink: MockGraphite::standalone(), deployment: Deployment::new("released", names) }
+        Self {
+            sink: MockGraphite::standalone(),
+            deployment: Deployment::new("released", names),
+        }
     }
 
     /// A topology with these agents and their keys.
@@ -33,7 +36,9 @@ impl MixedVersionMesh {
 
     /// Like [`Self::topology`], with a consumer of `source` that writes to the Graphite.
     pub(crate) fn topology_with_consumer(&self, agents: &[(&str, &[&str])], source: &str) -> String {
-        self.builder(agents).consumer(CONSUMER, source, &[&graphite_output(self.sink.address())]).to_yaml()
+        self.builder(agents)
+            .consumer(CONSUMER, source, &[&graphite_output(self.sink.address())])
+            .to_yaml()
     }
 
     fn builder(&self, agents: &[(&str, &[&str])]) -> TopologyBuilder<'_> {
@@ -74,8 +79,11 @@ impl MixedVersionMesh {
     /// Runs today's `packetboat spool WORDS` on the spool of an agent, and returns its output.
     pub(crate) fn spool(&self, name: &str, words: &str) -> String {
         let dir = self.dir(name);
-        let arguments: Vec<&str> =
-            ["spool"].into_iter().chain(words.split(' ')).chain(["--dir", &dir]).collect();
+        let arguments: Vec<&str> = ["spool"]
+            .into_iter()
+            .chain(words.split(' '))
+            .chain(["--dir", &dir])
+            .collect();
         // An agent accepts metrics slightly before it accepts commands.
         let output = poll_until(LIMIT, "an agent that takes commands", || {
             let output = run_packetboat(&arguments);

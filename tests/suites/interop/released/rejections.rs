@@ -12,8 +12,11 @@ use super::versions::{Version, at_once, each_pair};
 /// `edge` logs in at `hub`, and may send metrics whose names begin with `allowed.`.
 fn topology(mesh: &MixedVersionMesh) -> String {
     let passcode = mesh.deployment.scratch().write("passcode", "the passcode\n");
-    let hash =
-        Command::new(binary_path()).arg("passcode").stdin(File::open(&passcode).unwrap()).output().unwrap();
+    let hash = Command::new(binary_path())
+        .arg("passcode")
+        .stdin(File::open(&passcode).unwrap())
+        .output()
+        .unwrap();
     let hash = String::from_utf8(hash.stdout).unwrap();
     let rights = "send: /queue/graphite, prefixes: [allowed.], role: node";
     let users = format!("users: {{ edge: {{ passcode_hash: '{}', {rights} }} }}", hash.trim());
@@ -49,8 +52,11 @@ fn a_batch_that_another_version_refuses_is_set_aside() {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn a_sender_that_the_hub_takes_for_a_producer_keeps_its_refused_batch() {
-    let without_the_link =
-        |topology: &str| topology.replace("forward: { to: hub", "#").replace(", role: node", "");
+    let without_the_link = |topology: &str| {
+        topology
+            .replace("forward: { to: hub", "#")
+            .replace(", role: node", "")
+    };
     let senders = Version::released().into_iter().chain([Version::today()]);
     at_once(senders.map(|sender| (sender.name.clone(), sender)), |sender| {
         keeps_refused(&sender, &Version::today(), without_the_link);

@@ -113,7 +113,10 @@ fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
         poll_until(LIMIT, "a packed backlog", || {
             let bytes = edge.link_status("hub")["backlog"]["bytes"].as_i64();
             ok_if(
-                bytes < edge.status()["spool"]["accepted"]["bytes"].as_i64().map(|all| all / 2),
+                bytes
+                    < edge.status()["spool"]["accepted"]["bytes"]
+                        .as_i64()
+                        .map(|all| all / 2),
                 format!("{bytes:?}"),
             )
         });
@@ -155,7 +158,9 @@ fn topology(mesh: &MixedVersionMesh) -> String {
 fn remembers(before: &Value, now: &Value) {
     contains(&now["spool"]["accepted"], &before["spool"]["accepted"]);
     assert_eq!(list(&now["losses"]).count(), list(&before["losses"]).count(), "{now}");
-    list(&now["losses"]).zip(list(&before["losses"])).for_each(|(now, before)| contains(now, before));
+    list(&now["losses"])
+        .zip(list(&before["losses"]))
+        .for_each(|(now, before)| contains(now, before));
     for outage in list(&before["outages"]) {
         let is_same = |other: &Value| ["link", "began_ms"].iter().all(|key| other[key] == outage[key]);
         assert!(list(&now["outages"]).any(is_same), "{outage} is not in {now}");
@@ -178,7 +183,9 @@ fn arrive_once(mesh: &MixedVersionMesh, prefixes: &[&str]) {
     poll_until(LIMIT, "all metrics in Graphite", || {
         ok_if(ledger.distinct_count() == prefixes.len() * LINES, ledger.distinct_count())
     });
-    for name in prefixes.iter().flat_map(|prefix| (0..LINES).map(move |number| format!("{prefix}.{number}")))
+    for name in prefixes
+        .iter()
+        .flat_map(|prefix| (0..LINES).map(move |number| format!("{prefix}.{number}")))
     {
         assert_eq!(ledger.arrival_count(&name, TIMESTAMP), 1, "{name}");
     }

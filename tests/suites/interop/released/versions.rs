@@ -37,12 +37,18 @@ pub(crate) fn spools(commit: &str) -> PathBuf {
 
 /// The released commits, the oldest first.
 pub(crate) fn commits() -> Vec<String> {
-    include_str!("../../../fixtures/released/commits.txt").lines().map(str::to_owned).collect()
+    include_str!("../../../fixtures/released/commits.txt")
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
 fn the_list_has_each_commit_with_spools() {
-    let names = folder().read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names = folder()
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let with_spools: BTreeSet<String> = names.filter(|name| spools(name).is_file()).collect();
     assert!(!with_spools.is_empty(), "{} has no spools", folder().display());
     assert_eq!(BTreeSet::from_iter(commits()), with_spools);
@@ -61,7 +67,10 @@ pub(crate) fn at_once<T: Send>(cases: impl IntoIterator<Item = (String, T)>, tes
     let test = &test;
     std::thread::scope(|scope| {
         for (name, case) in cases {
-            std::thread::Builder::new().name(name).spawn_scoped(scope, move || test(case)).unwrap();
+            std::thread::Builder::new()
+                .name(name)
+                .spawn_scoped(scope, move || test(case))
+                .unwrap();
         }
     });
 }

@@ -134,7 +134,14 @@ impl RemoteWriteChain {
             RemoteWriteSite { agent, port, proxy, _fixture: fixture }
         });
 
-        Self { sites, last_node: last, topology, _hub: hub, _broker: broker, scratch }
+        Self {
+            sites,
+            last_node: last,
+            topology,
+            _hub: hub,
+            _broker: broker,
+            scratch,
+        }
     }
 
     pub(super) fn write_series(
@@ -249,7 +256,11 @@ fn assert_matches_direct_write(middle: MiddleHop) {
     let expected = poll_until(WAIT_TIMEOUT, "every scrape in the second database", || {
         let (series, exemplars) = query_series_and_exemplars(direct.address());
         let lengths = |results: &[Value], key: &str| {
-            results.iter().filter_map(|result| result[key].as_array()).map(Vec::len).sum::<usize>()
+            results
+                .iter()
+                .filter_map(|result| result[key].as_array())
+                .map(Vec::len)
+                .sum::<usize>()
         };
         let counts =
             [lengths(&series, "values"), lengths(&series, "histograms"), lengths(&exemplars, "exemplars")];
@@ -296,7 +307,9 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
             chain.write_series(
                 0,
                 &[],
-                (0..10).rev().flat_map(|offset| scrape("east", now_ms - (minutes + offset) * 60_000)),
+                (0..10)
+                    .rev()
+                    .flat_map(|offset| scrape("east", now_ms - (minutes + offset) * 60_000)),
             );
         }
         chain.write_series(1, &[], scrape("west", now_ms + 1000));
@@ -304,7 +317,9 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
 
         let status = poll_until(WAIT_TIMEOUT, "every sample in the database or set aside", || {
             let status = chain.last_node.status();
-            let aside = status["spool"]["links"][0]["refused"][0]["lines"].as_u64().unwrap_or(0);
+            let aside = status["spool"]["links"][0]["refused"][0]["lines"]
+                .as_u64()
+                .unwrap_or(0);
             ok_if(aside + count_samples(&central, "east") as u64 == 18_000, status.to_string())
                 .map(|()| status)
         });
@@ -316,7 +331,12 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
             "{problems}"
         );
         let (_, outages) = chain.run_command(&["outages"]);
-        assert!(outages.lines().any(|line| line.contains("east") && line.contains("too_old")), "{outages}");
+        assert!(
+            outages
+                .lines()
+                .any(|line| line.contains("east") && line.contains("too_old")),
+            "{outages}"
+        );
 
         if middle == MiddleHop::Hub {
             poll_until(WAIT_TIMEOUT, "only the samples in the database to count as delivered", || {

@@ -103,13 +103,18 @@ pub(crate) fn float_series(
         |(name, value): &(&str, &str)| ProtoLabel { name: (*name).to_owned(), value: (*value).to_owned() };
     ProtoSeriesV1 {
         labels: [("__name__", name)].iter().chain(labels).map(label).collect(),
-        samples: (first_ms..).zip(values).map(|(time_ms, &value)| ProtoSample { value, time_ms }).collect(),
+        samples: (first_ms..)
+            .zip(values)
+            .map(|(time_ms, &value)| ProtoSample { value, time_ms })
+            .collect(),
         ..ProtoSeriesV1::default()
     }
 }
 
 pub(crate) fn encode_snappy(message: &impl Message) -> Vec<u8> {
-    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).unwrap()
+    snap::raw::Encoder::new()
+        .compress_vec(&message.encode_to_vec())
+        .unwrap()
 }
 
 pub(crate) fn encode_request(series: impl IntoIterator<Item = ProtoSeriesV1>) -> Vec<u8> {
@@ -140,6 +145,15 @@ pub(crate) fn post(to: SocketAddr, path: &str, headers: &[(&str, &str)], body: &
         request = request.header(name, value);
     }
 
-    let request = request.config().http_status_as_error(false).timeout_global(Some(WAIT_TIMEOUT)).build();
-    RemoteWriteReply(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
+    let request = request
+        .config()
+        .http_status_as_error(false)
+        .timeout_global(Some(WAIT_TIMEOUT))
+        .build();
+    RemoteWriteReply(
+        request
+            .send(body)
+            .unwrap()
+            .map(|mut body| body.read_to_string().unwrap()),
+    )
 }

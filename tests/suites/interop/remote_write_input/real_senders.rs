@@ -42,7 +42,10 @@ impl FlappingExporter {
 
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
-                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                BufReader::new(&stream)
+                    .lines()
+                    .map_while(Result::ok)
+                    .find(String::is_empty);
                 let page = render_metrics(counter.fetch_add(1, Ordering::Relaxed));
                 let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
                 drop(write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{page}", page.len()));
@@ -85,8 +88,10 @@ impl ScrapedSite {
         until_ms: i64,
     ) -> BTreeMap<String, BTreeMap<i64, f64>> {
         let results = query_database(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
-        let mut results: BTreeMap<_, _> =
-            results.iter().map(|series| (format_labels(series), parse_samples(&series["values"]))).collect();
+        let mut results: BTreeMap<_, _> = results
+            .iter()
+            .map(|series| (format_labels(series), parse_samples(&series["values"])))
+            .collect();
 
         // VictoriaMetrics shows stale markers as NaN here.
         for samples in results.values_mut() {
@@ -127,8 +132,10 @@ impl ScrapedSite {
                     !actual.keys().eq(samples.keys()) || !samples.values().zip(actual.values()).all(is_near)
                 })
             };
-            let mismatch =
-                expected.iter().find(differs).map(|(labels, samples)| (labels, samples, actual.get(labels)));
+            let mismatch = expected
+                .iter()
+                .find(differs)
+                .map(|(labels, samples)| (labels, samples, actual.get(labels)));
             ok_if(
                 mismatch.is_none() && actual.len() == expected.len(),
                 format!("{} series, {mismatch:?}", actual.len()),
@@ -152,7 +159,14 @@ impl ScrapedSite {
 }
 
 fn format_labels(series: &serde_json::Value) -> String {
-    format!("{:?}", series["metric"].as_object().unwrap().iter().collect::<BTreeMap<_, _>>())
+    format!(
+        "{:?}",
+        series["metric"]
+            .as_object()
+            .unwrap()
+            .iter()
+            .collect::<BTreeMap<_, _>>()
+    )
 }
 
 /// Waits until each site has completed `more` additional scrapes.
@@ -160,8 +174,10 @@ fn wait_for_scrapes(sites: &[ScrapedSite], more: usize) {
     let before: Vec<usize> = sites.iter().map(|site| site.exporter.scrapes()).collect();
     for done in 1..=more {
         poll_until(WAIT_TIMEOUT, "a scrape of each sender", || {
-            let late =
-                sites.iter().zip(&before).find(|(site, before)| site.exporter.scrapes() < *before + done);
+            let late = sites
+                .iter()
+                .zip(&before)
+                .find(|(site, before)| site.exporter.scrapes() < *before + done);
             ok_if(late.is_none(), format!("{:?}", late.map(|(site, _)| &site.job)))
         });
     }
@@ -177,8 +193,10 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let port = TestPort::reserve();
     let edge = NodeFixture::new("edge");
     let hub = NodeFixture::new("hub");
-    let databases: Vec<DatabaseServer> =
-        DatabaseProduct::all().into_iter().map(DatabaseServer::start).collect();
+    let databases: Vec<DatabaseServer> = DatabaseProduct::all()
+        .into_iter()
+        .map(DatabaseServer::start)
+        .collect();
 
     let link = |database: &DatabaseServer| {
         format!("{{ name: {}, to: \"prometheus+http://{}\" }}", database.kind(), database.address())
@@ -216,7 +234,12 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
             (&job, exporter.port.address(), interval_seconds),
             &to,
         );
-        sites.push(ScrapedSite { job, exporter, original: reference.address(), _sender: sender });
+        sites.push(ScrapedSite {
+            job,
+            exporter,
+            original: reference.address(),
+            _sender: sender,
+        });
     }
 
     wait_for_scrapes(&sites, 2);

@@ -122,9 +122,18 @@ fn an_invalid_histogram_is_rejected_at_ingest() {
     invalid.histograms[0].count = 4;
     let request = encode_request(scraped_series(0..1, now_ms).chain([invalid]));
 
-    assert!(post(database.address(), "/api/v1/write", &[], &request).0.body().contains("observations"));
+    assert!(
+        post(database.address(), "/api/v1/write", &[], &request)
+            .0
+            .body()
+            .contains("observations")
+    );
     assert_eq!(post(chain.sites[0].port.address(), "/api/v1/write", &[], &request).status(), 400);
     wait_for_samples(&database, "load", 1);
     wait_for_set_aside(&chain, 0);
-    assert!(chain.sites[0].agent.status()["problems"].to_string().contains("disagree with its count"));
+    assert!(
+        chain.sites[0].agent.status()["problems"]
+            .to_string()
+            .contains("disagree with its count")
+    );
 }

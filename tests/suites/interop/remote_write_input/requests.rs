@@ -62,7 +62,10 @@ impl RemoteWriteFixture {
         let Some(clients) = status["troubled_clients"].as_array() else {
             return String::new();
         };
-        clients.iter().filter_map(|client| client["reason"].as_str()).collect()
+        clients
+            .iter()
+            .filter_map(|client| client["reason"].as_str())
+            .collect()
     }
 
     fn run_command(&self, words: &[&str]) -> Output {
@@ -105,7 +108,12 @@ fn names_values_and_times_arrive_as_they_were_sent() {
         let results = query_at(ms);
         assert_eq!(results[0]["metric"], expected);
         assert_eq!(
-            results[0]["value"][1].as_str().unwrap().parse::<f64>().unwrap().to_bits(),
+            results[0]["value"][1]
+                .as_str()
+                .unwrap()
+                .parse::<f64>()
+                .unwrap()
+                .to_bits(),
             value.to_bits()
         );
     }
@@ -129,7 +137,9 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
         float_series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
         ProtoSeriesV1::histogram("h", now_ms, 1),
     ];
-    let message = snap::raw::Decoder::new().decompress_vec(&encode_request(all_series)).unwrap();
+    let message = snap::raw::Decoder::new()
+        .decompress_vec(&encode_request(all_series))
+        .unwrap();
 
     for _ in 0..2 {
         let body = zstd::encode_all(&message[..], 1).unwrap();
@@ -182,7 +192,14 @@ fn over_version_2_only_the_rejected_samples_are_set_aside() {
     write(&[(2, 5000)], [3, 0]);
     write(&[(2, 9000), (3, 9000)], [6, 3]);
     write(&[(3, 0), (4, 3 * 3_600_000), (4, 0)], [12, 6]);
-    assert_eq!(database.samples().values().map(|samples| samples.len()).sum::<usize>(), 12);
+    assert_eq!(
+        database
+            .samples()
+            .values()
+            .map(|samples| samples.len())
+            .sum::<usize>(),
+        12
+    );
 }
 
 #[test]
@@ -203,7 +220,9 @@ fn rules_and_routes_see_the_series_of_a_request() {
     }
 
     assert_eq!(
-        databases.each_ref().map(|database| database.samples().into_keys().collect::<Vec<_>>()),
+        databases
+            .each_ref()
+            .map(|database| database.samples().into_keys().collect::<Vec<_>>()),
         [["other;a=b c"], ["web_new;a=b c"]]
     );
 }
@@ -246,7 +265,10 @@ fn data_that_can_never_be_accepted_get_4xx_and_are_counted() {
     );
     assert_eq!((response.status(), response.written_counts()), (400, ["1", "0", "0"]));
     assert!(
-        response.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
+        response
+            .0
+            .body()
+            .starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
         "{}",
         response.0.body()
     );
@@ -258,9 +280,16 @@ fn data_that_can_never_be_accepted_get_4xx_and_are_counted() {
         let histogram = ProtoHistogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
         let histograms = vec![histogram; histograms];
         let exemplars = vec![Vec::new(); exemplars];
-        let series =
-            vec![ProtoSeriesV2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
-        encode_snappy(&ProtoRequestV2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
+        let series = vec![ProtoSeriesV2 {
+            labels: vec![1, 2],
+            samples: good().samples,
+            histograms,
+            exemplars,
+        }];
+        encode_snappy(&ProtoRequestV2 {
+            symbols: ["", "__name__", "good"].map(str::to_owned).into(),
+            series,
+        })
     };
     let response = fixture.write(WRITE_PATH, &[V2_CONTENT_TYPE], &version_2(2, 3));
     assert_eq!((response.status(), response.written_counts()), (204, ["1", "2", "3"]));
@@ -308,7 +337,9 @@ fn a_full_queue_and_a_drain_get_503() {
     };
 
     let retry_later = (503, "10".to_owned());
-    let rejection = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
+    let rejection = (0..1000)
+        .map(|_| write("/api/v1/write/queue/small"))
+        .find(|(status, _)| *status != 204);
     assert_eq!(rejection.as_ref(), Some(&retry_later));
     assert_eq!(write(WRITE_PATH).0, 204, "the other queue has room");
 
@@ -330,8 +361,11 @@ fn a_sender_beyond_its_rate_gets_whole_requests_accepted_or_rejected() {
 fn a_sender_at_its_series_limit_learns_which_samples_are_rejected() {
     let fixture = RemoteWriteFixture::start(&["limits: { series_per_client: 2 }"]);
     let write = |users: &[&str], time_ms| {
-        let request =
-            encode_request(users.iter().map(|user| float_series("hits", &[("user", user)], time_ms, &[1.0])));
+        let request = encode_request(
+            users
+                .iter()
+                .map(|user| float_series("hits", &[("user", user)], time_ms, &[1.0])),
+        );
         let response = fixture.write(WRITE_PATH, &[], &request);
         (response.status(), response.written_counts()[0].to_owned())
     };
@@ -344,7 +378,12 @@ fn a_sender_at_its_series_limit_learns_which_samples_are_rejected() {
 #[test]
 fn users_and_their_prefixes_guard_the_listener() {
     let mut hash = Command::new(binary_path());
-    let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut hash = hash
+        .arg("passcode")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
     let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
 
@@ -360,7 +399,9 @@ fn users_and_their_prefixes_guard_the_listener() {
     let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
     assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
     assert!(
-        fixture.client_errors().contains("configure `basic_auth` on the sender"),
+        fixture
+            .client_errors()
+            .contains("configure `basic_auth` on the sender"),
         "{}",
         fixture.client_errors()
     );
@@ -395,8 +436,10 @@ fn the_listener_over_tls_asks_for_a_client_certificate() {
             "--data-binary",
             &format!("@{}", file.display()),
         ]);
-        let output =
-            curl.args(extra_args).arg(format!("https://localhost:{}{WRITE_PATH}", port.number())).output();
+        let output = curl
+            .args(extra_args)
+            .arg(format!("https://localhost:{}{WRITE_PATH}", port.number()))
+            .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
 

@@ -25,7 +25,11 @@ fn series_needing_escapes(time_ms: i64) -> impl Iterator<Item = ProtoSeriesV1> {
     const WORDS: [&str; 14] =
         ["dc", "dc", "name", "exported_", "a", "Z", ".", "/", ";", "=", " ", "%3B", "~|", "é"];
     let mut rng = fastrand::Rng::with_seed(63);
-    let mut text = move || (0..rng.usize(1..3)).map(|_| rng.choice(WORDS).unwrap()).collect::<String>();
+    let mut text = move || {
+        (0..rng.usize(1..3))
+            .map(|_| rng.choice(WORDS).unwrap())
+            .collect::<String>()
+    };
 
     (0..300).map(move |number| {
         let labels: BTreeMap<_, _> = (0..number % 4).map(|_| (text(), text())).collect();

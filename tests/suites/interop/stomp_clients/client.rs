@@ -88,7 +88,10 @@ impl ThirdPartyClient {
         scratch: &ScratchDir,
     ) -> ChildProcess {
         let mut consumer = self.command("consumer");
-        consumer.args(host_port_args(upstream)).args([queue, LOGIN, PASSCODE]).args(host_port_args(graphite));
+        consumer
+            .args(host_port_args(upstream))
+            .args([queue, LOGIN, PASSCODE])
+            .args(host_port_args(graphite));
         let log = scratch.path().join(format!("consumer-{name}.log"));
         ChildProcess::spawn(&format!("{} consumer on {name}", self.name()), &mut consumer, &log)
     }
@@ -107,7 +110,9 @@ impl ThirdPartyClient {
         let input = File::open(edge.scratch().write("input", input)).unwrap();
         let mut subscriber = self.command("subscriber");
         set_tls_env(&mut subscriber, edge.tls());
-        subscriber.args(host_port_args(edge.stomp_address())).args([version, ack]);
+        subscriber
+            .args(host_port_args(edge.stomp_address()))
+            .args([version, ack]);
         match mode {
             SubscriberBehaviour::Acknowledge => subscriber.args(["take", &count.to_string()]),
             SubscriberBehaviour::Disconnect => subscriber.args(["leave", &count.to_string()]),
@@ -156,16 +161,22 @@ impl ThirdPartyClient {
 
 /// Sets the environment of a client over TLS. `tests/fixtures/clients/stomp/place.rb` explains the variables.
 fn set_tls_env(client: &mut Command, tls: Option<&ClientTlsPaths>) {
-    let Some(ClientTlsPaths { ca, client_certificate: identity }) = tls else { return };
+    let Some(ClientTlsPaths { ca, client_certificate: identity }) = tls else {
+        return;
+    };
     client.env("STOMP_CA", ca);
     if let Some(identity) = identity {
-        client.env("STOMP_CERT", &identity.cert).env("STOMP_KEY", &identity.key);
+        client
+            .env("STOMP_CERT", &identity.cert)
+            .env("STOMP_KEY", &identity.key);
     }
 }
 
 /// A file in `tests/fixtures/clients/stomp`.
 pub(crate) fn script_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients/stomp").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fixtures/clients/stomp")
+        .join(name)
 }
 
 /// Host and port as two arguments.

@@ -43,7 +43,9 @@ fn run_session(
 /// The value of header `name` in each frame of this kind.
 fn header_values<'a>(events: &'a [StompPyEvent], event: &str, name: &str) -> Vec<&'a str> {
     let frames = events.iter().filter(|(kind, ..)| kind == event);
-    frames.map(|(_, headers, _)| headers.get(name).map_or("", String::as_str)).collect()
+    frames
+        .map(|(_, headers, _)| headers.get(name).map_or("", String::as_str))
+        .collect()
 }
 
 /// Waits until `count` of the points have arrived, each once. Returns the missing ones.
@@ -54,7 +56,10 @@ fn wait_and_list_missing(sink: &MockGraphite, points: &TestPoints, count: usize)
     });
 
     let comparison = ledger.compare(points, points.all());
-    let expected = LedgerComparison { missing: comparison.missing.clone(), ..LedgerComparison::default() };
+    let expected = LedgerComparison {
+        missing: comparison.missing.clone(),
+        ..LedgerComparison::default()
+    };
     assert_eq!((&comparison, ledger.malformed_lines()), (&expected, Vec::new()));
     comparison.missing
 }
@@ -105,12 +110,22 @@ fn a_transaction_is_accepted_completely_or_not_at_all() {
             "{version}: {events:?}"
         );
         // Each SEND in a transaction is only buffered.
-        assert_eq!(guarantees.iter().filter(|guarantee| **guarantee == "buffered").count(), 40, "{version}");
+        assert_eq!(
+            guarantees
+                .iter()
+                .filter(|guarantee| **guarantee == "buffered")
+                .count(),
+            40,
+            "{version}"
+        );
     }
 
     edge.wait_for_empty_backlog();
     assert_eq!(wait_and_list_missing(&sink, &points, 3 * 20), aborted);
-    let accepted = edge.agent.metrics().get("packetboat_accepted_metrics_total{input=\"stomp\"}");
+    let accepted = edge
+        .agent
+        .metrics()
+        .get("packetboat_accepted_metrics_total{input=\"stomp\"}");
     assert_eq!(accepted, Some(60.0));
 }
 

@@ -16,7 +16,10 @@ use tests::ports::TestPort;
 /// Packages the binary that was built with this test. Rebuilding would replace it while other tests are running it.
 pub(crate) fn build_package(output_dir: &Path) -> Result<PathBuf> {
     let executable = std::env::current_exe()?;
-    let profile = executable.ancestors().nth(2).context("the test is not in target/PROFILE/deps")?;
+    let profile = executable
+        .ancestors()
+        .nth(2)
+        .context("the test is not in target/PROFILE/deps")?;
     ensure!(profile.join("packetboat").exists(), "no binary in {}: cargo build", profile.display());
     let profile = match profile.file_name().and_then(|name| name.to_str()) {
         Some(name) if name != "debug" => name,
@@ -27,7 +30,8 @@ pub(crate) fn build_package(output_dir: &Path) -> Result<PathBuf> {
     let mut deb = Command::new(env!("CARGO"));
     deb.args(["deb", "--package", "packetboat", "--no-build", "--fast", "--compress-system"]);
     deb.args(["--profile", profile, "--output"]);
-    deb.arg(&package).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    deb.arg(&package)
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     run_command(&mut deb).context("cargo-deb is needed: cargo install cargo-deb --locked")?;
     Ok(package)
 }
@@ -92,7 +96,10 @@ fn relocate_unpacked_files(root: &Path, ports: &[TestPort; 3]) -> Result<()> {
     }
 
     let mut text = fs::read_to_string(&topology)?;
-    for (port, free_port) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(TestPort::number)) {
+    for (port, free_port) in ["61613", "2003", "9613"]
+        .into_iter()
+        .zip(ports.iter().map(TestPort::number))
+    {
         ensure!(
             text.contains(&format!(": 127.0.0.1:{port}")),
             "the shipped topology does not listen on {port}"
@@ -162,7 +169,10 @@ fn find_installation_traces() -> Vec<String> {
 
 /// Runs the command and returns what it prints. If it fails, the error contains all its output.
 pub(crate) fn run_command(command: &mut Command) -> Result<String> {
-    let result = command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).output();
+    let result = command
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .stdin(Stdio::null())
+        .output();
     let Output { status, stdout, stderr } = result.with_context(|| format!("cannot run {command:?}"))?;
     let stdout = String::from_utf8_lossy(&stdout);
     let stderr = String::from_utf8_lossy(&stderr);

@@ -27,7 +27,12 @@ const FILE_FORMATS: [FileFormatCase; 13] = [
     ("aligned", |file| file.replace(' ', "     ").replace('\n', "\n\n  ").into(), None),
     (
         "powershell",
-        |file| format!("\u{feff}{file}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |file| {
+            format!("\u{feff}{file}")
+                .encode_utf16()
+                .flat_map(u16::to_le_bytes)
+                .collect()
+        },
         Some("UTF-16"),
     ),
     ("latin1", |file| file.chars().map(|char| u8::try_from(char).unwrap()).collect(), Some("not UTF-8")),
@@ -50,7 +55,9 @@ const FILE_FORMATS: [FileFormatCase; 13] = [
 fn check_all_file_formats(send: impl Fn(&AllInputsAgent, &[u8]) -> Option<String>) {
     for (format_name, save, cause) in FILE_FORMATS {
         let agent = AllInputsAgent::start(ScratchDir::new("saved"), &[]);
-        let file: String = (0..20).map(|number| format!("größe.m{number} {number}.5 1700000000\n")).collect();
+        let file: String = (0..20)
+            .map(|number| format!("größe.m{number} {number}.5 1700000000\n"))
+            .collect();
 
         let response = send(&agent, &save(&file));
         let Some(cause) = cause else {
@@ -86,7 +93,10 @@ fn over_tcp() {
 #[test]
 fn over_udp() {
     check_all_file_formats(|agent, file| {
-        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(file, agent.ports().graphite_address()).unwrap();
+        UdpSocket::bind("127.0.0.1:0")
+            .unwrap()
+            .send_to(file, agent.ports().graphite_address())
+            .unwrap();
         None
     });
 }
@@ -144,13 +154,20 @@ fn the_last_line_of_a_file_needs_no_line_end() {
 #[test]
 fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
     let agent = AllInputsAgent::start(ScratchDir::new("bash"), &[]);
-    let lines: Vec<String> =
-        (0..400).map(|number| format!("web.requests.m{number} 12345 1700000000")).collect();
+    let lines: Vec<String> = (0..400)
+        .map(|number| format!("web.requests.m{number} 12345 1700000000"))
+        .collect();
     let file = agent.scratch().write("metrics.txt", &(lines.join("\n") + "\n"));
 
     let script =
         format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports().graphite_address());
-    assert!(Command::new("bash").args(["-c", &script.replace(':', "/")]).status().unwrap().success());
+    assert!(
+        Command::new("bash")
+            .args(["-c", &script.replace(':', "/")])
+            .status()
+            .unwrap()
+            .success()
+    );
     poll_until(TEST_TIMEOUT, "the last line", || {
         ok_if(agent.stored_lines().contains("m399 "), agent.stored_lines())
     });

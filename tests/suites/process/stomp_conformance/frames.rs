@@ -125,7 +125,9 @@ fn heart_beats_come_as_often_as_agreed() {
     let mut heartbeat_client = open("0,1000");
     let mut silent_client = open("0,0");
 
-    heartbeat_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    heartbeat_client
+        .set_read_timeout(Some(Duration::from_millis(1)))
+        .unwrap();
     let mut heartbeats = 0;
     poll_until(HEARTBEATS_TIMEOUT, "beats", || {
         let mut octets = [0; 16];
@@ -136,7 +138,9 @@ fn heart_beats_come_as_often_as_agreed() {
         ok_if(heartbeats >= EXPECTED_HEARTBEATS, heartbeats)
     });
 
-    silent_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    silent_client
+        .set_read_timeout(Some(Duration::from_millis(1)))
+        .unwrap();
     let error = silent_client.read(&mut [0; 16]).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}");
 }
@@ -152,7 +156,12 @@ fn a_rejected_send_gets_an_error_and_ends_the_connection() {
         client.send_raw("SEND\ndestination:/queue/other\nreceipt:bad\n\na 1 2\0");
 
         client.expect_receipt("before");
-        assert_eq!(client.expect_error_and_close("unknown destination").header("receipt-id"), Some("bad"));
+        assert_eq!(
+            client
+                .expect_error_and_close("unknown destination")
+                .header("receipt-id"),
+            Some("bad")
+        );
     }
 }
 

@@ -86,8 +86,9 @@ fn the_receipt_of_disconnect_is_the_last_frame() {
     let edge = RunningAgent::for_subscribers();
     for (round, version) in STOMP_VERSIONS.into_iter().enumerate() {
         let mut client = ConformanceClient::new(&edge, version);
-        let sends: String =
-            (0..100).map(|number| format_send_frame("a", &format!("receipt:{number}\n"))).collect();
+        let sends: String = (0..100)
+            .map(|number| format_send_frame("a", &format!("receipt:{number}\n")))
+            .collect();
         client
             .send_raw(sends + "DISCONNECT\nreceipt:bye\n\n\0" + &format_send_frame("late", "receipt:late\n"));
 
@@ -111,7 +112,9 @@ fn the_receipt_of_disconnect_comes_after_earlier_acks_are_processed() {
     client.send_raw(format!("ACK\nid:{id}\n\n\0"));
     client.send_with_receipt("DISCONNECT\n");
 
-    let counters = edge.agent.link_status(tests::deployment::running_agent::SUBSCRIBER_LINK);
+    let counters = edge
+        .agent
+        .link_status(tests::deployment::running_agent::SUBSCRIBER_LINK);
     assert_eq!(
         (&counters["delivered"]["lines"], &counters["backlog"]["lines"]),
         (&1.into(), &0.into()),
@@ -140,9 +143,15 @@ fn a_message_has_the_required_headers() {
             assert_eq!(message.header("ack").is_some(), has_ack, "{version}");
         }
 
-        let [first, second] = messages.each_ref().map(|message| message.header("message-id").unwrap());
+        let [first, second] = messages
+            .each_ref()
+            .map(|message| message.header("message-id").unwrap());
         assert_ne!(first, second);
-        let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
+        let id = if version == "1.2" {
+            "id"
+        } else {
+            "subscription:s\nmessage-id"
+        };
         client.send_with_receipt(&format!("ACK\n{id}:{second}\n"));
     }
 }

@@ -81,7 +81,11 @@ fn a_cumulative_ack_does_not_cover_later_messages() {
         let mut client = ConformanceClient::with_subscription(&edge, version, "ack:client\n");
         let [_, second, _] = client.publish_and_receive(&edge, ["a", "b", "c"]);
 
-        let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
+        let id = if version == "1.2" {
+            "id"
+        } else {
+            "subscription:s\nmessage-id"
+        };
         client.send_with_receipt(&format!("ACK\n{id}:{second}\n"));
         let delivered = round as i64 * 3;
         edge.wait_for_subscriber_counts(delivered + 2, 1);
@@ -104,7 +108,11 @@ fn an_individual_ack_does_not_cover_earlier_messages() {
         let mut client = ConformanceClient::with_subscription(&edge, version, "ack:client-individual\n");
         let [_, second] = client.publish_and_receive(&edge, ["a", "b"]);
 
-        let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
+        let id = if version == "1.2" {
+            "id"
+        } else {
+            "subscription:s\nmessage-id"
+        };
         client.send_with_receipt(&format!("ACK\n{id}:{second}\n"));
         drop(client);
 
@@ -168,7 +176,9 @@ fn nacked_messages_are_redelivered() {
 
     let mut redeliveries = [client.expect_frame("MESSAGE"), client.expect_frame("MESSAGE")];
     assert!(
-        redeliveries.iter().all(|message| message.header("redelivered") == Some("true")),
+        redeliveries
+            .iter()
+            .all(|message| message.header("redelivered") == Some("true")),
         "{redeliveries:?}"
     );
     redeliveries.sort_by_key(RawStompFrame::body_text);

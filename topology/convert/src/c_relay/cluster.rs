@@ -32,7 +32,10 @@ impl<'s> CRelayCluster<'s> {
         if self.kind == "file" {
             return Some(self.kind);
         }
-        self.words.iter().copied().find(|word| UNSUPPORTED_TRANSPORTS.contains(word))
+        self.words
+            .iter()
+            .copied()
+            .find(|word| UNSUPPORTED_TRANSPORTS.contains(word))
     }
 
     /// Returns the cluster's targets. A ring hashes the name produced by the `hash_as` rule.
@@ -177,18 +180,25 @@ impl<'s> CRelayCluster<'s> {
                 escape_for_message(name)
             ),
         );
-        addresses.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
+        addresses
+            .into_iter()
+            .map(|ip| SocketAddr::new(ip, port).to_string())
+            .collect()
     }
 
     /// Removes shadowed shards. If shards have the same ring positions, the lowest address receives all their metrics.
     fn remove_shadowed_shards(&self, draft: &mut ConversionDraft, shards: &mut Vec<String>) {
         let members = std::mem::take(shards);
-        let claims: Vec<_> =
-            members.iter().enumerate().map(|(index, shard)| self.ring_claim(index, shard)).collect();
+        let claims: Vec<_> = members
+            .iter()
+            .enumerate()
+            .map(|(index, shard)| self.ring_claim(index, shard))
+            .collect();
 
         for (shard, claim) in members.iter().zip(&claims) {
-            let is_shadowed =
-                claims.iter().any(|other| other.hash_key == claim.hash_key && other.rank < claim.rank);
+            let is_shadowed = claims
+                .iter()
+                .any(|other| other.hash_key == claim.hash_key && other.rank < claim.rank);
             if !is_shadowed {
                 shards.push(shard.clone());
                 continue;
@@ -208,10 +218,14 @@ impl<'s> CRelayCluster<'s> {
     fn ring_claim<'m>(&self, index: usize, shard: &'m str) -> RingClaim<'m> {
         let (host, port, instance) = split_destination(shard);
         match self.kind {
-            "carbon_ch" => RingClaim { hash_key: format!("{host}{instance}"), rank: ("", None, index) },
-            "fnv1a_ch" if !instance.is_empty() => {
-                RingClaim { hash_key: instance.to_owned(), rank: (host, port.parse().ok(), index) }
-            }
+            "carbon_ch" => RingClaim {
+                hash_key: format!("{host}{instance}"),
+                rank: ("", None, index),
+            },
+            "fnv1a_ch" if !instance.is_empty() => RingClaim {
+                hash_key: instance.to_owned(),
+                rank: (host, port.parse().ok(), index),
+            },
             // The index is unique, so this member is never shadowed.
             _ => RingClaim { hash_key: index.to_string(), rank: ("", None, index) },
         }

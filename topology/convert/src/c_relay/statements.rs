@@ -46,7 +46,10 @@ pub(super) fn read_with_includes(
         };
 
         let mut included_files = expand_glob(Path::new(path), host);
-        if !included_files.iter().any(|candidate| host.read_file(candidate).is_ok()) {
+        if !included_files
+            .iter()
+            .any(|candidate| host.read_file(candidate).is_ok())
+        {
             included_files = expand_glob(&file.with_file_name(path), host);
         }
 

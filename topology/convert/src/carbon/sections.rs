@@ -53,7 +53,11 @@ impl IniSection {
 
     pub(super) fn destinations(&self) -> (Vec<&str>, &ConfigLocation) {
         let (text, location) = self.get_or("DESTINATIONS", "");
-        let destinations = text.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
+        let destinations = text
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+            .collect();
         (destinations, location)
     }
 
@@ -92,7 +96,9 @@ pub(super) fn parse_ini_sections(file: &Path, text: &str) -> Result<Vec<IniSecti
         {
             // Python 2 allows inline comments after a value.
             let value = value.split(" ;").next().unwrap_or_default().trim().replace("%%", "%");
-            section.settings.push(IniSetting { key: key.trim().to_uppercase(), value, location });
+            section
+                .settings
+                .push(IniSetting { key: key.trim().to_uppercase(), value, location });
             key_indent = indent;
         } else {
             return Err(format!("{location}: expected a [section] header, or KEY = VALUE inside a section"));
@@ -114,17 +120,23 @@ pub(super) fn parse_ini_sections(file: &Path, text: &str) -> Result<Vec<IniSecti
 pub(super) fn daemon_instances(settings: &[IniSection], program: &str) -> Vec<IniSection> {
     let name_prefix = format!("{program}:");
     let default_name = format!("{program}:a");
-    let mut instances: Vec<_> =
-        settings.iter().filter(|section| section.name.starts_with(&name_prefix)).cloned().collect();
+    let mut instances: Vec<_> = settings
+        .iter()
+        .filter(|section| section.name.starts_with(&name_prefix))
+        .cloned()
+        .collect();
     instances.sort_by_key(|instance| instance.name != default_name);
 
-    let Some(base) = settings.iter().find(|section| section.name == program) else { return instances };
+    let Some(base) = settings.iter().find(|section| section.name == program) else {
+        return instances;
+    };
     for instance in &mut instances {
         instance.inherit(&base.settings);
     }
 
-    let is_base_replaced =
-        instances.iter().any(|instance| instance.name == default_name || is_only_template(base, instance));
+    let is_base_replaced = instances
+        .iter()
+        .any(|instance| instance.name == default_name || is_only_template(base, instance));
     if !is_base_replaced {
         instances.insert(0, base.clone());
     }

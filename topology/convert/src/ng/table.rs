@@ -18,7 +18,10 @@ struct LineLocator<'f> {
 
 impl<'f> LineLocator<'f> {
     fn new(file: &'f Path, text: &str) -> Self {
-        Self { file, line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
+        Self {
+            file,
+            line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect(),
+        }
     }
 
     fn locate_offset(&self, offset: usize) -> ConfigLocation {
@@ -41,8 +44,15 @@ pub(super) struct NgTableEntry {
 
 impl NgTableEntry {
     fn new(location: &ConfigLocation, keys: &[(&str, &str)], options: &[&str]) -> Self {
-        let keys = keys.iter().map(|(key, value)| (key.to_lowercase(), (*value).to_owned())).collect();
-        let mut entry = Self { location: location.clone(), settings: keys, destinations: Vec::new() };
+        let keys = keys
+            .iter()
+            .map(|(key, value)| (key.to_lowercase(), (*value).to_owned()))
+            .collect();
+        let mut entry = Self {
+            location: location.clone(),
+            settings: keys,
+            destinations: Vec::new(),
+        };
         entry.set_options(options);
         entry
     }
@@ -121,13 +131,18 @@ impl NgRoutingTable {
             }
         }
 
-        for item in array_items(&root, "blocklist").iter().chain(array_items(&root, "blacklist")) {
+        for item in array_items(&root, "blocklist")
+            .iter()
+            .chain(array_items(&root, "blacklist"))
+        {
             let condition = match get_ignoring_case(item, "patt") {
                 // Early versions use one table per entry.
                 Some(substring) => Some(("sub", scalar_text(substring))),
                 None => scalar_text(item).split_once(' '),
             };
-            table.blocklist.push(NgTableEntry::new(&locator.locate(item), condition.as_slice(), &[]));
+            table
+                .blocklist
+                .push(NgTableEntry::new(&locator.locate(item), condition.as_slice(), &[]));
         }
 
         for item in array_items(&root, "rewriter") {
@@ -144,7 +159,8 @@ impl NgRoutingTable {
 
     fn add_settings(&mut self, table: &TomlValue<'_>, locator: &LineLocator<'_>) {
         for (key, value) in lowercase_entries(table) {
-            self.settings.insert(key, (locator.locate(value), scalar_text(value).to_owned()));
+            self.settings
+                .insert(key, (locator.locate(value), scalar_text(value).to_owned()));
         }
     }
 
@@ -152,14 +168,21 @@ impl NgRoutingTable {
     fn apply_command(&mut self, location: &ConfigLocation, command: &str) -> Option<()> {
         // Each destination is preceded by two spaces.
         let mut parts = command.trim().split("  ");
-        let head = if command.trim().starts_with("addRoute") { parts.next()? } else { command };
+        let head = if command.trim().starts_with("addRoute") {
+            parts.next()?
+        } else {
+            command
+        };
         let words: Vec<_> = head.split_whitespace().collect();
 
         match words[..] {
             ["addBlock" | "addBlack", kind, value] => {
-                self.blocklist.push(NgTableEntry::new(location, &[(kind, value)], &[]))
+                self.blocklist
+                    .push(NgTableEntry::new(location, &[(kind, value)], &[]))
             }
-            ["addBlack", value] => self.blocklist.push(NgTableEntry::new(location, &[("sub", value)], &[])),
+            ["addBlack", value] => self
+                .blocklist
+                .push(NgTableEntry::new(location, &[("sub", value)], &[])),
             ["addRewriter", old, new, max] => self.rewriters.push(NgTableEntry::new(
                 location,
                 &[("old", old), ("new", new), ("max", max)],
@@ -190,12 +213,20 @@ impl NgRoutingTable {
 
 /// Returns the entries of `table` with lower-case keys, because the relay ignores their case.
 fn lowercase_entries<'v, 't>(table: &'v TomlValue<'t>) -> Vec<(String, &'v TomlValue<'t>)> {
-    let Some(entries) = table.get_ref().as_table() else { return Vec::new() };
-    entries.iter().map(|(key, value)| (key.get_ref().to_lowercase(), value)).collect()
+    let Some(entries) = table.get_ref().as_table() else {
+        return Vec::new();
+    };
+    entries
+        .iter()
+        .map(|(key, value)| (key.get_ref().to_lowercase(), value))
+        .collect()
 }
 
 fn get_ignoring_case<'v, 't>(table: &'v TomlValue<'t>, key: &str) -> Option<&'v TomlValue<'t>> {
-    lowercase_entries(table).into_iter().find(|(other, _)| other == key).map(|(_, value)| value)
+    lowercase_entries(table)
+        .into_iter()
+        .find(|(other, _)| other == key)
+        .map(|(_, value)| value)
 }
 
 /// Returns the items of the array `key`. Empty if `table` has no such array.

@@ -29,7 +29,9 @@ pub(super) fn find_unused_steps(relay: &RelayModel, names: &[&str]) -> BTreeSet<
 pub(super) fn misses_all_routes(relay: &RelayModel, unused_steps: &BTreeSet<usize>) -> bool {
     let mut routes = BTreeSet::new();
     for (index, step) in relay.steps.iter().enumerate() {
-        let RelayStep::Send { condition, targets, .. } = step else { continue };
+        let RelayStep::Send { condition, targets, .. } = step else {
+            continue;
+        };
         let selects_by_name = condition.required.iter().any(|pattern| pattern.as_ref() != MATCH_ALL);
         if selects_by_name && !targets.is_empty() {
             routes.insert(index);
@@ -79,7 +81,10 @@ pub(super) fn describe_unused_edits(agent: &Agent, generated_agent: &Agent, name
     }
 
     let key_path = format!("agents.{}", agent.name);
-    unused_patterns.iter().map(|pattern| format_unexercised_note(&key_path, pattern)).collect()
+    unused_patterns
+        .iter()
+        .map(|pattern| format_unexercised_note(&key_path, pattern))
+        .collect()
 }
 
 fn apply_and_mark_used<'n>(

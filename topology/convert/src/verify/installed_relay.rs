@@ -35,7 +35,10 @@ impl InstalledRelay {
             Self::CRelay(file) => query_c_relay(file, names, rules)?,
             Self::Carbon { file, instance, rules_file } => {
                 let output = run_carbon_router(file, instance, rules_file, names)?;
-                output.lines().map(|line| parse_carbon_result(line, plaintext_addresses)).collect()
+                output
+                    .lines()
+                    .map(|line| parse_carbon_result(line, plaintext_addresses))
+                    .collect()
             }
         };
 
@@ -58,7 +61,11 @@ fn run_carbon_router(
     let mut last_error = String::new();
     for python in PYTHON_INTERPRETERS {
         let mut command = Command::new(python);
-        command.args(["-Xutf8", "-c", include_str!("carbon.py")]).arg(file).arg(instance).arg(rules_file);
+        command
+            .args(["-Xutf8", "-c", include_str!("carbon.py")])
+            .arg(file)
+            .arg(instance)
+            .arg(rules_file);
         match run_with_input(&mut command, &input) {
             Ok(output) => return Ok(output),
             Err(error) => last_error = error,
@@ -81,7 +88,10 @@ fn parse_carbon_result(line: &str, plaintext_addresses: &HashMap<String, String>
 
 /// Unlike the running relay, test mode neither sanitizes names nor strips tags, so this function does both.
 fn query_c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<MetricDestinations>, String> {
-    let clean_rule = rules.iter().find(|rule| matches!(rule.action, RuleAction::Clean(_))).cloned();
+    let clean_rule = rules
+        .iter()
+        .find(|rule| matches!(rule.action, RuleAction::Clean(_)))
+        .cloned();
     let clean_names: Vec<_> = names
         .iter()
         .map(|name| match apply_rules_uncompiled(clean_rule.as_slice(), name.as_bytes()) {
@@ -89,8 +99,10 @@ fn query_c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Metr
             (RuleOutcome::Dropped, _) => String::new(),
         })
         .collect();
-    let paths_and_tags: Vec<_> =
-        clean_names.iter().map(|name| name.split_at(name.find(';').unwrap_or(name.len()))).collect();
+    let paths_and_tags: Vec<_> = clean_names
+        .iter()
+        .map(|name| name.split_at(name.find(';').unwrap_or(name.len())))
+        .collect();
 
     // The configuration and an empty line come first.
     let separator_output =
@@ -104,7 +116,9 @@ fn query_c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Metr
     let output = run_c_relay_test_mode(file, &input)?;
 
     let results = output.split(separator).skip(1).zip(paths_and_tags);
-    Ok(results.map(|(result, (path, tags))| parse_c_relay_result(result, path, tags)).collect())
+    Ok(results
+        .map(|(result, (path, tags))| parse_c_relay_result(result, path, tags))
+        .collect())
 }
 
 fn run_c_relay_test_mode(file: &Path, input: &str) -> Result<String, String> {
@@ -131,7 +145,10 @@ fn parse_c_relay_result(result: &str, path: &str, tags: &str) -> MetricDestinati
 
 /// Returns the standard output of `command`, or the last line of its error output if it fails.
 fn run_with_input(command: &mut Command, input: &str) -> Result<String, String> {
-    let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let command = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|cause| cause.to_string())?;
 
     let output = std::thread::scope(|scope| {

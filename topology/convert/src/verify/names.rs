@@ -22,13 +22,22 @@ pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
     }
 
     let is_json = text.trim_start().starts_with(['[', '{']);
-    let entries = if is_json { parse_json_entries(&text)? } else { parse_line_entries(&text)? };
-    let files: Vec<_> = entries.iter().filter_map(|entry| strip_whisper_extension(entry)).collect();
+    let entries = if is_json {
+        parse_json_entries(&text)?
+    } else {
+        parse_line_entries(&text)?
+    };
+    let files: Vec<_> = entries
+        .iter()
+        .filter_map(|entry| strip_whisper_extension(entry))
+        .collect();
     let root = shared_whisper_root(&files);
 
     // Without `-name`, `find` also lists the directories.
-    let directories: HashSet<&str> =
-        files.iter().flat_map(|file| file.match_indices('/').map(|(end, _)| &file[..end])).collect();
+    let directories: HashSet<&str> = files
+        .iter()
+        .flat_map(|file| file.match_indices('/').map(|(end, _)| &file[..end]))
+        .collect();
     let mut names = Vec::new();
     for entry in &entries {
         if !directories.contains(entry.trim_end_matches('/')) {
@@ -108,13 +117,16 @@ fn parse_line_entry(line: &str) -> Option<String> {
 }
 
 fn strip_whisper_extension(entry: &str) -> Option<&str> {
-    WHISPER_EXTENSIONS.iter().find_map(|extension| entry.strip_suffix(extension))
+    WHISPER_EXTENSIONS
+        .iter()
+        .find_map(|extension| entry.strip_suffix(extension))
 }
 
 /// Returns the start of `path` up to and including its first `whisper/` directory.
 fn whisper_root(path: &str) -> Option<&str> {
-    let (start, directory) =
-        path.match_indices("whisper/").find(|(start, _)| *start == 0 || path[..*start].ends_with('/'))?;
+    let (start, directory) = path
+        .match_indices("whisper/")
+        .find(|(start, _)| *start == 0 || path[..*start].ends_with('/'))?;
     Some(&path[..start + directory.len()])
 }
 
@@ -140,8 +152,10 @@ fn entry_to_metric_name(entry: &str, shared_root: Option<&str>) -> Result<String
             shared_root.unwrap_or("")
         };
 
-        let segments: Vec<_> =
-            path[root.len()..].split(['/', '.']).filter(|segment| !segment.is_empty()).collect();
+        let segments: Vec<_> = path[root.len()..]
+            .split(['/', '.'])
+            .filter(|segment| !segment.is_empty())
+            .collect();
         name = segments.join(".");
     }
 
@@ -168,8 +182,9 @@ fn entry_to_metric_name(entry: &str, shared_root: Option<&str>) -> Result<String
 fn is_implausible_name(name: &str) -> bool {
     let path = name.split(';').next().unwrap_or_default();
     let has_foreign_syntax = path.contains(['"', '\'', '`', '<', '{', '[', '*', ',', '|', '\\']);
-    let is_file_path =
-        path.split_once('/').is_some_and(|(first, _)| !first.trim_start_matches('.').contains('.'));
+    let is_file_path = path
+        .split_once('/')
+        .is_some_and(|(first, _)| !first.trim_start_matches('.').contains('.'));
     let has_letters = path.contains(char::is_alphabetic);
 
     has_foreign_syntax || is_file_path || !has_letters || path == "null"

@@ -147,7 +147,11 @@ impl<'d> RoutingGraphBuilder<'d> {
             }
         }
 
-        Self { drafts, listeners: ListenerIndex::new(all_listeners), onward_queues: HashMap::new() }
+        Self {
+            drafts,
+            listeners: ListenerIndex::new(all_listeners),
+            onward_queues: HashMap::new(),
+        }
     }
 
     /// All edges that could be part of a cycle, in file order.
@@ -160,8 +164,10 @@ impl<'d> RoutingGraphBuilder<'d> {
         for consumer in &drafts.consumers.all {
             consumer_edges.extend(builder.consumer_edges(consumer).unwrap_or_default());
         }
-        let collect_edges_per_agent: Vec<_> =
-            agents.iter().map(|agent| builder.collect_entry_edges(agent)).collect();
+        let collect_edges_per_agent: Vec<_> = agents
+            .iter()
+            .map(|agent| builder.collect_entry_edges(agent))
+            .collect();
 
         for edge in collect_edges_per_agent.iter().flatten().chain(&consumer_edges) {
             if let Some(queue) = edge.from.queue {
@@ -232,9 +238,18 @@ impl<'d> RoutingGraphBuilder<'d> {
 
         let mut edges = Vec::new();
         for collect in &agent.collects {
-            let Some(queue) = collect.queue(self.drafts.queues) else { continue };
-            let Some(from) = self.find_vertex(collect.from.name, queue) else { continue };
-            edges.push(RoutingEdge { from, to, value: &collect.from.value, kind: RoutingEdgeKind::Collect });
+            let Some(queue) = collect.queue(self.drafts.queues) else {
+                continue;
+            };
+            let Some(from) = self.find_vertex(collect.from.name, queue) else {
+                continue;
+            };
+            edges.push(RoutingEdge {
+                from,
+                to,
+                value: &collect.from.value,
+                kind: RoutingEdgeKind::Collect,
+            });
         }
         edges
     }
@@ -244,7 +259,9 @@ impl<'d> RoutingGraphBuilder<'d> {
         let queue = consumer.queue(self.drafts.queues)?;
         let from = self.find_vertex(source.name, queue)?;
 
-        let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else { return None };
+        let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else {
+            return None;
+        };
         let value = target_value(&consumer.connection.section);
         Some(self.listener_edges(from, &consumer.node, &graphite.endpoints, ListenProtocol::Graphite, value))
     }
@@ -284,21 +301,29 @@ impl<'d> RoutingGraphBuilder<'d> {
 
 /// The value that names the target of a link or a consumer.
 fn target_value<'d>(section: &'d ConfigSection<'d>) -> &'d ConfigValue<'d> {
-    section.get("to").or(section.get("graphite")).unwrap_or(&section.value)
+    section
+        .get("to")
+        .or(section.get("graphite"))
+        .unwrap_or(&section.value)
 }
 
 /// Reports a cycle at its last edge. If the cycle passes through a listener, reports it at the setting that points to
 /// the listener instead, because that is the likely mistake.
 fn report_routing_loop(cycle: &[&RoutingEdge<'_>]) {
-    let mut names: Vec<_> =
-        cycle.iter().take(MAX_LISTED_NODES).map(|edge| escape_for_message(edge.from.node)).collect();
+    let mut names: Vec<_> = cycle
+        .iter()
+        .take(MAX_LISTED_NODES)
+        .map(|edge| escape_for_message(edge.from.node))
+        .collect();
     if cycle.len() > MAX_LISTED_NODES {
         names.push("...".to_owned());
     }
     let message = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
 
     for RoutingEdge { value, kind: cause, .. } in cycle {
-        let RoutingEdgeKind::Listener(listener) = cause else { continue };
+        let RoutingEdgeKind::Listener(listener) = cause else {
+            continue;
+        };
 
         let fix = match listener.key.protocol {
             ListenProtocol::Graphite => "use the address of a Graphite server",
@@ -511,8 +536,11 @@ mod tests {
     fn a_long_chain_does_not_overflow_the_stack() {
         let names: Vec<_> = (0..5000).map(|index| format!("a{index}")).collect();
         let next_hops: Vec<_> = (1..=5000).map(|index| [names[index % 5000].as_str()]).collect();
-        let edges: Vec<_> =
-            names.iter().zip(&next_hops).map(|(name, next_hops)| (name.as_str(), &next_hops[..])).collect();
+        let edges: Vec<_> = names
+            .iter()
+            .zip(&next_hops)
+            .map(|(name, next_hops)| (name.as_str(), &next_hops[..]))
+            .collect();
 
         assert!(Topology::parse(&mesh_yaml(&edges[..4999]).replace("{ to: a4999 }", "")).is_ok());
 

@@ -37,7 +37,9 @@ fn check_port_conflicts(nodes: &[(Machine, &ListenerDrafts<'_>)]) {
 
             // Listeners may share a port only if they bind distinct, specific addresses.
             if !owner.conflicts_with(listener) {
-                owner = first_on_address.entry((machine, port, listener.ip())).or_insert(listener);
+                owner = first_on_address
+                    .entry((machine, port, listener.ip()))
+                    .or_insert(listener);
             }
 
             if !ptr::eq(owner, listener) {
@@ -72,7 +74,9 @@ fn report_port_conflict(listener: &ListenerDraft<'_>, earlier: &ListenerDraft<'_
     );
 
     if listener.owner == earlier.owner {
-        listener.value.report_error(message, "give one of them a different port");
+        listener
+            .value
+            .report_error(message, "give one of them a different port");
     } else {
         report_conflict_between_nodes(&listener.value, &message, "port", machine);
     }

@@ -15,11 +15,17 @@ pub(crate) fn check_queue_limits(top: &ConfigSection<'_>, queues: &[Queue], agen
     if !matches!(declarations.node(), YamlNode::Map(_)) {
         return;
     }
-    let Ok(entries) = declarations.read_entries(QUEUES_FIX) else { return };
+    let Ok(entries) = declarations.read_entries(QUEUES_FIX) else {
+        return;
+    };
 
     for (name, value) in entries {
-        let Some(queue) = queues.iter().find(|queue| queue.name == name) else { continue };
-        let Some(queue_limit) = queue.max_size_bytes else { continue };
+        let Some(queue) = queues.iter().find(|queue| queue.name == name) else {
+            continue;
+        };
+        let Some(queue_limit) = queue.max_size_bytes else {
+            continue;
+        };
 
         if let Some(agent) = find_agent_with_smaller_spool(agents, queue_limit) {
             let agent = escape_for_message(agent.node.name);
@@ -39,7 +45,9 @@ fn find_agent_with_smaller_spool<'a, 'c>(
 
     for agent in agents {
         let Ok(spool) = &agent.spool else { continue };
-        let Some(spool_limit) = spool.settings.max_size_bytes else { continue };
+        let Some(spool_limit) = spool.settings.max_size_bytes else {
+            continue;
+        };
         if queue_limit > spool_limit {
             return Some(agent);
         }
@@ -61,7 +69,10 @@ pub(crate) fn check_route_coverage(agent: &AgentDraft<'_>, drafts: &MeshDraft<'_
         return;
     }
 
-    let has_default_route = agent.links.iter().any(|link| link.queue == Ok(None) && link.is_catch_all());
+    let has_default_route = agent
+        .links
+        .iter()
+        .any(|link| link.queue == Ok(None) && link.is_catch_all());
     if has_default_route {
         return;
     }
@@ -69,13 +80,21 @@ pub(crate) fn check_route_coverage(agent: &AgentDraft<'_>, drafts: &MeshDraft<'_
     let queues = drafts.queues;
     for queue in queues {
         let name = escape_for_message(&queue.name);
-        let links: Vec<_> = agent.links.iter().filter(|link| link.carries_queue(queue, queues)).collect();
+        let links: Vec<_> = agent
+            .links
+            .iter()
+            .filter(|link| link.carries_queue(queue, queues))
+            .collect();
 
         if links.is_empty() {
             let fix = "add a link without `queue`, or one with this queue, or `serve: true`";
             value.report_error(format!("no link carries the queue `{name}`"), fix);
         } else if !links.iter().any(|link| link.is_catch_all()) {
-            let subject = if queues.len() > 1 { &format!("link that carries `{name}`") } else { "link" };
+            let subject = if queues.len() > 1 {
+                &format!("link that carries `{name}`")
+            } else {
+                "link"
+            };
             let message = format!("each {subject} has a `match`, so unmatched metrics have no route");
             value.report_error(message, "add a link without `match`, or one with `match: \"**\"`");
         }

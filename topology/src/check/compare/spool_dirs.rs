@@ -7,7 +7,9 @@ use crate::model::Machine;
 
 /// Reports identical or nested spool directories on the same host.
 pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
-    let spools = agents.iter().filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
+    let spools = agents
+        .iter()
+        .filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
 
     for (machine, mut spools) in group_by_key(spools) {
         // Paths sort by component, so a directory immediately precedes its descendants.
@@ -27,7 +29,11 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentDraft<'_>]) {
 }
 
 fn report_spool_dir_conflict(spool: &SpoolDraft<'_>, outer: &SpoolDraft<'_>, machine: &Machine) {
-    let relation = if spool.settings.dir == outer.settings.dir { "is" } else { "is inside" };
+    let relation = if spool.settings.dir == outer.settings.dir {
+        "is"
+    } else {
+        "is inside"
+    };
     let dir = spool.settings.dir.display();
     let mut message =
         format!("the spool directory {dir} {relation} the one used by {}", outer.dir_value.location());

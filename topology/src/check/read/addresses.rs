@@ -86,10 +86,18 @@ pub(crate) fn parse_http_url(is_tls: bool, rest: &str, default_path: &str) -> Pa
     }
 
     // Users write `?match[]={job="x"}`, but some of these characters are not allowed in an HTTP request target.
-    let path = path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
+    let path = path
+        .replace('"', "%22")
+        .replace('<', "%3C")
+        .replace('>', "%3E")
+        .replace('`', "%60");
 
     let default_port = if is_tls { HTTPS_PORT } else { HTTP_PORT };
-    Ok(HttpUrl { is_tls, endpoint: parse_endpoint(address, default_port)?, path })
+    Ok(HttpUrl {
+        is_tls,
+        endpoint: parse_endpoint(address, default_port)?,
+        path,
+    })
 }
 
 /// Splits a URL into its scheme and the rest, or returns `None` if it is not a URL. The error for embedded credentials
@@ -102,7 +110,9 @@ pub(crate) fn split_scheme(text: &str) -> ParseResult<Option<(&str, &str)>> {
         );
     }
 
-    let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
+    let Some((scheme, rest)) = text.split_once("://") else {
+        return Ok(None);
+    };
 
     // The query of an address without a scheme may contain a URL: `web1:9115/probe?target=https://shop`.
     if scheme.contains(['/', '?']) {
@@ -187,7 +197,10 @@ pub(crate) fn parse_host(text: &str) -> ParseResult<String> {
         }
     };
 
-    if host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified()) {
+    if host
+        .parse()
+        .is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified())
+    {
         let problem = "is a wildcard address, so a node would connect to itself";
         return invalid_text_error(text, problem, "use a name or address that other hosts can reach");
     }

@@ -67,8 +67,9 @@ impl<'c> AgentDraft<'c> {
     ) -> CheckResult<AgentDraft<'c>> {
         let section = ConfigSection::parse(value, KEYS)?;
         let node = NodeDraft::read(&section, name, ListenerDrafts::read_for_agent(&section, name));
-        let users =
-            section.read_if_valid("users", |value| users::read_users(value, queues)).unwrap_or_default();
+        let users = section
+            .read_if_valid("users", |value| users::read_users(value, queues))
+            .unwrap_or_default();
         let serve = section.read("serve", ConfigValue::read_bool);
         check_required_listeners(&section, &node, &users, serve == Ok(Some(true)));
 
@@ -114,7 +115,16 @@ impl<'c> AgentDraft<'c> {
             })
             .unwrap_or_default();
 
-        Ok(AgentDraft { model, node, spool, links, collects, users, serve, forward_value })
+        Ok(AgentDraft {
+            model,
+            node,
+            spool,
+            links,
+            collects,
+            users,
+            serve,
+            forward_value,
+        })
     }
 }
 

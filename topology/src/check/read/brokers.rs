@@ -126,7 +126,12 @@ fn read_management_api(value: &ConfigValue<'_>) -> CheckResult<ManagementApi> {
         );
     }
 
-    Ok(ManagementApi { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
+    Ok(ManagementApi {
+        urls,
+        login: login?,
+        passcode_file: passcode_file?,
+        tls: tls?.unwrap_or_default(),
+    })
 }
 
 /// Parses a management URL. It includes a path if RabbitMQ is behind a reverse proxy or sets `management.path_prefix`.
@@ -140,7 +145,10 @@ fn parse_management_url(text: &str) -> ParseResult<HttpUrl> {
     let without_fragment = rest.split('#').next().unwrap_or(rest);
     let url = addresses::parse_http_url(is_tls, without_fragment, "")?;
     let path = url.path.trim_end_matches('/');
-    Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
+    Ok(HttpUrl {
+        path: path.strip_suffix("/api").unwrap_or(path).to_owned(),
+        ..url
+    })
 }
 
 /// Reads the endpoints, and whether they are reached over TLS.

@@ -76,7 +76,9 @@ pub(crate) fn check_collect_names(links: &[LinkDraft<'_>], collects: &[CollectDr
     // If links share a name, the first one wins.
     let mut first_uses = HashMap::new();
     for link in links {
-        first_uses.entry(&link.model.name).or_insert(&link.connection.section.value);
+        first_uses
+            .entry(&link.model.name)
+            .or_insert(&link.connection.section.value);
     }
 
     for collect in collects {
@@ -123,8 +125,15 @@ mod tests {
                  subscribe: {{ x-queue-type: quorum }} }} }} }}\nagents: {{ a: {{ collect: {collect} }} }}"
             )
         };
-        let upstream =
-            |collect| Topology::parse(&text(collect)).unwrap().agents.remove(0).collect.remove(0).upstream;
+        let upstream = |collect| {
+            Topology::parse(&text(collect))
+                .unwrap()
+                .agents
+                .remove(0)
+                .collect
+                .remove(0)
+                .upstream
+        };
 
         let eu = upstream("eu");
         assert_eq!((eu.endpoints.len(), eu.prefer_first, eu.subscribe_headers.len()), (2, true, 1));

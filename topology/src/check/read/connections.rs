@@ -129,7 +129,9 @@ mod tests {
     }
 
     fn login(mesh: &Mesh) -> (Option<&str>, Option<&Path>) {
-        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else { panic!() };
+        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else {
+            panic!()
+        };
         (upstream.login.as_deref(), upstream.passcode_file.as_deref())
     }
 

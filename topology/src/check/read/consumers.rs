@@ -145,7 +145,14 @@ impl<'c> ConsumerDraft<'c> {
             client_tls: node.client_tls().unwrap_or_default(),
         });
 
-        Ok(ConsumerDraft { model, node, connection, from, hold, ring: ring.unwrap_or_default() })
+        Ok(ConsumerDraft {
+            model,
+            node,
+            connection,
+            from,
+            hold,
+            ring: ring.unwrap_or_default(),
+        })
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
@@ -276,17 +283,23 @@ mod tests {
     }
 
     fn graphite(consumer: &Consumer) -> &GraphiteUpstream {
-        let Database::Graphite(graphite) = &consumer.database else { panic!() };
+        let Database::Graphite(graphite) = &consumer.database else {
+            panic!()
+        };
         graphite
     }
 
     #[test]
     fn a_consumer_can_write_to_prometheus() {
         let read = |to: &str| {
-            let consumer =
-                Topology::parse(&topology_yaml(&format!("from: eu, to: {to}"))).unwrap().consumers.remove(0);
+            let consumer = Topology::parse(&topology_yaml(&format!("from: eu, to: {to}")))
+                .unwrap()
+                .consumers
+                .remove(0);
             assert!(!consumer.pacing.fresh_first, "remote write needs strict order");
-            let Database::Prometheus(prometheus) = consumer.database else { panic!() };
+            let Database::Prometheus(prometheus) = consumer.database else {
+                panic!()
+            };
             (prometheus.url.to_string(), prometheus.passcode_file)
         };
 
@@ -388,8 +401,10 @@ mod tests {
     fn a_consumer_can_serve_https() {
         let settings = "from: eu, graphite: [g], listen: { https: 127.0.0.1:8 }";
         let tls = "tls: { cert: /c, key: /k, client_ca: /ca }";
-        let consumer =
-            Topology::parse(&topology_yaml(&format!("{settings}, {tls}"))).unwrap().consumers.remove(0);
+        let consumer = Topology::parse(&topology_yaml(&format!("{settings}, {tls}")))
+            .unwrap()
+            .consumers
+            .remove(0);
 
         assert_eq!(
             (consumer.listen.plain_address(Status), consumer.listen.tls_address(Status)),

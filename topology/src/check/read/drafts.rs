@@ -52,7 +52,15 @@ impl<'c> MeshDraft<'c> {
             }
         }
 
-        MeshDraft { queues, index, brokers, agents, consumers, connections, source_nodes }
+        MeshDraft {
+            queues,
+            index,
+            brokers,
+            agents,
+            consumers,
+            connections,
+            source_nodes,
+        }
     }
 
     /// Whether clients may subscribe to the queues of `agent`: it sets `serve`, has no links, or a node subscribes to

@@ -49,7 +49,9 @@ pub(super) fn read_expected_senders(
 fn read_client_set(section: &ConfigSection<'_>, key: &str, source_names: &[String]) -> ClientSet {
     let items = section.list_items(key);
     let selectors = collect_all_results(
-        items.iter().map(|item| item.parse(|text| parse_client_selector(text, source_names))),
+        items
+            .iter()
+            .map(|item| item.parse(|text| parse_client_selector(text, source_names))),
     );
     selectors.map(ClientSet).unwrap_or_default()
 }

@@ -107,9 +107,12 @@ pub(crate) fn read_connection_pool(
     let confirm = section
         .read_if_valid("confirm", |value| value.read_choice(&CONFIRM_MODES))
         .unwrap_or(GraphiteConfirmMode::HalfClose);
-    let replay_window =
-        section.read_if_valid("replay_window", read_replay_window).unwrap_or(Some(DEFAULT_REPLAY_WINDOW));
-    let web = section.read_if_valid("graphite_web", graphite_web::read_graphite_web).map(Box::new);
+    let replay_window = section
+        .read_if_valid("replay_window", read_replay_window)
+        .unwrap_or(Some(DEFAULT_REPLAY_WINDOW));
+    let web = section
+        .read_if_valid("graphite_web", graphite_web::read_graphite_web)
+        .map(Box::new);
 
     if endpoints.is_empty() {
         return None;
@@ -219,8 +222,9 @@ fn read_shards(
         }
 
         let ring_key = shard.point_hash_key(hash, relay, 0);
-        if let Some(other) =
-            earlier_shards.iter().find(|other| other.point_hash_key(hash, relay, 0) == ring_key)
+        if let Some(other) = earlier_shards
+            .iter()
+            .find(|other| other.point_hash_key(hash, relay, 0) == ring_key)
         {
             let message = format!("hashes to the same ring position as {other}");
             let mut fix = "give it a unique instance, as in HOST:PORT:b".to_owned();
@@ -262,7 +266,9 @@ fn split_instance(text: &str) -> (&str, Option<&str>) {
         None => 0,
     };
 
-    let Some((offset, _)) = text[search_start..].match_indices(':').nth(1) else { return (text, None) };
+    let Some((offset, _)) = text[search_start..].match_indices(':').nth(1) else {
+        return (text, None);
+    };
     let second_colon = search_start + offset;
     (&text[..second_colon], Some(&text[second_colon + 1..]))
 }
@@ -271,7 +277,9 @@ fn is_valid_instance(instance: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
 
     // With carbon-c-relay, a shard that has moved uses its former HOST:PORT as its instance.
-    instance.splitn(2, ':').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+    instance
+        .splitn(2, ':')
+        .all(|part| !part.is_empty() && part.bytes().all(is_allowed))
 }
 
 #[cfg(test)]

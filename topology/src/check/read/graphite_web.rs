@@ -73,13 +73,18 @@ fn parse_graphite_web_url(text: &str) -> ParseResult<HttpUrl> {
 
     let url = addresses::parse_http_url(is_tls, rest, "")?;
     let path = url.path.trim_end_matches('/');
-    Ok(HttpUrl { path: path.strip_suffix("/render").unwrap_or(path).to_owned(), ..url })
+    Ok(HttpUrl {
+        path: path.strip_suffix("/render").unwrap_or(path).to_owned(),
+        ..url
+    })
 }
 
 fn parse_carbon_prefix(text: &str) -> ParseResult<String> {
     let is_valid_segment = |segment: &str| {
         !segment.is_empty()
-            && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            && segment
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
 
     if !text.split('.').all(is_valid_segment) {

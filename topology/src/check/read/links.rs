@@ -169,9 +169,18 @@ impl<'c> LinkDraft<'c> {
         let upstream = database.map(Upstream::Database).unwrap_or_default();
         let (max_size_bytes, when_full) = spools::read_link_limit(&section, spool).unwrap_or_default();
 
-        let mut model = Link { name, pacing, upstream, max_size_bytes, when_full, ..Link::default() };
+        let mut model = Link {
+            name,
+            pacing,
+            upstream,
+            max_size_bytes,
+            when_full,
+            ..Link::default()
+        };
         _ = read_independent_keys(&mut model, &section);
-        model.hold = section.read_if_valid("hold", |value| spools::read_hold(value, spool)).flatten();
+        model.hold = section
+            .read_if_valid("hold", |value| spools::read_hold(value, spool))
+            .flatten();
 
         Ok(LinkDraft { model, target, queue, connection })
     }
@@ -204,7 +213,10 @@ impl<'c> LinkDraft<'c> {
             _ => {}
         }
 
-        mesh_queues.iter().map(|queue| queue.name.as_str()).chain(configured_queue)
+        mesh_queues
+            .iter()
+            .map(|queue| queue.name.as_str())
+            .chain(configured_queue)
     }
 
     /// Whether the link is a catch-all. An invalid `match` is treated as missing, because its meaning is unknown.
@@ -285,7 +297,11 @@ fn read_failover_list<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>
         }
     }
 
-    if endpoints.is_empty() { Ok(LinkTarget::Nodes(nodes)) } else { Ok(LinkTarget::Graphite(endpoints)) }
+    if endpoints.is_empty() {
+        Ok(LinkTarget::Nodes(nodes))
+    } else {
+        Ok(LinkTarget::Graphite(endpoints))
+    }
 }
 
 fn read_single_target<'c>(value: &ConfigValue<'c>) -> CheckResult<LinkTarget<'c>> {
@@ -358,14 +374,18 @@ fn check_keys_apply_to_target(section: &ConfigSection<'_>, target: &LinkTarget<'
 pub(crate) fn check_link_names(links: &[LinkDraft<'_>]) {
     for link in links.iter().filter(|link| link.model.name == SUBSCRIBER_BACKLOG_NAME) {
         let message = format!("`{SUBSCRIBER_BACKLOG_NAME}` is reserved for subscriber backlogs");
-        link.connection.section.report_error("name", message, "give the link a different `name`");
+        link.connection
+            .section
+            .report_error("name", message, "give the link a different `name`");
     }
 
     let named_links = links.iter().filter(|link| !link.model.name.is_empty());
     for (link, first) in find_duplicates(named_links.map(|link| (&link.model.name, link))) {
         let message =
             format!("`{}` is already used by {}", link.model.name, first.connection.section.value.location());
-        link.connection.section.report_error("name", message, "give each link a unique `name`");
+        link.connection
+            .section
+            .report_error("name", message, "give each link a unique `name`");
     }
 }
 

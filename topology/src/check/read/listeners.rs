@@ -26,7 +26,10 @@ struct ListenKeyList {
 
 impl ListenKeyList {
     const fn new() -> Self {
-        Self { keys: [KeySpec::new("", ValueShape::Text, ""); MAX_LISTEN_KEYS], len: 0 }
+        Self {
+            keys: [KeySpec::new("", ValueShape::Text, ""); MAX_LISTEN_KEYS],
+            len: 0,
+        }
     }
 
     const fn push(&mut self, key: KeySpec) {
@@ -127,7 +130,13 @@ impl<'c> ListenerDrafts<'c> {
 
             let key = row.protocol.plain_key();
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            let listener = ListenerDraft { value: agent.value.clone(), owner, key, is_default: true, addr };
+            let listener = ListenerDraft {
+                value: agent.value.clone(),
+                owner,
+                key,
+                is_default: true,
+                addr,
+            };
             ports.push((key, Ok(listener)));
         }
 
@@ -139,16 +148,18 @@ impl<'c> ListenerDrafts<'c> {
         let mut listeners = ListenerDrafts { ports: Vec::new(), unix: None, is_udp_disabled: lacks_udp };
 
         for key in ListenKey::all() {
-            let Some(value) = section.get(key.name()).cloned() else { continue };
+            let Some(value) = section.get(key.name()).cloned() else {
+                continue;
+            };
             if key.protocol.spec().transport == ListenTransport::Unix {
                 listeners.unix = read_socket_path(&value).ok().map(|path| (path, value));
                 continue;
             }
 
             let items = match key.protocol.spec().transport {
-                ListenTransport::TcpPorts => {
-                    value.one_or_more_items("use an address such as 127.0.0.1:4317").unwrap_or_default()
-                }
+                ListenTransport::TcpPorts => value
+                    .one_or_more_items("use an address such as 127.0.0.1:4317")
+                    .unwrap_or_default(),
                 _ => vec![value],
             };
             for item in items {
@@ -164,7 +175,10 @@ impl<'c> ListenerDrafts<'c> {
 
     /// The addresses of the valid listeners.
     pub(crate) fn to_model(&self) -> ListenSettings {
-        let ports = self.iter_valid().map(|listener| (listener.key, listener.addr)).collect();
+        let ports = self
+            .iter_valid()
+            .map(|listener| (listener.key, listener.addr))
+            .collect();
         ListenSettings {
             ports,
             unix: self.unix.clone().map(|(path, _)| path),
@@ -231,8 +245,11 @@ impl<'c> ListenerDrafts<'c> {
             && !self.has_any(|key| key.is_tls)
         {
             let is_consumer = node.has_key("from");
-            let key =
-                if is_consumer { ListenProtocol::Status.tls_key() } else { ListenProtocol::Stomp.tls_key() };
+            let key = if is_consumer {
+                ListenProtocol::Status.tls_key()
+            } else {
+                ListenProtocol::Stomp.tls_key()
+            };
             let fix = format!("add `{key}` to `listen`, or remove the key");
             value.report_key_error("client_ca", "has no effect without a TLS listener", fix);
         }
@@ -275,7 +292,11 @@ impl ListenerDraft<'_> {
 
     /// A message suffix that identifies a default listener.
     pub(crate) fn default_suffix(&self) -> String {
-        if self.is_default { format!(" ({}, by default)", self.key) } else { String::new() }
+        if self.is_default {
+            format!(" ({}, by default)", self.key)
+        } else {
+            String::new()
+        }
     }
 
     /// Whether the two listeners would conflict on one host. A wildcard address conflicts with every other address,

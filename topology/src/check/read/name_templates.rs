@@ -17,7 +17,11 @@ pub(crate) fn parse_munin_template(text: &str) -> ParseResult<NameTemplate> {
 /// Parses a template for exporter metrics. It may refer to any label.
 pub(crate) fn parse_exporter_template(text: &str) -> ParseResult<NameTemplate> {
     let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN_PLACEHOLDER}}}"));
-    let labels_placeholder = if is_as_written { LABELS_AS_WRITTEN_PLACEHOLDER } else { LABELS_PLACEHOLDER };
+    let labels_placeholder = if is_as_written {
+        LABELS_AS_WRITTEN_PLACEHOLDER
+    } else {
+        LABELS_PLACEHOLDER
+    };
     let template = parse_poll_template(text, None, &["metric", labels_placeholder])?;
 
     if is_as_written && template.has_placeholder(LABELS_PLACEHOLDER) {

@@ -59,7 +59,9 @@ impl<'c> NodeIndex<'c> {
         let mut nodes = NodeTable { all: Vec::new(), positions: HashMap::new() };
 
         for section in top.get_all(key) {
-            let Ok(entries) = section.read_entries("use a map from names to settings") else { continue };
+            let Ok(entries) = section.read_entries("use a map from names to settings") else {
+                continue;
+            };
 
             for (name, value) in entries {
                 if key != "consumers" {
@@ -126,7 +128,11 @@ impl<'c> NodeIndex<'c> {
                     .take(MAX_LISTED_NAMES)
                     .map(|name| format!("`{}`", escape_for_message(name)))
                     .collect();
-                let alternative = if examples.is_empty() { "" } else { ", or use an existing one, such as " };
+                let alternative = if examples.is_empty() {
+                    ""
+                } else {
+                    ", or use an existing one, such as "
+                };
                 format!("declare it under `brokers` or `agents`{alternative}{}", examples.join(", "))
             }
         };

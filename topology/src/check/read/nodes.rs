@@ -58,7 +58,10 @@ impl<'c> NodeDraft<'c> {
     }
 
     pub(crate) fn listen_addresses(&self) -> ListenSettings {
-        self.listeners.as_ref().map(ListenerDrafts::to_model).unwrap_or_default()
+        self.listeners
+            .as_ref()
+            .map(ListenerDrafts::to_model)
+            .unwrap_or_default()
     }
 
     /// The settings for the listeners. `None` if there is no certificate.

@@ -24,7 +24,11 @@ pub(crate) fn read_pacing(section: &ConfigSection<'_>, database: Option<&Databas
         max_rate: section.read_if_valid("max_rate", |value| value.parse(quantities::parse_rate)),
     };
 
-    if database.is_some_and(Database::requires_ordered_samples) { pacing.with_strict_order() } else { pacing }
+    if database.is_some_and(Database::requires_ordered_samples) {
+        pacing.with_strict_order()
+    } else {
+        pacing
+    }
 }
 
 #[cfg(test)]
@@ -36,15 +40,25 @@ mod tests {
 
     #[test]
     fn links_send_fresh_metrics_first_and_without_a_limit() {
-        let pacing =
-            |extra_keys| parse_agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).pacing;
+        let pacing = |extra_keys| {
+            parse_agent(&format!("forward: {{ to: eu{extra_keys} }}"))
+                .forward
+                .remove(0)
+                .pacing
+        };
         assert_eq!(pacing(""), LinkPacing { fresh_first: true, is_order_explicit: false, max_rate: None });
         assert_eq!(
             pacing(", fresh_first: false, max_rate: 50000/s"),
-            LinkPacing { fresh_first: false, is_order_explicit: true, max_rate: Some(50_000) }
+            LinkPacing {
+                fresh_first: false,
+                is_order_explicit: true,
+                max_rate: Some(50_000)
+            }
         );
         assert_eq!(
-            parse_agent("collect: { from: eu, max_rate: 100/s }").collect[0].pacing.max_rate,
+            parse_agent("collect: { from: eu, max_rate: 100/s }").collect[0]
+                .pacing
+                .max_rate,
             Some(100)
         );
     }

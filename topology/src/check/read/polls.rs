@@ -55,14 +55,19 @@ const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) fn read_polls(value: &ConfigValue<'_>) -> CheckResult<Vec<PollSettings>> {
     let mut registry = PollTargetRegistry::default();
     let entries = collect_all_results(
-        value.zero_or_more_items().iter().map(|item| read_poll_entry(item, &mut registry)),
+        value
+            .zero_or_more_items()
+            .iter()
+            .map(|item| read_poll_entry(item, &mut registry)),
     )?;
     let mut polls = entries.concat();
 
     // Only exporters that share host and port need the path in their names.
     let mut targets_per_endpoint: HashMap<Endpoint, usize> = HashMap::new();
     for poll in &polls {
-        *targets_per_endpoint.entry(poll.target.endpoint().clone()).or_default() += 1;
+        *targets_per_endpoint
+            .entry(poll.target.endpoint().clone())
+            .or_default() += 1;
     }
     for poll in &mut polls {
         if let PollTarget::Prometheus(PrometheusExporter { url, instance, .. }) = &mut poll.target
@@ -222,7 +227,11 @@ mod tests {
     use crate::tests::{assert_agent_errors, parse_agent};
 
     fn targets(poll: &str) -> Vec<String> {
-        parse_agent(&format!("poll: {poll}")).poll.iter().map(|poll| poll.target.to_string()).collect()
+        parse_agent(&format!("poll: {poll}"))
+            .poll
+            .iter()
+            .map(|poll| poll.target.to_string())
+            .collect()
     }
 
     #[test]

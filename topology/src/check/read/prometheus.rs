@@ -62,7 +62,11 @@ pub(crate) fn parse_remote_write_url(text: &str) -> ParseResult<Option<HttpUrl>>
             addresses::parse_http_url(true, rest, DEFAULT_WRITE_PATH).map(Some)
         }
         Some((scheme @ ("http" | "https" | "prometheus"), rest)) => {
-            let scheme = if scheme == "http" { "prometheus+http" } else { "prometheus+https" };
+            let scheme = if scheme == "http" {
+                "prometheus+http"
+            } else {
+                "prometheus+https"
+            };
             let fix = format!("use {scheme}://{}", escape_for_message(rest));
             parse_error("needs a Prometheus remote write scheme", fix)
         }
@@ -76,15 +80,19 @@ pub(crate) fn read_remote_write_database(
     url: Option<HttpUrl>,
 ) -> Option<Database> {
     let section = &connection.section;
-    let headers = section.read_if_valid("headers", read_http_headers).unwrap_or_default();
+    let headers = section
+        .read_if_valid("headers", read_http_headers)
+        .unwrap_or_default();
     let fix = "use a template such as servers.{host}.{name}, or a list of them";
     let labels = section
         .read_if_valid("labels", |value| value.read_each(fix, |item| item.parse(parse_label_template)))
         .unwrap_or_default();
 
     let url = url?;
-    let proxy =
-        proxies::read_proxy(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
+    let proxy = proxies::read_proxy(section, std::slice::from_ref(&url.endpoint))
+        .ok()
+        .flatten()
+        .map(Box::new);
     let tls = connection.tls.clone().ok()?;
     let credentials = connection.credentials.clone().ok()?;
     let CredentialSettings { login, passcode_file } = credentials.validate_for_http(section).ok()?;
@@ -188,9 +196,13 @@ mod tests {
     use crate::tests::{assert_agent_errors, parse_agent};
 
     fn upstream(settings: &str) -> PrometheusUpstream {
-        let forward = parse_agent(&format!("forward: {{ name: p, {settings} }}")).forward.remove(0);
+        let forward = parse_agent(&format!("forward: {{ name: p, {settings} }}"))
+            .forward
+            .remove(0);
         assert!(!forward.pacing.fresh_first, "remote write needs strict order");
-        let Upstream::Database(Database::Prometheus(upstream)) = forward.upstream else { panic!() };
+        let Upstream::Database(Database::Prometheus(upstream)) = forward.upstream else {
+            panic!()
+        };
         upstream
     }
 
@@ -256,7 +268,9 @@ mod tests {
     fn a_template_extracts_labels_from_a_name() {
         let read = |text: &str, name: &str| {
             let template = parse_label_template(text).unwrap_or_else(|error| panic!("{}", error.message));
-            template.extract_series(name).map(|series| format!("{} {:?}", series.name, series.labels))
+            template
+                .extract_series(name)
+                .map(|series| format!("{} {:?}", series.name, series.labels))
         };
 
         let host = "servers.{host}.{name}.{field}";

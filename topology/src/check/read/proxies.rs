@@ -28,7 +28,9 @@ const NO_PORT: u16 = 0;
 
 /// Reads the `proxy` of `section`, through which the node connects to `remotes`.
 pub(crate) fn read_proxy(section: &ConfigSection<'_>, remotes: &[Endpoint]) -> CheckResult<Option<Proxy>> {
-    let Some(value) = section.get("proxy") else { return Ok(None) };
+    let Some(value) = section.get("proxy") else {
+        return Ok(None);
+    };
     let proxy = read_proxy_settings(value)?;
 
     for remote in remotes {
@@ -142,7 +144,14 @@ mod tests {
 
         let collect =
             "collect: { from: eu, proxy: { url: 'socks5://p:1', login: 'a:b', passcode_file: /p } }";
-        let login = parse_agent(collect).collect.remove(0).upstream.proxy.unwrap().login.unwrap();
+        let login = parse_agent(collect)
+            .collect
+            .remove(0)
+            .upstream
+            .proxy
+            .unwrap()
+            .login
+            .unwrap();
         assert_eq!((&*login.login, login.passcode_file), ("a:b", "/p".into()));
     }
 
@@ -153,10 +162,15 @@ mod tests {
   g: { from: eu, proxy: 'http://in:1', graphite: g }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
 
-        let connections: Vec<_> =
-            mesh.consumers.iter().flat_map(|consumer| consumer.outbound_connections()).collect();
-        let hosts: Vec<_> =
-            connections.iter().map(|connection| Some(&*connection.server.proxy()?.endpoint.host)).collect();
+        let connections: Vec<_> = mesh
+            .consumers
+            .iter()
+            .flat_map(|consumer| consumer.outbound_connections())
+            .collect();
+        let hosts: Vec<_> = connections
+            .iter()
+            .map(|connection| Some(&*connection.server.proxy()?.endpoint.host))
+            .collect();
         assert_eq!(hosts, [Some("in"), Some("out"), Some("in"), None]);
     }
 

@@ -55,7 +55,10 @@ pub(crate) fn parse_size(text: &str) -> ParseResult<u64> {
         };
     };
 
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor));
+    let bytes = number
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| number.checked_mul(*factor));
     match bytes {
         Some(bytes) if bytes < MIN_SIZE_BYTES => {
             invalid_text_error(text, "is too small", "use at least 16MiB")

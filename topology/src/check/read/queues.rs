@@ -41,7 +41,10 @@ pub(crate) fn is_declared_queue(queues: &[Queue], name: &str) -> bool {
 
 /// Formats all queue names for an error message.
 pub(crate) fn format_queue_names(queues: &[Queue]) -> String {
-    let names: Vec<_> = queues.iter().map(|queue| format!("`{}`", escape_for_message(&queue.name))).collect();
+    let names: Vec<_> = queues
+        .iter()
+        .map(|queue| format!("`{}`", escape_for_message(&queue.name)))
+        .collect();
     names.join(", ")
 }
 
@@ -89,7 +92,11 @@ fn read_queue_declarations(value: &ConfigValue<'_>) -> CheckResult<Vec<Queue>> {
     match value.node() {
         YamlNode::Map(_) => {
             let entries = value.read_map(QUEUES_FIX)?;
-            collect_all_results(entries.iter().map(|(name, limits)| read_queue_with_limit(name, limits)))
+            collect_all_results(
+                entries
+                    .iter()
+                    .map(|(name, limits)| read_queue_with_limit(name, limits)),
+            )
         }
         YamlNode::List(list) if list.is_empty() => Ok(Vec::new()),
         _ => {
@@ -123,11 +130,19 @@ fn read_queue_with_limit(name: &str, value: &ConfigValue<'_>) -> CheckResult<Que
         return Err(value.report_key_error("when_full", "has no effect without a `max_size`", fix));
     }
 
-    Ok(Queue { name: name.to_owned(), max_size_bytes, when_full: policy.unwrap_or(OverflowPolicy::Refuse) })
+    Ok(Queue {
+        name: name.to_owned(),
+        max_size_bytes,
+        when_full: policy.unwrap_or(OverflowPolicy::Refuse),
+    })
 }
 
 fn unlimited_queue(name: &str) -> Queue {
-    Queue { name: name.to_owned(), max_size_bytes: None, when_full: OverflowPolicy::Refuse }
+    Queue {
+        name: name.to_owned(),
+        max_size_bytes: None,
+        when_full: OverflowPolicy::Refuse,
+    }
 }
 
 #[cfg(test)]
@@ -141,7 +156,12 @@ mod tests {
     }
 
     fn queue_names(queues: &str) -> Vec<String> {
-        Topology::parse(&queues_yaml(queues)).unwrap().queues.into_iter().map(|queue| queue.name).collect()
+        Topology::parse(&queues_yaml(queues))
+            .unwrap()
+            .queues
+            .into_iter()
+            .map(|queue| queue.name)
+            .collect()
     }
 
     #[test]

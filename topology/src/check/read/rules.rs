@@ -127,7 +127,9 @@ pub(crate) fn read_rules(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
 fn read_rule_entry(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
     let section = ConfigSection::parse(value, KEYS)?;
 
-    let mut actions = ACTION_KEYS.into_iter().filter_map(|key| Some((key, section.get(key)?)));
+    let mut actions = ACTION_KEYS
+        .into_iter()
+        .filter_map(|key| Some((key, section.get(key)?)));
     let Some((action_key, action_value)) = actions.next() else {
         return Err(value.report_error("has no action", format!("write {RULE_FORMS}")));
     };
@@ -149,8 +151,10 @@ fn read_rule_entry(value: &ConfigValue<'_>) -> CheckResult<Vec<Rule>> {
         }
     }
 
-    let unless: Arc<[NamePattern]> =
-        section.read_if_valid("unless", read_patterns).unwrap_or_default().into();
+    let unless: Arc<[NamePattern]> = section
+        .read_if_valid("unless", read_patterns)
+        .unwrap_or_default()
+        .into();
     let mut rules = Vec::new();
     for pattern in action_patterns {
         let action = read_rule_action(&section, action_key, &pattern)?;
@@ -172,15 +176,21 @@ fn read_rule_action(
             Ok(RuleAction::Clean(allowed_characters.unwrap_or_default()))
         }
         "sort_tags" => Ok(RuleAction::SortTags),
-        "tag" => section.read_required("with", TAGS_FIX, read_tags_to_set).map(RuleAction::Tag),
-        "untag" => section.read_required("names", NAMES_FIX, read_tags_to_remove).map(RuleAction::Tag),
+        "tag" => section
+            .read_required("with", TAGS_FIX, read_tags_to_set)
+            .map(RuleAction::Tag),
+        "untag" => section
+            .read_required("names", NAMES_FIX, read_tags_to_remove)
+            .map(RuleAction::Tag),
         _ => read_rename_options(section, pattern).map(RuleAction::Rename),
     }
 }
 
 /// Parses the `to` and `times` of a `rename` rule.
 fn read_rename_options(section: &ConfigSection<'_>, pattern: &NamePattern) -> CheckResult<RenameTemplate> {
-    let times = section.read("times", |value| read_replacement_count(value, pattern))?.unwrap_or(1);
+    let times = section
+        .read("times", |value| read_replacement_count(value, pattern))?
+        .unwrap_or(1);
 
     section.read_required("to", "specify the new name, such as web.$1", |value| {
         // A regular expression may replace its matches with nothing.

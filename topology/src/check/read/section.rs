@@ -158,7 +158,10 @@ impl<'c> ConfigSection<'c> {
     ) -> CheckResult<ConfigSection<'c>> {
         match value.node() {
             YamlNode::Map(_) => ConfigSection::parse(value, keys),
-            _ => Ok(ConfigSection { value: value.clone(), entries: vec![(keys[0].name, value.clone())] }),
+            _ => Ok(ConfigSection {
+                value: value.clone(),
+                entries: vec![(keys[0].name, value.clone())],
+            }),
         }
     }
 
@@ -198,7 +201,10 @@ impl<'c> ConfigSection<'c> {
 
     /// All values of a key.
     pub(crate) fn get_all(&self, key: &str) -> impl Iterator<Item = &ConfigValue<'c>> {
-        self.entries.iter().filter(move |(entry_key, _)| *entry_key == key).map(|(_, value)| value)
+        self.entries
+            .iter()
+            .filter(move |(entry_key, _)| *entry_key == key)
+            .map(|(_, value)| value)
     }
 
     /// The items of the list under `key`. A single value counts as one item, and a missing key as none.

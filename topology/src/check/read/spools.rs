@@ -176,8 +176,12 @@ mod tests {
 
     #[test]
     fn a_link_may_hold_what_was_confirmed() {
-        let hold =
-            |extra_keys| parse_agent(&format!("forward: {{ to: eu{extra_keys} }}")).forward.remove(0).hold;
+        let hold = |extra_keys| {
+            parse_agent(&format!("forward: {{ to: eu{extra_keys} }}"))
+                .forward
+                .remove(0)
+                .hold
+        };
         let day = Duration::from_secs(24 * 3600);
 
         assert_eq!(hold(""), None);

@@ -79,7 +79,9 @@ brokers: { eu: { urls: [stomp+tls://mq1, 'stomp+tls://mq2:7'], tls: { ca: /ca, c
 agents: { a: { forward: { to: eu } } }";
         let mesh = Topology::parse(text).unwrap();
 
-        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else { panic!() };
+        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else {
+            panic!()
+        };
         let endpoints: Vec<_> = upstream.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["mq1:61614", "mq2:7"]);
 

@@ -161,7 +161,9 @@ fn read_inline_hash(value: &ConfigValue<'_>) -> CheckResult<String> {
 /// PHC string format, `$argon2id$v=19$m=..,t=..,p=..$SALT$HASH`.
 fn parse_argon2_costs(text: &str) -> Option<[u32; 3]> {
     let fields: Vec<_> = text.split('$').collect();
-    let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = fields[..] else { return None };
+    let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = fields[..] else {
+        return None;
+    };
 
     let is_complete = salt.len() >= MIN_SALT_CHARS && hash.len() >= MIN_HASH_CHARS;
     if !is_complete || !is_base64(salt) || !is_base64(hash) {
@@ -169,7 +171,9 @@ fn parse_argon2_costs(text: &str) -> Option<[u32; 3]> {
     }
 
     let parameters: Vec<_> = parameters.split(',').collect();
-    let [memory, passes, lanes] = parameters[..] else { return None };
+    let [memory, passes, lanes] = parameters[..] else {
+        return None;
+    };
     let memory: u32 = memory.strip_prefix("m=")?.parse().ok()?;
     let passes: u32 = passes.strip_prefix("t=")?.parse().ok()?;
     let lanes: u32 = lanes.strip_prefix("p=")?.parse().ok()?;
@@ -182,7 +186,8 @@ fn parse_argon2_costs(text: &str) -> Option<[u32; 3]> {
 }
 
 fn is_base64(text: &str) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
 }
 
 /// The node that logs in as this user, and the value that declares it. `None` without `role: node`.
@@ -238,10 +243,14 @@ mod tests {
 
     #[test]
     fn a_hash_is_not_shown() {
-        let user = parse_agent(&format!("users: {{ web: {{ passcode_hash: {HASH} }} }}")).users.remove(0);
+        let user = parse_agent(&format!("users: {{ web: {{ passcode_hash: {HASH} }} }}"))
+            .users
+            .remove(0);
         assert!(format!("{user:?}").contains("passcode: Some(Text(..))"), "{user:?}");
 
-        let user = parse_agent("users: { web: { passcode_hash_file: /etc/web } }").users.remove(0);
+        let user = parse_agent("users: { web: { passcode_hash_file: /etc/web } }")
+            .users
+            .remove(0);
         assert_eq!(user.passcode, Some(PasscodeHash::File("/etc/web".into())));
     }
 

@@ -82,7 +82,11 @@ impl ErrorCollector {
     pub(crate) fn into_errors(self, yaml_errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let mut errors = self.0.into_inner();
         let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
-        errors.extend(yaml_errors.into_iter().filter(|error| !invalid_paths.contains(&error.path)));
+        errors.extend(
+            yaml_errors
+                .into_iter()
+                .filter(|error| !invalid_paths.contains(&error.path)),
+        );
         errors
     }
 }
@@ -161,12 +165,15 @@ impl<'c> ConfigValue<'c> {
     ) -> ReportedError {
         let line = self.line_of_key(key).or(self.located_node.line);
         let path = entry_path(&self.path, key);
-        self.collector.record(Diagnostic { line, ..Diagnostic::for_key(path, message, fix) })
+        self.collector
+            .record(Diagnostic { line, ..Diagnostic::for_key(path, message, fix) })
     }
 
     /// The line of `key`, if this is a map that contains it.
     fn line_of_key(&self, key: &str) -> Option<usize> {
-        let YamlNode::Map(entries) = self.node() else { return None };
+        let YamlNode::Map(entries) = self.node() else {
+            return None;
+        };
         let (_, entry) = entries.iter().find(|(entry_key, _)| entry_key == key)?;
         entry.line
     }
@@ -334,8 +341,13 @@ impl<'c> ConfigValue<'c> {
 
     /// Like [`ConfigValue::one_or_more_items`], but the list may be empty.
     pub(crate) fn zero_or_more_items(&self) -> Vec<ConfigValue<'c>> {
-        let YamlNode::List(list) = self.node() else { return vec![self.clone()] };
-        list.iter().enumerate().map(|(index, item)| self.child(item, item_path(&self.path, index))).collect()
+        let YamlNode::List(list) = self.node() else {
+            return vec![self.clone()];
+        };
+        list.iter()
+            .enumerate()
+            .map(|(index, item)| self.child(item, item_path(&self.path, index)))
+            .collect()
     }
 
     /// The entries of a map in file order, including duplicate keys. A null value (`brokers:`) is treated as an empty

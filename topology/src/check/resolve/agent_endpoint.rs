@@ -69,7 +69,9 @@ mod tests {
 
     fn check_endpoint(a: &str, b: &str, expected: &str) {
         let mesh = Topology::parse(&two_agents_yaml(a, b)).unwrap_or_else(|errors| panic!("{errors}"));
-        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else { panic!() };
+        let Upstream::Stomp(upstream) = &mesh.agents[0].forward[0].upstream else {
+            panic!()
+        };
         let endpoints: Vec<_> = upstream.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, [expected]);
     }

@@ -57,7 +57,9 @@ impl<'d> LoginIndex<'d> {
         link: &StompUpstream,
         access: QueueAccess<'_>,
     ) {
-        let Some(users) = self.by_agent.get(remote.name) else { return };
+        let Some(users) = self.by_agent.get(remote.name) else {
+            return;
+        };
         let agent = escape_for_message(remote.name);
         let user = link.login.as_deref().and_then(|login| users.by_login.get(login));
         let has_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
@@ -111,8 +113,11 @@ fn check_role_and_permissions(
     let login = escape_for_message(&user.login);
 
     if user.node.is_none() {
-        let role =
-            if user.login == node { "`role: node`" } else { &format!("`role: node` and `node: {node}`") };
+        let role = if user.login == node {
+            "`role: node`"
+        } else {
+            &format!("`role: node` and `node: {node}`")
+        };
         let message =
             format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
         value.report_error(message, format!("add {role} to user `{login}`"));

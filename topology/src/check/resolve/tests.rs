@@ -60,7 +60,9 @@ fn parse_mesh(a: &str) -> Mesh {
 
 fn first_upstream(a: &str) -> StompUpstream {
     let link = parse_mesh(a).agents.remove(0).forward.remove(0);
-    let Upstream::Stomp(upstream) = link.upstream else { panic!() };
+    let Upstream::Stomp(upstream) = link.upstream else {
+        panic!()
+    };
     upstream
 }
 
@@ -75,7 +77,11 @@ fn a_link_may_have_agents_in_failover_order() {
     check_endpoints("[c, b]", &["c:8", "b:8"]);
     check_endpoints("[d]", &["d:7"]);
 
-    let link = parse_mesh("forward: { to: [d, e], prefer_first: true }").agents.remove(0).forward.remove(0);
+    let link = parse_mesh("forward: { to: [d, e], prefer_first: true }")
+        .agents
+        .remove(0)
+        .forward
+        .remove(0);
     assert_eq!(link.name, "d");
     assert_eq!(link.to, ["d", "e"]);
 
@@ -183,7 +189,12 @@ fn tls_settings_for_an_upstream_without_tls_are_an_error() {
 #[test]
 fn agents_get_compressed_batches_by_default() {
     let encoding = |link: &str| {
-        parse_mesh(&format!("forward: {{ {link} }}")).agents.remove(0).forward.remove(0).encoding
+        parse_mesh(&format!("forward: {{ {link} }}"))
+            .agents
+            .remove(0)
+            .forward
+            .remove(0)
+            .encoding
     };
 
     assert_eq!(encoding("to: d"), LinkEncoding::Zstd);
@@ -249,7 +260,11 @@ agents:
 consumers:
   ring: { host: f, from: eu, graphite: { ring: [g] } }";
     let mesh = crate::Topology::parse(text).unwrap();
-    let hours = |name| mesh.agent(name).unwrap().forward[0].hold.map(|hold| hold.time.as_secs() / 3600);
+    let hours = |name| {
+        mesh.agent(name).unwrap().forward[0]
+            .hold
+            .map(|hold| hold.time.as_secs() / 3600)
+    };
 
     assert_eq!(["implied", "collector", "ring"].map(hours), [Some(6); 3]);
     assert_eq!(["disabled", "without-acks", "longer"].map(hours), [None, None, Some(24)]);

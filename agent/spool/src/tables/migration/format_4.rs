@@ -101,7 +101,11 @@ pub(super) fn convert_markers_to_columns(tx: &Connection) -> Result<(), rusqlite
 
 /// Shows the deliveries, tallies and links of an old file with the columns that read-only commands need.
 pub(super) fn create_views(db: &Connection, schema: SchemaVersion) -> Result<(), rusqlite::Error> {
-    let confirmed_ms = if schema == SchemaVersion::V1Early { "NULL" } else { "confirmed_ms" };
+    let confirmed_ms = if schema == SchemaVersion::V1Early {
+        "NULL"
+    } else {
+        "confirmed_ms"
+    };
     let columns = format!("batch, reason, {confirmed_ms}, NULL, NULL, {}", replay_history_sql());
     // Unlike a computed state, the union lets SQLite use the primary key.
     db.execute_batch(&format!(

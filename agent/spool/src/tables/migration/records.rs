@@ -38,7 +38,10 @@ pub(super) fn convert_v1_records(
 
     let sources = group_by_source(&epochs);
     let max_epochs = seen::max_epochs_per_source(sources.len());
-    let accepted_at = TimeRange { first: WallTime::EPOCH, last: seen::max_acceptance_time(&new_db)? };
+    let accepted_at = TimeRange {
+        first: WallTime::EPOCH,
+        last: seen::max_acceptance_time(&new_db)?,
+    };
     if has_evictions {
         seen::record_eviction(&new_db, seen::ANY_ORIGIN, accepted_at.last)?;
     }
@@ -71,7 +74,10 @@ fn group_by_source(
 ) -> BTreeMap<&str, Vec<(&Epoch, &V1EpochRecords)>> {
     let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (epoch, old_epoch) in epochs {
-        if let Some(source) = old_epoch.records.first().and_then(|record| SeqRecordKind::source_name(record))
+        if let Some(source) = old_epoch
+            .records
+            .first()
+            .and_then(|record| SeqRecordKind::source_name(record))
         {
             sources.entry(source).or_default().push((epoch, old_epoch));
         }
@@ -147,7 +153,10 @@ fn read_v1_chunks(
 
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2";
     let mut statement = old_db.prepare_cached(sql)?;
-    statement.query_map(params![record, epoch.0], seen::read_chunks)?.filter_map(Result::transpose).collect()
+    statement
+        .query_map(params![record, epoch.0], seen::read_chunks)?
+        .filter_map(Result::transpose)
+        .collect()
 }
 
 /// Copies converted records into the empty tables of `tx`.
@@ -163,7 +172,9 @@ pub(super) fn copy_converted_records(
 
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            let values = (0..columns).map(|column| row.get(column)).collect::<Result<Vec<Value>, _>>()?;
+            let values = (0..columns)
+                .map(|column| row.get(column))
+                .collect::<Result<Vec<Value>, _>>()?;
             insert.execute(params_from_iter(values))?;
         }
     }

@@ -55,8 +55,9 @@ impl SalvagedBatchRow {
     ) -> Result<Option<(Self, BodyColumns)>, rusqlite::Error> {
         let mut statement = corrupt_db.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
         let result = statement.query_row([id], |row| {
-            let columns =
-                (0..row.as_ref().column_count()).map(|column| row.get(column)).collect::<Result<_, _>>()?;
+            let columns = (0..row.as_ref().column_count())
+                .map(|column| row.get(column))
+                .collect::<Result<_, _>>()?;
             let batch_row = Self {
                 id,
                 columns,
@@ -70,8 +71,10 @@ impl SalvagedBatchRow {
                 stored_bytes: row.get("stored_bytes")?,
                 accepted_at: TimeRange::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
             };
-            let body_columns =
-                BodyColumns { checksum: row.get("checksum")?, inline: row.get("inline").unwrap_or_default() };
+            let body_columns = BodyColumns {
+                checksum: row.get("checksum")?,
+                inline: row.get("inline").unwrap_or_default(),
+            };
             Ok((batch_row, body_columns))
         });
         result.optional()

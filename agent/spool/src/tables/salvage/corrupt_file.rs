@@ -16,7 +16,9 @@ pub(crate) fn probe_schema_page(corrupt_db: &Connection) -> Result<(), rusqlite:
 
 /// Whether every page of `batch` is readable.
 pub(crate) fn has_all_batch_rows(corrupt_db: &Connection) -> bool {
-    corrupt_db.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok()
+    corrupt_db
+        .query_row("SELECT total(lines) FROM batch", [], |_| Ok(()))
+        .is_ok()
 }
 
 /// Whether one of `links` has batch `id` in `state`.
@@ -39,14 +41,19 @@ pub(crate) fn has_delivery(
 
 /// The unverified body of batch `id`, if it is readable.
 pub(crate) fn read_body(corrupt_db: &Connection, id: BatchRowId) -> Option<Vec<u8>> {
-    let mut statement = corrupt_db.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?;
+    let mut statement = corrupt_db
+        .prepare_cached("SELECT bytes FROM body WHERE id = ?1")
+        .ok()?;
     statement.query_row([id], |row| row.get(0)).ok()
 }
 
 /// Reads a row of `identity`, falling back to the table's covering index.
 pub(crate) fn read_identity(corrupt_db: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
-    let read =
-        |sql| corrupt_db.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
+    let read = |sql| {
+        corrupt_db
+            .prepare_cached(sql)?
+            .query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))
+    };
 
     if let Ok(identity) = read("SELECT origin, epoch FROM identity WHERE id = ?1") {
         return Ok(identity);
@@ -89,7 +96,11 @@ pub(crate) fn read_delivery(
 /// When `spool replay` queued batch `id` for `link`, if it did and the row is readable.
 pub(crate) fn replayed_at(corrupt_db: &Connection, link: LinkRowId, id: BatchRowId) -> Option<WallTime> {
     let sql = sql!("SELECT replayed_ms FROM delivery WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
-    corrupt_db.prepare_cached(sql).ok()?.query_row((link, id), |row| row.get(0).map(WallTime)).ok()
+    corrupt_db
+        .prepare_cached(sql)
+        .ok()?
+        .query_row((link, id), |row| row.get(0).map(WallTime))
+        .ok()
 }
 
 /// A table that contains batch ids.
@@ -117,7 +128,10 @@ pub(crate) fn next_id(
         BatchIdTable::Deliveries => deliveries_sql,
     };
 
-    let next_id = corrupt_db.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?;
+    let next_id = corrupt_db
+        .prepare_cached(sql)?
+        .query_row([after], |row| row.get(0))
+        .optional()?;
     Ok(next_id.flatten())
 }
 

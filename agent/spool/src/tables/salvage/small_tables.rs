@@ -133,8 +133,10 @@ fn copy_tallies(corrupt_db: &Connection, tx: &Connection) -> Result<bool, rusqli
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
     for link in links::all_ids(tx)? {
         let sql = sql!("SELECT 1 FROM delivery WHERE link = ?1 AND state IN " UNDELIVERED);
-        let may_have_backlog =
-            corrupt_db.prepare_cached(sql).and_then(|mut statement| statement.exists([link])).unwrap_or(true);
+        let may_have_backlog = corrupt_db
+            .prepare_cached(sql)
+            .and_then(|mut statement| statement.exists([link]))
+            .unwrap_or(true);
         if may_have_backlog {
             tx.execute(
                 "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",
@@ -178,7 +180,10 @@ fn copy_table(
             Ok(None) => return Ok(true),
             Err(_) => return Ok(false),
         };
-        let Ok(values) = (0..columns).map(|column| row.get(column)).collect::<Result<Vec<Value>, _>>() else {
+        let Ok(values) = (0..columns)
+            .map(|column| row.get(column))
+            .collect::<Result<Vec<Value>, _>>()
+        else {
             continue;
         };
 

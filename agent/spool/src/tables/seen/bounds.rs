@@ -232,7 +232,9 @@ impl SeqRecordStore {
             tx.prepare_cached(sql)?.execute([epoch.0])?;
         }
 
-        let Some(metadata) = self.sources.remove_epoch(epoch) else { return Ok(()) };
+        let Some(metadata) = self.sources.remove_epoch(epoch) else {
+            return Ok(());
+        };
         if let Some(accepted_at) = metadata.accepted_at {
             record_eviction(tx, &metadata.source, accepted_at.last)?;
         }
@@ -248,12 +250,21 @@ impl SeqRecordStore {
             SeqRecordKind::SentTo(_) => false,
             _ => true,
         };
-        self.sources.iter().map(|(name, _)| name).filter(is_obsolete).cloned().collect()
+        self.sources
+            .iter()
+            .map(|(name, _)| name)
+            .filter(is_obsolete)
+            .cloned()
+            .collect()
     }
 
     /// Evicts all of a source's records, including its name.
     pub(crate) fn evict_source(&mut self, tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
-        let epochs = self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default();
+        let epochs = self
+            .sources
+            .get(name)
+            .map(|source| source.epochs.clone())
+            .unwrap_or_default();
         for epoch in epochs {
             self.evict_epoch(tx, epoch)?;
         }
@@ -294,7 +305,11 @@ impl SeqRecordStore {
 
 /// Records that entries were evicted for batches of `source` that were accepted up to `until`.
 pub(crate) fn record_eviction(tx: &Connection, source: &str, until: WallTime) -> Result<(), rusqlite::Error> {
-    let origin = if SeqRecordKind::parse(source).has_unexpected_origin() { ANY_ORIGIN } else { source };
+    let origin = if SeqRecordKind::parse(source).has_unexpected_origin() {
+        ANY_ORIGIN
+    } else {
+        source
+    };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
     tx.prepare_cached(sql)?.execute(params![origin, until.0])?;
     Ok(())

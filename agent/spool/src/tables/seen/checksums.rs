@@ -46,7 +46,9 @@ pub(super) fn add_checksums_to_row(
     batches: &[subscription::DedupKey],
     growth_counter: u64,
 ) -> Result<u64, rusqlite::Error> {
-    let Some(&subscription::DedupKey { epoch, seq, .. }) = batches.first() else { return Ok(0) };
+    let Some(&subscription::DedupKey { epoch, seq, .. }) = batches.first() else {
+        return Ok(0);
+    };
     let mut entries = read_entries(tx, epoch, seq)?;
     let old_bytes = estimate_row_bytes(entries.len());
 
@@ -81,10 +83,15 @@ pub(crate) fn visit_dedup_keys(
     while let Some(row) = rows.next()? {
         let epoch = Epoch(row.get(0)?);
         let first_seq = row.get::<_, u64>(1)?.wrapping_mul(SEQS_PER_ROW);
-        let Some(origin) = row.get_ref(3)?.as_str_or_null()? else { continue };
+        let Some(origin) = row.get_ref(3)?.as_str_or_null()? else {
+            continue;
+        };
 
         let (entries, _) = row.get_ref(2)?.as_blob()?.as_chunks();
-        let batches: Vec<_> = entries.iter().map(|&entry| decode_entry(entry, epoch, first_seq)).collect();
+        let batches: Vec<_> = entries
+            .iter()
+            .map(|&entry| decode_entry(entry, epoch, first_seq))
+            .collect();
         visit(origin, &batches);
     }
     Ok(())

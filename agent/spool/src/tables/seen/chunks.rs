@@ -54,7 +54,9 @@ impl SeqChunks {
                     continue;
                 }
 
-                let mut row = rows.pop_if(|row| row.last == chunk).unwrap_or_else(|| Self::empty(chunk));
+                let mut row = rows
+                    .pop_if(|row| row.last == chunk)
+                    .unwrap_or_else(|| Self::empty(chunk));
                 row.insert(seq);
                 rows.push(row);
                 seq += 1;
@@ -66,7 +68,12 @@ impl SeqChunks {
     /// Reads a row. Returns `None` if it is corrupt.
     pub(crate) fn from_row(first: u64, last: u64, bytes: &[u8], checksum: u32) -> Option<Self> {
         let bits = match bytes.len() {
-            0 | BITMAP_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
+            0 | BITMAP_BYTES => bytes
+                .as_chunks()
+                .0
+                .iter()
+                .map(|word| u64::from_le_bytes(*word))
+                .collect(),
             _ => bitmap_from_boundaries(bytes),
         };
 
@@ -79,8 +86,11 @@ impl SeqChunks {
 
     /// The `bits` and `checksum` columns. `bits` stores the range boundaries if they are shorter than the bitmap.
     pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
-        let mut bytes: Vec<u8> =
-            self.range_boundaries().take(MAX_BOUNDARIES).flat_map(u16::to_le_bytes).collect();
+        let mut bytes: Vec<u8> = self
+            .range_boundaries()
+            .take(MAX_BOUNDARIES)
+            .flat_map(u16::to_le_bytes)
+            .collect();
         // The length identifies the encoding, and these two lengths mean a bitmap.
         if matches!(bytes.len(), 0 | BITMAP_BYTES) {
             bytes = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -94,11 +104,15 @@ impl SeqChunks {
     /// range.
     fn range_boundaries(&self) -> impl Iterator<Item = u16> {
         let mut previous_top_bit = 0;
-        self.bits.iter().take(BITMAP_WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
-            let previous_bits = (word << 1) | previous_top_bit;
-            previous_top_bit = word >> 63;
-            one_bit_positions(word ^ previous_bits).map(move |position| index * 64 + position)
-        })
+        self.bits
+            .iter()
+            .take(BITMAP_WORDS)
+            .zip(0_u16..)
+            .flat_map(move |(&word, index)| {
+                let previous_bits = (word << 1) | previous_top_bit;
+                previous_top_bit = word >> 63;
+                one_bit_positions(word ^ previous_bits).map(move |position| index * 64 + position)
+            })
     }
 
     fn checksum(&self, bits: &[u8]) -> u32 {
@@ -133,7 +147,11 @@ impl SeqChunks {
         }
 
         // The extra boundary ends a range that reaches the end of the chunk. Otherwise it is left unpaired.
-        let boundaries: Vec<u64> = self.range_boundaries().map(u64::from).chain([SEQS_PER_CHUNK]).collect();
+        let boundaries: Vec<u64> = self
+            .range_boundaries()
+            .map(u64::from)
+            .chain([SEQS_PER_CHUNK])
+            .collect();
         let (pairs, _) = boundaries.as_chunks();
         pairs
             .iter()
@@ -164,7 +182,10 @@ fn one_bit_positions(mut word: u64) -> impl Iterator<Item = u16> {
 /// The inverse of [`SeqChunks::range_boundaries`].
 fn bitmap_from_boundaries(bytes: &[u8]) -> Vec<u64> {
     let (fields, _) = bytes.as_chunks();
-    let mut boundaries = fields.iter().map(|field| usize::from(u16::from_le_bytes(*field))).peekable();
+    let mut boundaries = fields
+        .iter()
+        .map(|field| usize::from(u16::from_le_bytes(*field)))
+        .peekable();
 
     let mut bitmap = Vec::with_capacity(BITMAP_WORDS);
     let mut is_in_range = false;

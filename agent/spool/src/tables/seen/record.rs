@@ -38,7 +38,9 @@ pub enum SeqRecordKind<'a> {
 impl<'a> SeqRecordKind<'a> {
     /// Parses a record name.
     pub fn parse(name: &'a str) -> Self {
-        let Some(words) = name.split_once(' ') else { return Self::Origin(name) };
+        let Some(words) = name.split_once(' ') else {
+            return Self::Origin(name);
+        };
 
         let kind = match words {
             ("via", node) => Some(Self::Via(node)),

@@ -222,8 +222,12 @@ impl RecordSourceIndex {
 
     /// Updates an epoch's size after `new_bytes` of rows replaced at most `old_bytes`.
     pub(super) fn update_epoch_size(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
-        let Some(metadata) = self.epochs.get_mut(&epoch) else { return };
-        let Some(source) = self.by_name.get_mut(&metadata.source) else { return };
+        let Some(metadata) = self.epochs.get_mut(&epoch) else {
+            return;
+        };
+        let Some(source) = self.by_name.get_mut(&metadata.source) else {
+            return;
+        };
 
         let old_bytes = old_bytes.min(metadata.bytes);
         metadata.bytes = metadata.bytes - old_bytes + new_bytes;

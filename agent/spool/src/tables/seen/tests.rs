@@ -51,12 +51,16 @@ impl DedupFixture {
     }
 
     fn row_count(&self, record: &str) -> i64 {
-        self.db.query_row("SELECT count(*) FROM seen WHERE record = ?1", [record], |row| row.get(0)).unwrap()
+        self.db
+            .query_row("SELECT count(*) FROM seen WHERE record = ?1", [record], |row| row.get(0))
+            .unwrap()
     }
 
     /// Adds many numbers at once, as a confirmation does.
     fn add_seqs(&mut self, seqs: impl Iterator<Item = u64>) {
-        self.seen.add_seqs(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>(), None).unwrap();
+        self.seen
+            .add_seqs(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>(), None)
+            .unwrap();
     }
 }
 

@@ -27,7 +27,11 @@ fn audit_records<const N: usize>(
     records: [(&str, (String, Vec<SeqChunks>)); N],
 ) -> AuditRecords {
     let records = records.map(|(record, numbers)| (record.to_owned(), [numbers].into()));
-    AuditRecords { kept: [in_spool].into(), records: records.into(), ..AuditRecords::default() }
+    AuditRecords {
+        kept: [in_spool].into(),
+        records: records.into(),
+        ..AuditRecords::default()
+    }
 }
 
 /// `us` has sent batches 1 to 9 to `eu`, which is forwarding them.
@@ -45,7 +49,9 @@ fn healthy_records() -> AuditRecordsByNode {
         ],
     );
     let hub = audit_records(epoch_seqs("us", 1..=8), [("us", epoch_seqs("us", 1..=8))]);
-    [("us", us), ("eu", eu), ("hub", hub)].map(|(name, account)| (name.to_owned(), account)).into()
+    [("us", us), ("eu", eu), ("hub", hub)]
+        .map(|(name, account)| (name.to_owned(), account))
+        .into()
 }
 
 /// One line for each finding, with the unexplained numbers.
@@ -56,8 +62,11 @@ fn format_findings(accounts: &AuditRecordsByNode) -> String {
     let mut report = String::new();
     for finding in findings {
         let to = finding.to.map(|to| format!(" -> {to}")).unwrap_or_default();
-        let numbers: String =
-            finding.unexplained.epochs().map(|(epoch, ranges)| format!(" [{epoch} {ranges}]")).collect();
+        let numbers: String = finding
+            .unexplained
+            .epochs()
+            .map(|(epoch, ranges)| format!(" [{epoch} {ranges}]"))
+            .collect();
         report += &format!("{}{to}: {}{numbers}\n", finding.agent, finding.summary);
     }
     report
@@ -99,7 +108,11 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
                 audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", seqs.iter().copied()))]),
             )
         };
-        let accounts = consumers.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
+        let accounts = consumers
+            .iter()
+            .map(consumer)
+            .chain([("us".to_owned(), us)])
+            .collect();
         AuditComparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts)
             .findings()
             .remove(1)
@@ -195,7 +208,11 @@ fn peers_report_on_an_unreachable_agent() {
 
     let mut accounts = healthy_records();
     accounts.remove("us");
-    accounts.get_mut("eu").unwrap().records.insert("us".to_owned(), [epoch_seqs("us", [1, 2, 4])].into());
+    accounts
+        .get_mut("eu")
+        .unwrap()
+        .records
+        .insert("us".to_owned(), [epoch_seqs("us", [1, 2, 4])].into());
 
     let report = format_findings(&accounts);
     let expected = "us -> eu: `us` cannot be reached: 3 accepted, 1 missing (may still be queued)\n";
@@ -207,7 +224,8 @@ fn merged_batches_are_not_reported_as_forwarded() {
     let mut accounts = healthy_records();
     let us = accounts.get_mut("us").unwrap();
     us.kept = [epoch_seqs("us", [12])].into();
-    us.records.insert(SeqRecordKind::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
+    us.records
+        .insert(SeqRecordKind::Renumbered.to_string(), [epoch_seqs("us", 10..=11)].into());
 
     let report = format_findings(&accounts);
     let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";
@@ -245,7 +263,9 @@ consumers: { d: { from: a, graphite: [g] } }";
     let no_records = AuditRecordsByNode::new();
 
     for agent in &mesh.agents {
-        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node(&agent.name), agent).all.into_iter();
+        let backlogs = AgentBacklogs::from_topology(&mesh.view_for_node(&agent.name), agent)
+            .all
+            .into_iter();
         let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.config.downstream_nodes).collect();
         assert_eq!(AuditComparison::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
     }

@@ -49,8 +49,10 @@ fn render_title(view: &DemoView, screen: &OutputScreen) -> String {
         (false, true) => &[("c", "restore the link"), ("q", "restore, drain and show the result")],
         (false, false) => &[("c", "cut the link"), ("q", "drain and show the result")],
     };
-    let keys: Vec<_> =
-        keys.iter().map(|(key, action)| screen.paint(TextTone::Strong, key) + " " + action).collect();
+    let keys: Vec<_> = keys
+        .iter()
+        .map(|(key, action)| screen.paint(TextTone::Strong, key) + " " + action)
+        .collect();
 
     let title = screen.paint(TextTone::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
     format!("{title}\n{}\n", keys.join("   "))
@@ -77,7 +79,11 @@ fn render_links(view: &DemoView, screen: &OutputScreen) -> String {
 
 /// Returns the colour for a node's outbound link.
 fn link_tone(node: &NodeSnapshot) -> TextTone {
-    if node.link == "up" { TextTone::Good } else { TextTone::Warning }
+    if node.link == "up" {
+        TextTone::Good
+    } else {
+        TextTone::Warning
+    }
 }
 
 fn render_node_table(view: &DemoView, screen: &OutputScreen) -> String {
@@ -108,7 +114,11 @@ fn agent_row(
     agent: fn(&DemoSnapshot) -> &NodeSnapshot,
 ) -> Vec<TableCell> {
     let snapshot = agent(view.latest_snapshot());
-    let tone = if ["up", ""].contains(&&*snapshot.link) { TextTone::Plain } else { TextTone::Warning };
+    let tone = if ["up", ""].contains(&&*snapshot.link) {
+        TextTone::Plain
+    } else {
+        TextTone::Warning
+    };
     vec![
         TableCell::text(name),
         TableCell::number(format_thousands(view.rate_per_second(|snapshot| agent(snapshot).accepted))),

@@ -62,7 +62,9 @@ impl RawTerminal {
     /// Reads keys on a dedicated thread until the receiver is dropped.
     pub(super) fn spawn_key_reader(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
         let (sender, receiver) = mpsc::channel(KEY_QUEUE_CAPACITY);
-        std::thread::Builder::new().name("keys".to_owned()).spawn(move || read_keys(&sender))?;
+        std::thread::Builder::new()
+            .name("keys".to_owned())
+            .spawn(move || read_keys(&sender))?;
         Ok(receiver)
     }
 }
@@ -108,7 +110,10 @@ fn parse_key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
             ESCAPE if !rest.is_empty() => {
                 // Skip the introducer, `[` or `O`, which does not end the sequence.
                 let sequence = &rest[1..];
-                input = match sequence.iter().position(|byte| byte.is_ascii_alphabetic() || *byte == b'~') {
+                input = match sequence
+                    .iter()
+                    .position(|byte| byte.is_ascii_alphabetic() || *byte == b'~')
+                {
                     Some(end) => &sequence[end + 1..],
                     None => &[],
                 };

@@ -58,7 +58,11 @@ impl DemoView {
 
     /// The backlogs of us-east at the last `count` polls, latest first.
     pub(super) fn recent_backlogs(&self, count: usize) -> Vec<u64> {
-        self.history.iter().take(count).map(|snapshot| snapshot.us.backlog).collect()
+        self.history
+            .iter()
+            .take(count)
+            .map(|snapshot| snapshot.us.backlog)
+            .collect()
     }
 
     /// Returns the per-second rate of a counter.

@@ -23,13 +23,20 @@ pub(super) struct InitNextSteps<'a> {
 impl fmt::Display for InitNextSteps<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(file) = self.missing_passcode_file() {
-            let access = if self.uses_systemd { "-m 0640 -g packetboat" } else { "-m 0600" };
+            let access = if self.uses_systemd {
+                "-m 0640 -g packetboat"
+            } else {
+                "-m 0600"
+            };
             writeln!(f, "\nSave the passcode first. Type it, then press Enter and Ctrl-D:\n")?;
             writeln!(f, "  install {access} /dev/stdin {}", shell_quote(file))?;
         }
 
-        let start_command =
-            if self.uses_systemd { self.systemd_start_command() } else { self.manual_start_command() };
+        let start_command = if self.uses_systemd {
+            self.systemd_start_command()
+        } else {
+            self.manual_start_command()
+        };
         writeln!(f, "\nStart Packetboat, send a test metric, and check the status:\n")?;
         writeln!(f, "  {start_command}")?;
         writeln!(f, "  packetboat emit{} hello 1", self.format_address_flag("--to", ListenProtocol::Stomp))?;
@@ -40,7 +47,9 @@ impl fmt::Display for InitNextSteps<'_> {
 impl InitNextSteps<'_> {
     /// Returns `flag` with the agent's address for `protocol`, or nothing if the agent uses the default port.
     fn format_address_flag(&self, flag: &str, protocol: ListenProtocol) -> String {
-        let Some(address) = self.mesh.agents[0].listen.plain_address(protocol) else { return String::new() };
+        let Some(address) = self.mesh.agents[0].listen.plain_address(protocol) else {
+            return String::new();
+        };
 
         let port = address.port();
         if protocol.spec().default_port == Some(port) {
@@ -63,8 +72,11 @@ impl InitNextSteps<'_> {
     fn systemd_start_command(&self) -> String {
         let new_units = local_systemd_units(self.mesh);
         let old_units = self.old_mesh.map(local_systemd_units).unwrap_or_default();
-        let removed_units: Vec<&str> =
-            old_units.iter().filter(|unit| !new_units.contains(unit)).map(String::as_str).collect();
+        let removed_units: Vec<&str> = old_units
+            .iter()
+            .filter(|unit| !new_units.contains(unit))
+            .map(String::as_str)
+            .collect();
 
         let mut commands = Vec::new();
         if !removed_units.is_empty() {
@@ -97,7 +109,10 @@ impl InitNextSteps<'_> {
 
 /// Returns the units of the nodes that have no `host`.
 fn local_systemd_units(mesh: &Mesh) -> Vec<String> {
-    mesh.nodes().filter(|node| node.host.is_none()).map(|node| node.systemd_unit()).collect()
+    mesh.nodes()
+        .filter(|node| node.host.is_none())
+        .map(|node| node.systemd_unit())
+        .collect()
 }
 
 #[cfg(test)]

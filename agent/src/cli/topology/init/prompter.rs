@@ -52,7 +52,14 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         };
 
         writeln!(self.output)?;
-        Ok(StarterTopology { mesh, agent, next_hop: to, login, consumer_database: consumer, open })
+        Ok(StarterTopology {
+            mesh,
+            agent,
+            next_hop: to,
+            login,
+            consumer_database: consumer,
+            open,
+        })
     }
 
     /// The default is no.

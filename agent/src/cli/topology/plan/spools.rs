@@ -151,7 +151,9 @@ impl LimitPreview<'_> {
         let Some(link) = self.link else { return Ok(0) };
 
         let selection = BatchSelection { link: Some(link.name.clone()), ..selection };
-        let affected = self.spool.dry_run(SpoolChange { selection, action, is_dry_run: true })?;
+        let affected = self
+            .spool
+            .dry_run(SpoolChange { selection, action, is_dry_run: true })?;
         Ok(affected.iter().map(|batches| batches.lines).sum())
     }
 }
@@ -202,8 +204,10 @@ fn deduplicated_total(
     let mut queues: HashMap<&str, QueueAmounts> = HashMap::new();
     for report in links {
         let (name, queue) = report.name.split_once(':').unwrap_or((&report.name, default_queue));
-        let shares_batches =
-            agent.forward.iter().any(|link| link.name == name && !link.filter.depends_on_names());
+        let shares_batches = agent
+            .forward
+            .iter()
+            .any(|link| link.name == name && !link.filter.depends_on_names());
 
         let amounts = queues.entry(queue).or_default();
         if name == "subscribers" {
@@ -274,7 +278,11 @@ mod tests {
             let text =
                 format!("mesh: m\nagents: {{ {agent}: {{ spool: {{ dir: {} }} }} }}", dir.path().display());
             let bound = SpoolLimitBound::Age(Duration::from_secs(60));
-            let limit = TightenedLimit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
+            let limit = TightenedLimit {
+                agent: agent.to_owned(),
+                backlog: Some("eu".to_owned()),
+                bound,
+            };
             describe_limit_impact(&Topology::parse(&text).unwrap(), ChangeEffect::Drop, &limit, 120_000)
                 .unwrap()
         };

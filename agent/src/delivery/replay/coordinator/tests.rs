@@ -14,23 +14,29 @@ struct CoordinatorFixture {
 impl CoordinatorFixture {
     /// A consumer of the site `us` that has just delivered to the server `a`.
     fn new(window: Option<Duration>) -> Self {
-        let sources =
-            vec![ReplaySource { agent: "us".to_owned(), backlog: "eu".to_owned(), can_replay: true }];
+        let sources = vec![ReplaySource {
+            agent: "us".to_owned(),
+            backlog: "eu".to_owned(),
+            can_replay: true,
+        }];
         let plan = ReplayPlan {
             manual_sources: sources.clone(),
             graphite_links: [("c1".to_owned(), LinkReplaySettings { window, sources })].into(),
             ..ReplayPlan::default()
         };
 
-        let mut writer =
-            Self { coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() }, now: START };
+        let mut writer = Self {
+            coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() },
+            now: START,
+        };
         writer.observe("a", &[Connected, Delivered]);
         writer
     }
 
     fn observe(&mut self, server: &str, events: &[ServerEvent]) {
         for &event in events {
-            self.coordinator.on_server_event("c1", server.to_owned(), event, self.now);
+            self.coordinator
+                .on_server_event("c1", server.to_owned(), event, self.now);
         }
     }
 
@@ -52,7 +58,12 @@ impl CoordinatorFixture {
     }
 
     fn restart_states(&self) -> Vec<RestartState> {
-        self.coordinator.state.restarts.iter().map(|restart| restart.state).collect()
+        self.coordinator
+            .state
+            .restarts
+            .iter()
+            .map(|restart| restart.state)
+            .collect()
     }
 }
 
@@ -96,7 +107,13 @@ async fn the_range_covers_the_last_deliveries_despite_a_hang_clock_skew_and_dela
     let request = writer.coordinator.requests_for("us", writer.now).remove(0);
     let (range, _) = request.to_local_times(writer.now + DELAY - SKEW).unwrap();
 
-    assert_eq!(range, TimeRange { first: START - WINDOW - DELAY - SKEW, last: killed_at + DELAY - SKEW });
+    assert_eq!(
+        range,
+        TimeRange {
+            first: START - WINDOW - DELAY - SKEW,
+            last: killed_at + DELAY - SKEW
+        }
+    );
     assert_eq!(
         request.to_local_times(writer.now + WINDOW - SKEW),
         None,
@@ -166,7 +183,9 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     crashed_writer.receive_report(START, Some(Vec::new()));
 
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
-    writer.coordinator.restore(crashed_writer.coordinator.state, None, START);
+    writer
+        .coordinator
+        .restore(crashed_writer.coordinator.state, None, START);
     writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;

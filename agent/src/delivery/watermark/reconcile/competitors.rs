@@ -16,13 +16,20 @@ use crate::delivery::watermark::{FEED_LAG_THRESHOLD, WatermarkSnapshot, Watermar
 impl WatermarkTracker {
     /// Whether the competing consumers should be queried.
     pub(crate) fn should_query_competitors(&self, now: WallTime) -> bool {
-        self.0.lock().feeds.values().any(|feed| feed.should_query_competitors(now))
+        self.0
+            .lock()
+            .feeds
+            .values()
+            .any(|feed| feed.should_query_competitors(now))
     }
 
     /// Records that the competing consumers have been queried, and the error of each one that did not respond.
     pub(crate) fn set_query_errors(&self, query_errors: HashMap<String, String>) {
         let mut state = self.0.lock();
-        state.reconciliation.in_progress_by_competitor.retain(|name, _| !query_errors.contains_key(name));
+        state
+            .reconciliation
+            .in_progress_by_competitor
+            .retain(|name, _| !query_errors.contains_key(name));
         state.reconciliation.query_errors = query_errors;
     }
 
@@ -55,7 +62,11 @@ impl WatermarkTracker {
         drop(state);
 
         let snapshot = self.snapshot_feeds(FeedState::checkpoint_for_competitors);
-        WatermarkSnapshot { in_progress: Some(in_progress), backlog_written_ms, ..snapshot }
+        WatermarkSnapshot {
+            in_progress: Some(in_progress),
+            backlog_written_ms,
+            ..snapshot
+        }
     }
 
     /// Marks the records from before this start as unavailable if this node has lost its directory, or if a competing
@@ -79,7 +90,11 @@ impl WatermarkTracker {
 impl FeedState {
     /// Records that a reader with unavailable records may have consumed messages `until` then.
     pub(crate) fn mark_records_unavailable(&mut self, until: WallTime) {
-        if self.checkpoint.unrecorded_until.is_none_or(|previous| previous < until) {
+        if self
+            .checkpoint
+            .unrecorded_until
+            .is_none_or(|previous| previous < until)
+        {
             self.checkpoint.unrecorded_until = Some(until);
         }
     }
@@ -91,8 +106,10 @@ impl FeedState {
             return false;
         }
 
-        let is_quiet =
-            self.checkpoint.latest_sent_at.is_none_or(|sent_at| now.since(sent_at) >= FEED_LAG_THRESHOLD);
+        let is_quiet = self
+            .checkpoint
+            .latest_sent_at
+            .is_none_or(|sent_at| now.since(sent_at) >= FEED_LAG_THRESHOLD);
         !self.config.has_end_to_end_acks || !self.checkpoint.pending.is_empty() || is_quiet
     }
 

@@ -83,7 +83,11 @@ impl WatermarkTracker {
     /// Records that a message from `sender` had this many `lines`.
     pub(crate) fn record_message_size(&self, sender: &str, lines: u64) {
         let mut state = self.0.lock();
-        let totals = state.reconciliation.message_totals.entry(sender.to_owned()).or_default();
+        let totals = state
+            .reconciliation
+            .message_totals
+            .entry(sender.to_owned())
+            .or_default();
         totals.messages += 1;
         totals.lines += lines;
     }
@@ -123,7 +127,9 @@ impl WatermarkTracker {
 impl FeedState {
     /// Records that the watermark is passing messages from `period` for which there is no delivery record.
     fn record_unverified(&mut self, period: TimeRange, lines: u64, now: WallTime) {
-        self.checkpoint.unverified.add_unrecorded_range(&self.config.sender, period, lines, now);
+        self.checkpoint
+            .unverified
+            .add_unrecorded_range(&self.config.sender, period, lines, now);
     }
 }
 
@@ -161,12 +167,19 @@ impl OverdueDetector {
 
         self.exclude_from_timers(checkpoint, &watermark.missing_seqs);
         self.ongoing_incident = if are_others_missing {
-            self.ongoing_incident.union(&watermark.missing_seqs).highest_ranges(MAX_INCIDENT_RANGES)
+            self.ongoing_incident
+                .union(&watermark.missing_seqs)
+                .highest_ranges(MAX_INCIDENT_RANGES)
         } else {
             SeqRangeSet::default()
         };
 
-        let effective_watermark = checkpoint.watermarks.values().min().copied().unwrap_or(WallTime::EPOCH);
+        let effective_watermark = checkpoint
+            .watermarks
+            .values()
+            .min()
+            .copied()
+            .unwrap_or(WallTime::EPOCH);
         Some(OverdueMessages {
             send_seqs: watermark.missing_seqs,
             accepted_at: TimeRange::from_instant(effective_watermark)

@@ -85,7 +85,9 @@ impl FeedState {
     fn merge_closest_pending(&mut self) {
         let send_times: Vec<_> = self.checkpoint.pending.keys().copied().collect();
         let closest_triple = send_times.windows(3).min_by_key(|triple| triple[2].since(triple[0]));
-        let Some(&[_, middle, successor]) = closest_triple else { return };
+        let Some(&[_, middle, successor]) = closest_triple else {
+            return;
+        };
 
         if let Some(claim) = self.checkpoint.pending.remove(&middle) {
             self.add_pending(successor, claim);
@@ -156,7 +158,11 @@ fn truncate_send_seqs(
 ) -> SeqRangeSet {
     let run_count = send_seqs.lowest_per_epoch().count();
     if run_count > MAX_RUNS {
-        let needed_runs: Vec<_> = needed_seqs.lowest_per_epoch().take(MAX_RUNS).map(|(run, _)| run).collect();
+        let needed_runs: Vec<_> = needed_seqs
+            .lowest_per_epoch()
+            .take(MAX_RUNS)
+            .map(|(run, _)| run)
+            .collect();
         send_seqs = send_seqs.filter_epochs(|run| needed_runs.contains(&run));
     }
     send_seqs.lowest_ranges(max_ranges)

@@ -41,7 +41,12 @@ fn simulate(
         consumer.update(&SeqRangeSet::default(), now);
     }
 
-    consumer.watermark_tracker.views(at_second(seconds.end)).iter().map(|view| view.state).collect()
+    consumer
+        .watermark_tracker
+        .views(at_second(seconds.end))
+        .iter()
+        .map(|view| view.state)
+        .collect()
 }
 
 #[test]
@@ -65,7 +70,9 @@ fn a_site_without_watermarks_stalls_unless_its_metrics_arrive() {
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 10..100), [Current, Unknown]);
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 100..200), [Current, Stalled]);
 
-    consumer.watermark_tracker.on_batch_received(&batch_origin("us"), at_second(200));
+    consumer
+        .watermark_tracker
+        .on_batch_received(&batch_origin("us"), at_second(200));
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteState::Unverified]);
 }
 
@@ -85,7 +92,9 @@ fn a_removed_site_is_not_classified() {
     simulate(&mut consumer, &mut [&mut sa, &mut us], 10..100);
 
     let without_us = TWO_SITE_TOPOLOGY.replace("  us: { host: us, forward: { to: mq } }\n", "");
-    consumer.watermark_tracker.reconfigure(WatermarkTestNode::new(&without_us, "c").watermark_tracker.plan());
+    consumer
+        .watermark_tracker
+        .reconfigure(WatermarkTestNode::new(&without_us, "c").watermark_tracker.plan());
 
     assert_eq!(simulate(&mut consumer, &mut [&mut sa], 100..900), [Current]);
 }
@@ -113,7 +122,9 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
         for second in (1000..1600).step_by(10) {
             let sender_backlog = (second == 1000).then_some(1_000_000);
             let message = WrittenMessage { accepted_at: at_second(200), lines: 10_000, sender_backlog };
-            consumer.watermark_tracker.on_message_written(&batch_origin("us"), message, at_second(second));
+            consumer
+                .watermark_tracker
+                .on_message_written(&batch_origin("us"), message, at_second(second));
             assert_eq!(simulate(&mut consumer, &mut [], second..second + 1)[1], Behind);
         }
 
@@ -134,8 +145,14 @@ fn during_a_slow_catch_up_only_a_silent_site_stalls() {
     for second in (1000..outage_start + 200).step_by(10) {
         let now = at_second(second);
         if second % 60 == 0 {
-            let message = WrittenMessage { accepted_at: at_second(200), lines: 2500, sender_backlog: None };
-            consumer.watermark_tracker.on_message_written(&batch_origin("us"), message, now);
+            let message = WrittenMessage {
+                accepted_at: at_second(200),
+                lines: 2500,
+                sender_backlog: None,
+            };
+            consumer
+                .watermark_tracker
+                .on_message_written(&batch_origin("us"), message, now);
         }
 
         let mut connected = vec![&mut us];
@@ -166,7 +183,8 @@ fn a_backlog_at_a_competing_consumer_is_no_stall() {
 
     for second in (110..900).step_by(10) {
         let message = WrittenMessage { accepted_at: at_second(0), lines: 2500, sender_backlog: None };
-        c2.watermark_tracker.on_message_written(&batch_origin("us"), message, at_second(second));
+        c2.watermark_tracker
+            .on_message_written(&batch_origin("us"), message, at_second(second));
         c1.query_competitor(&c2, at_second(second));
         assert_ne!(simulate(&mut c1, &mut [], second..second + 1), [Stalled]);
     }
@@ -184,7 +202,9 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
         simulate(&mut c1, &mut [&mut us], 50..110);
         assert_eq!(c1.watermark_tracker.unverified_ranges(), []);
 
-        reinstalled.watermark_tracker.set_spool_created_at(Some(at_second(900)));
+        reinstalled
+            .watermark_tracker
+            .set_spool_created_at(Some(at_second(900)));
         simulate(&mut c2, &mut [&mut reinstalled], 910..950);
         c1.query_competitor(&c2, at_second(950));
         c2.query_competitor(&c1, at_second(950));

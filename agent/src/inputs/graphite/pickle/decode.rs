@@ -147,7 +147,9 @@ fn has_blanks(name: &[u8]) -> bool {
 
 /// Replaces spaces and tabs with underscores.
 fn replace_blanks(name: &[u8]) -> Vec<u8> {
-    name.iter().map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte }).collect()
+    name.iter()
+        .map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte })
+        .collect()
 }
 
 /// Writes one line. If a field is empty or contains whitespace or a newline, the line gets too many fields and becomes
@@ -291,11 +293,13 @@ impl<'p> PickleDecoder<'p> {
             }
             opcode::FLOAT => {
                 let digits = self.read_line()?;
-                self.texts.extend_from_slice(digits.strip_suffix(b".0").unwrap_or(digits));
+                self.texts
+                    .extend_from_slice(digits.strip_suffix(b".0").unwrap_or(digits));
             }
             opcode::LONG => {
                 let digits = self.read_line()?;
-                self.texts.extend_from_slice(digits.strip_suffix(b"L").unwrap_or(digits));
+                self.texts
+                    .extend_from_slice(digits.strip_suffix(b"L").unwrap_or(digits));
             }
 
             opcode::BININT1 => {
@@ -329,7 +333,9 @@ impl<'p> PickleDecoder<'p> {
         let (low_bytes, high_bytes) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
         let is_negative = high_bytes.last().is_some_and(|byte| *byte >= 0x80);
         let sign_extension = if is_negative { -1 } else { 0 };
-        let number = high_bytes.iter().rfold(sign_extension, |number, &byte| number << 8 | i128::from(byte));
+        let number = high_bytes
+            .iter()
+            .rfold(sign_extension, |number, &byte| number << 8 | i128::from(byte));
 
         if low_bytes.is_empty() {
             self.write_number(number);
@@ -356,7 +362,10 @@ impl<'p> PickleDecoder<'p> {
 
     /// Reads a little-endian unsigned integer of `width` bytes.
     fn read_unsigned(&mut self, width: usize) -> Result<usize, PickleError> {
-        Ok(self.read_bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
+        Ok(self
+            .read_bytes(width)?
+            .iter()
+            .rfold(0, |number, &byte| number << 8 | usize::from(byte)))
     }
 
     /// Reads a byte string with a length prefix of `width` bytes.
@@ -411,7 +420,8 @@ impl<'p> PickleDecoder<'p> {
         }
 
         let items = self.pop_values(count)?;
-        self.stack.push(PickleValue::Sequence(index_to_u32(self.sequences.len())?));
+        self.stack
+            .push(PickleValue::Sequence(index_to_u32(self.sequences.len())?));
         self.sequences.push(items);
         Ok(())
     }
@@ -419,7 +429,9 @@ impl<'p> PickleDecoder<'p> {
     /// Moves the top `count` values to the sequence below them.
     fn extend_sequence(&mut self, count: usize) -> Result<(), PickleError> {
         let items = self.pop_values(count)?;
-        let PickleValue::Sequence(index) = self.top_value()? else { return Err(PickleError::Corrupt) };
+        let PickleValue::Sequence(index) = self.top_value()? else {
+            return Err(PickleError::Corrupt);
+        };
         self.sequences[index as usize].extend(items);
         Ok(())
     }
@@ -434,12 +446,16 @@ impl<'p> PickleDecoder<'p> {
     }
 
     fn sequence_items(&self, value: PickleValue) -> Result<&[PickleValue], PickleError> {
-        let PickleValue::Sequence(index) = value else { return Err(PickleError::WrongStructure) };
+        let PickleValue::Sequence(index) = value else {
+            return Err(PickleError::WrongStructure);
+        };
         Ok(&self.sequences[index as usize])
     }
 
     fn pair_items(&self, value: PickleValue) -> Result<[PickleValue; 2], PickleError> {
-        self.sequence_items(value)?.try_into().map_err(|_| PickleError::WrongStructure)
+        self.sequence_items(value)?
+            .try_into()
+            .map_err(|_| PickleError::WrongStructure)
     }
 
     fn scalar_text(&self, value: PickleValue) -> Result<&[u8], PickleError> {

@@ -14,13 +14,18 @@ async fn add_tls_listener(agent: &mut GraphiteTestAgent, tls: &Tls) -> SocketAdd
     let listeners = TcpListeners::with_tls(listener, certificates.acceptor(ClientCertPolicy::Required));
 
     let shared = agent.listener_state();
-    agent.tasks.spawn(serve_tcp(listeners, ClientLimiter::new(ClientLimits::default()), shared));
+    agent
+        .tasks
+        .spawn(serve_tcp(listeners, ClientLimiter::new(ClientLimits::default()), shared));
     address
 }
 
 /// Waits for the connection to close. A FIN alone is not a receipt.
 async fn wait_for_tls_close(client: &mut TlsStream) -> CloseKind {
-    match timeout(STEP_TIMEOUT, client.read(&mut [0; 16])).await.expect("the agent closes the connection") {
+    match timeout(STEP_TIMEOUT, client.read(&mut [0; 16]))
+        .await
+        .expect("the agent closes the connection")
+    {
         Ok(0) => CloseKind::Fin,
         Ok(_) => panic!("the agent never writes"),
         Err(error) if error.kind() == ErrorKind::ConnectionReset => CloseKind::Reset,
@@ -42,7 +47,10 @@ async fn a_close_notify_is_acknowledged_once_all_lines_are_committed() {
     let address = add_tls_listener(&mut agent, &tls).await;
     let mut client = tls.connect(address, None).await.unwrap();
 
-    client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
+    client
+        .write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000")
+        .await
+        .unwrap();
     client.shutdown().await.unwrap();
     assert_no_tls_response(&mut client).await;
 
@@ -124,7 +132,9 @@ async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored()
 
     client.write_all(b"a 1 1700000001\nb 17").await.unwrap();
     client.flush().await.unwrap();
-    socket2::SockRef::from(client.socket()).shutdown(std::net::Shutdown::Write).unwrap();
+    socket2::SockRef::from(client.socket())
+        .shutdown(std::net::Shutdown::Write)
+        .unwrap();
     agent.start_committing();
 
     assert_eq!(wait_for_tls_close(&mut client).await, CloseKind::Reset);

@@ -15,7 +15,9 @@ async fn add_unix_listener(agent: &mut GraphiteTestAgent, limits: ClientLimits) 
     let path = agent.dir.path().join("edge.sock");
     let socket = UnixSocket::bind(&path).await.unwrap();
     let shared = agent.listener_state();
-    agent.tasks.spawn(serve_unix(socket, ClientLimiter::new(limits), shared));
+    agent
+        .tasks
+        .spawn(serve_unix(socket, ClientLimiter::new(limits), shared));
     path
 }
 

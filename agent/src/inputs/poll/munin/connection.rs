@@ -68,7 +68,11 @@ impl MuninConnection {
     /// Connects to a node, reads its greeting, and negotiates capabilities.
     pub(crate) async fn open(node: &Endpoint) -> Result<Self, MuninQueryError> {
         let stream = connect_tcp(node, CONNECT_TIMEOUT).await?;
-        let mut connection = Self { stream: BufReader::new(stream), host: String::new(), has_history: false };
+        let mut connection = Self {
+            stream: BufReader::new(stream),
+            host: String::new(),
+            has_history: false,
+        };
 
         let greeting = match connection.read_line(GREETING_TIMEOUT).await {
             Ok(greeting) => greeting,
@@ -127,7 +131,11 @@ impl MuninConnection {
     /// Returns the next line of a dot-terminated response, or `None` at its end.
     pub(super) async fn next_response_line(&mut self) -> Result<Option<String>, MuninQueryError> {
         let line = self.read_line(LINE_TIMEOUT).await?;
-        if line == END_OF_RESPONSE { Ok(None) } else { Ok(Some(line)) }
+        if line == END_OF_RESPONSE {
+            Ok(None)
+        } else {
+            Ok(Some(line))
+        }
     }
 
     async fn read_line(&mut self, time_limit: Duration) -> Result<String, MuninQueryError> {

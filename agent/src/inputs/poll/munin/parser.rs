@@ -111,7 +111,8 @@ impl LatestReadings {
     pub(super) fn remove_expired(&mut self, now_seconds: i64) {
         // The clock may have been set back.
         let valid_times = now_seconds - READING_EXPIRY_SECONDS..=now_seconds + MAX_FUTURE_SECONDS;
-        self.readings.retain(|_, reading| valid_times.contains(&reading.seconds));
+        self.readings
+            .retain(|_, reading| valid_times.contains(&reading.seconds));
     }
 }
 
@@ -193,7 +194,10 @@ impl<'a> MuninParser<'a> {
         if !self.ordinary_memory.try_resize(needed_bytes.min(ORDINARY_NODE_BYTES)) {
             return Err(MuninLimitError::OutOfMemory);
         }
-        if !self.excess_memory.try_resize(needed_bytes.saturating_sub(ORDINARY_NODE_BYTES)) {
+        if !self
+            .excess_memory
+            .try_resize(needed_bytes.saturating_sub(ORDINARY_NODE_BYTES))
+        {
             return Err(MuninLimitError::OutOfMemory);
         }
         Ok(())
@@ -267,8 +271,11 @@ impl<'a> MuninParser<'a> {
         }
         self.record_progress(seconds);
 
-        let config =
-            self.field_configs.get(&(self.graph.clone(), field.to_owned())).copied().unwrap_or_default();
+        let config = self
+            .field_configs
+            .get(&(self.graph.clone(), field.to_owned()))
+            .copied()
+            .unwrap_or_default();
         let is_rate = self.settings.converts_to_rates
             && config.kind != MuninFieldType::Gauge
             && current.value.is_finite();
@@ -315,7 +322,9 @@ impl<'a> MuninParser<'a> {
             if let Some(category) = self.categories.get(graph) {
                 return category;
             }
-            let Some((parent, _)) = graph.rsplit_once('.') else { return DEFAULT_CATEGORY };
+            let Some((parent, _)) = graph.rsplit_once('.') else {
+                return DEFAULT_CATEGORY;
+            };
             graph = parent;
         }
     }
@@ -349,7 +358,11 @@ impl MuninFieldConfig {
         };
         let rate = growth / seconds;
 
-        let min_rate = if self.kind == MuninFieldType::Counter { Some(0.0) } else { self.min_rate };
+        let min_rate = if self.kind == MuninFieldType::Counter {
+            Some(0.0)
+        } else {
+            self.min_rate
+        };
         let is_valid = rate.is_finite() && min_rate.is_none_or(|min_rate| rate >= min_rate);
         if is_valid { Some(rate) } else { None }
     }

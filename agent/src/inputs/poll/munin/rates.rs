@@ -41,7 +41,11 @@ impl UpdateRateParser {
     }
 
     fn on_update_rate(&mut self, seconds: i64) {
-        let rate = if self.graph.is_some() { &mut self.graph_rate } else { &mut self.plugin_rate };
+        let rate = if self.graph.is_some() {
+            &mut self.graph_rate
+        } else {
+            &mut self.plugin_rate
+        };
         if rate.is_none_or(|earlier_rate| seconds < earlier_rate) {
             *rate = Some(seconds);
         }
@@ -87,7 +91,8 @@ impl PluginSchedule {
 
     /// Records that a plugin has returned its values.
     pub(super) fn record_run(&mut self, host: &str, plugin: &str, at_seconds: i64, rate_seconds: i64) {
-        self.0.insert((host.to_owned(), plugin.to_owned()), PluginRun { at_seconds, rate_seconds });
+        self.0
+            .insert((host.to_owned(), plugin.to_owned()), PluginRun { at_seconds, rate_seconds });
     }
 }
 

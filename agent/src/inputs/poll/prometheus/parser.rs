@@ -118,7 +118,8 @@ impl<'a> ScrapeParser<'a> {
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             // One byte beyond the limit is enough to show that the line is too long.
             let free_bytes = (MAX_LINE_BYTES + 1).saturating_sub(self.partial_line.len());
-            self.partial_line.extend_from_slice(&part[..part.len().min(free_bytes)]);
+            self.partial_line
+                .extend_from_slice(&part[..part.len().min(free_bytes)]);
 
             if part.ends_with(b"\n") {
                 self.finish_line();
@@ -151,7 +152,8 @@ impl<'a> ScrapeParser<'a> {
 
     /// Whether the response contains a sample with this name at the scrape timestamp.
     pub(super) fn has_sample(&self, name: &str) -> bool {
-        self.sample_hashes.contains(&self.hasher.hash_one((name, self.due_seconds)))
+        self.sample_hashes
+            .contains(&self.hasher.hash_one((name, self.due_seconds)))
     }
 
     /// Appends a staleness marker for each series in `previous` that is missing from this scrape. Returns this scrape's
@@ -258,7 +260,11 @@ impl<'a> ScrapeParser<'a> {
     fn track_sample(&mut self, hash: u64) -> bool {
         let reserved_names = (self.sample_hashes.len() + 1).next_multiple_of(RESERVATION_STEP_NAMES);
         let has_capacity = self.memory.try_resize(reserved_names * BYTES_PER_TRACKED_NAME);
-        if has_capacity { self.sample_hashes.insert(hash) } else { !self.sample_hashes.contains(&hash) }
+        if has_capacity {
+            self.sample_hashes.insert(hash)
+        } else {
+            !self.sample_hashes.contains(&hash)
+        }
     }
 }
 
@@ -285,7 +291,9 @@ pub(super) mod tests {
     pub(crate) fn parse_exporter(settings: &str) -> PrometheusExporter {
         let text = format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: {settings} }} }} }}");
         let poll = Topology::parse(&text).unwrap().agents.remove(0).poll.remove(0);
-        let PollTarget::Prometheus(exporter) = poll.target else { panic!() };
+        let PollTarget::Prometheus(exporter) = poll.target else {
+            panic!()
+        };
         exporter
     }
 

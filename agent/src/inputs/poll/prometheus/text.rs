@@ -24,12 +24,16 @@ pub(super) struct InvalidSampleError;
 impl ScrapedLabels<'_> {
     /// Sorts the labels by name. `le` and `quantile` come last, where most exporters write them.
     pub(super) fn sort(&mut self) {
-        self.0.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
+        self.0
+            .sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
     }
 
     /// The value of a label. Empty if there is no such label.
     pub(super) fn value(&self, name: &str) -> &str {
-        self.0.iter().find(|(label, _)| *label == name).map_or("", |(_, value)| value)
+        self.0
+            .iter()
+            .find(|(label, _)| *label == name)
+            .map_or("", |(_, value)| value)
     }
 }
 
@@ -75,7 +79,11 @@ fn parse_timestamp_ms(text: &str) -> Option<i64> {
         return None;
     }
 
-    let time_ms = if time.abs() < MAX_SECONDS { (time * 1000.0).round() } else { time };
+    let time_ms = if time.abs() < MAX_SECONDS {
+        (time * 1000.0).round()
+    } else {
+        time
+    };
     #[expect(clippy::cast_possible_truncation, reason = "line validation rejects out-of-range timestamps")]
     Some(time_ms as i64)
 }

@@ -47,8 +47,11 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
         );
         rig.append_batch("a").await;
 
-        let identity =
-            ClientIdentity { address: [127, 0, 0, 1].into(), certificate_names: Vec::new(), permit: None };
+        let identity = ClientIdentity {
+            address: [127, 0, 0, 1].into(),
+            certificate_names: Vec::new(),
+            permit: None,
+        };
         let frames = CONNECT.to_owned() + &subscribe_frame("s", "");
         let reader = frames.as_bytes().chain(tokio::io::repeat(b'\n'));
         let (mut client, writer) = tokio::io::duplex(1 << 16);

@@ -24,8 +24,11 @@ async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
 /// The memory budget fits only one of two large frames. One is rejected and the other is accepted.
 #[tokio::test]
 async fn many_large_frames_share_a_bounded_memory() {
-    let limits =
-        SessionLimits { max_body_bytes: 600_000, memory_budget_bytes: 1_000_000, ..SessionLimits::default() };
+    let limits = SessionLimits {
+        max_body_bytes: 600_000,
+        memory_budget_bytes: 1_000_000,
+        ..SessionLimits::default()
+    };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut one = rig.connect().await;
         let mut other = rig.connect().await;
@@ -51,7 +54,9 @@ async fn many_large_frames_share_a_bounded_memory() {
 async fn large_frames_are_rejected_before_login() {
     with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = RawStompClient::connect_tcp(rig.address).await;
-        client.write("CONNECT\naccept-version:1.2\ncontent-length:1000000\n\n").await;
+        client
+            .write("CONNECT\naccept-version:1.2\ncontent-length:1000000\n\n")
+            .await;
         let response = client.read_to_end().await;
         assert!(
             error_text(&response).contains("the first frame must be CONNECT, which has no body"),
@@ -64,7 +69,10 @@ async fn large_frames_are_rejected_before_login() {
 
 #[tokio::test]
 async fn the_time_to_connect_is_limited() {
-    let limits = SessionLimits { connect_timeout: Duration::from_millis(50), ..SessionLimits::default() };
+    let limits = SessionLimits {
+        connect_timeout: Duration::from_millis(50),
+        ..SessionLimits::default()
+    };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut client = RawStompClient::connect_tcp(rig.address).await;
         client.write("\n\nCONN").await;
@@ -77,7 +85,10 @@ async fn the_time_to_connect_is_limited() {
 /// A client that trickles a frame is disconnected even though data keeps arriving. An idle client stays connected.
 #[tokio::test]
 async fn the_time_of_a_frame_is_limited() {
-    let limits = SessionLimits { frame_timeout: Duration::from_millis(60), ..SessionLimits::default() };
+    let limits = SessionLimits {
+        frame_timeout: Duration::from_millis(60),
+        ..SessionLimits::default()
+    };
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut idle = rig.connect().await;
         let mut slow = rig.connect().await;
@@ -108,7 +119,9 @@ async fn the_server_sends_heartbeats_and_notices_missing_ones() {
     };
     with_server(heartbeat_settings, async |rig: TestStompServer| {
         let mut client = RawStompClient::connect_tcp(rig.address).await;
-        client.write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
+        client
+            .write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0")
+            .await;
         client.read_until("\n\n\0\n").await;
 
         for _ in 0..10 {
@@ -149,7 +162,9 @@ async fn a_connection_over_the_limit_gets_an_error() {
                 }
             }
         };
-        timeout(TEST_TIMEOUT, reconnect).await.expect("the closed connection still counts");
+        timeout(TEST_TIMEOUT, reconnect)
+            .await
+            .expect("the closed connection still counts");
         rig.stop();
     })
     .await;
@@ -210,7 +225,9 @@ async fn a_full_spool_applies_backpressure_to_producers() {
     with_server(heartbeat_settings, async |rig: TestStompServer| {
         rig.fill_spool().await;
         let mut client = RawStompClient::connect_tcp(rig.address).await;
-        client.write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
+        client
+            .write("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0")
+            .await;
 
         let frame = send_frame(1, "a 1 1700000002");
         client.write(&frame[..frame.len() - 5]).await;
@@ -249,7 +266,10 @@ async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
         idle.stream.shutdown().await.unwrap();
         assert_eq!(idle.read_to_end().await, "");
         assert_eq!(
-            rig.spool.run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap()).await.unwrap(),
+            rig.spool
+                .run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap())
+                .await
+                .unwrap(),
             []
         );
 
@@ -259,8 +279,11 @@ async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
             .await;
         client.stream.shutdown().await.unwrap();
         client.read_to_end().await;
-        let losses =
-            rig.spool.run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap()).await.unwrap();
+        let losses = rig
+            .spool
+            .run_on_thread(|spool| spool.losses(forwarder::WallTime::MIN).unwrap())
+            .await
+            .unwrap();
         assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 2000, "nobody will send them again");
         rig.stop();
     })
@@ -300,7 +323,9 @@ async fn a_client_that_does_not_read_is_disconnected() {
         let frames = send_frame("x".repeat(1000), "a 1 1700000002").repeat(1000);
 
         let writing = async { while client.stream.write_all(frames.as_bytes()).await.is_ok() {} };
-        timeout(TEST_TIMEOUT, writing).await.expect("the client is never disconnected");
+        timeout(TEST_TIMEOUT, writing)
+            .await
+            .expect("the client is never disconnected");
         rig.stop();
     })
     .await;
@@ -327,8 +352,11 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             stop: CancellationToken::new(),
         });
 
-        let client =
-            ClientIdentity { address: [127, 0, 0, 1].into(), certificate_names: Vec::new(), permit: None };
+        let client = ClientIdentity {
+            address: [127, 0, 0, 1].into(),
+            certificate_names: Vec::new(),
+            permit: None,
+        };
         let frames = CONNECT.to_owned() + &send_frame("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let mut session_reader =
             SessionReader::new(frames.as_bytes(), context, client, 1, oneshot::channel().0);

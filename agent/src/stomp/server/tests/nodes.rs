@@ -19,7 +19,12 @@ pub(super) fn plain_batch(origin: &str, seq: u64, hops: &[&str], lines: &str) ->
         body: Bytes::from(lines.to_owned()),
         plain: None,
     };
-    Batch { origin: Some(label), encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 5..=6 }
+    Batch {
+        origin: Some(label),
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: 5..=6,
+    }
 }
 
 /// The SEND with which the node `dmz` sends the batch.
@@ -45,7 +50,8 @@ impl TestStompServer {
     }
 
     pub(super) async fn connect_as_node(&self, name: &str) -> RawStompClient {
-        self.connect_node_with_headers(name, "packetboat-knows:refused-receipt\n").await
+        self.connect_node_with_headers(name, "packetboat-knows:refused-receipt\n")
+            .await
     }
 
     async fn connect_node_with_headers(&self, name: &str, headers: &str) -> RawStompClient {
@@ -76,7 +82,10 @@ pub(super) fn settings_with_peers() -> StompServerSettings {
         origins: origins.iter().map(|&origin| origin.to_owned()).collect(),
     };
     let peers = [peer("dmz", &["dmz", "web"]), peer("bank", &["bank"])];
-    StompServerSettings { trusted_peers: crate::users::DeclaredPeers::new(&peers), ..default_settings() }
+    StompServerSettings {
+        trusted_peers: crate::users::DeclaredPeers::new(&peers),
+        ..default_settings()
+    }
 }
 
 #[tokio::test]
@@ -112,7 +121,8 @@ async fn a_skipped_number_counts_as_missing_until_it_arrives() {
         let mut node = rig.connect_as_dmz().await;
         for (seq, missing) in [(9, 0), (12, 2), (10, 1), (11, 0)] {
             for origin in ["web", "dmz"] {
-                node.write(&batch_frame(&plain_batch(origin, seq, &[origin], "a 1 1700000000\n"), "1")).await;
+                node.write(&batch_frame(&plain_batch(origin, seq, &[origin], "a 1 1700000000\n"), "1"))
+                    .await;
                 node.read_until(&receipt_frame("1")).await;
             }
             // Batches from `dmz` may also take other routes, so none of them counts as missing.
@@ -128,11 +138,14 @@ async fn a_rejected_batch_is_named_in_its_receipt_and_the_session_continues() {
     with_server(settings_with_peers(), async |rig: TestStompServer| {
         let mut node = rig.connect_as_dmz().await;
         let looping_hops = ["web", "us-east", "dmz", "us-east"];
-        node.write(&batch_frame(&plain_batch("web", 1, &looping_hops, "a 1 1700000001\n"), "1")).await;
-        node.read_until(&rejection_receipt("1", "loop\\c it has passed `us-east` twice")).await;
+        node.write(&batch_frame(&plain_batch("web", 1, &looping_hops, "a 1 1700000001\n"), "1"))
+            .await;
+        node.read_until(&rejection_receipt("1", "loop\\c it has passed `us-east` twice"))
+            .await;
         assert_eq!(rig.report().await.accepted.lines, 0);
 
-        node.write(&batch_frame(&plain_batch("web", 2, &["web", "dmz"], "a 1 1700000001\n"), "2")).await;
+        node.write(&batch_frame(&plain_batch("web", 2, &["web", "dmz"], "a 1 1700000001\n"), "2"))
+            .await;
         node.read_until(&receipt_frame("2")).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
         rig.stop();
@@ -167,7 +180,8 @@ async fn a_node_that_has_reported_its_backlog_supports_rejection_receipts() {
             batch_frame(&plain_batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
         for frame in [looping_frame.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), looping_frame] {
             node.write(&frame).await;
-            node.read_until(&rejection_receipt("1", "loop\\c it has passed `us-east` twice")).await;
+            node.read_until(&rejection_receipt("1", "loop\\c it has passed `us-east` twice"))
+                .await;
         }
         rig.stop();
     })
@@ -179,10 +193,13 @@ async fn a_node_that_has_reported_its_backlog_supports_rejection_receipts() {
 async fn a_batch_that_returns_because_the_route_was_reversed_is_no_duplicate() {
     with_server(settings_with_peers(), async |rig: TestStompServer| {
         let mut node = rig.connect_as_dmz().await;
-        for (number, hops) in [&["web"][..], &["web", "us-east"], &["web", "us-east"]].into_iter().enumerate()
+        for (number, hops) in [&["web"][..], &["web", "us-east"], &["web", "us-east"]]
+            .into_iter()
+            .enumerate()
         {
             let id = (number + 1).to_string();
-            node.write(&batch_frame(&plain_batch("web", 1, hops, "a 1 1700000001\n"), &id)).await;
+            node.write(&batch_frame(&plain_batch("web", 1, hops, "a 1 1700000001\n"), &id))
+                .await;
             node.read_until(&receipt_frame(&id)).await;
         }
 
@@ -220,7 +237,8 @@ async fn a_node_cannot_use_up_the_numbers_of_another() {
     with_server(settings_with_peers(), async |rig: TestStompServer| {
         for (name, line) in [("dmz", "forged 1 1700000001\n"), ("bank", "true 1 1700000001\n")] {
             let mut node = rig.connect_as_node(name).await;
-            node.write(&batch_frame(&plain_batch("bank", 1, &["bank"], line), "1")).await;
+            node.write(&batch_frame(&plain_batch("bank", 1, &["bank"], line), "1"))
+                .await;
             node.read_until(&receipt_frame("1")).await;
         }
 
@@ -242,7 +260,8 @@ async fn invalid_lines_of_a_node_are_dead_letters_and_the_valid_ones_are_dedupli
         let lines = format!("a 1 1700000001\nb inf 1700000001\n{long_name} 1 1700000001\nc 3 1700000001\n");
 
         for receipt_id in ["1", "2"] {
-            node.write(&batch_frame(&plain_batch("web", 1, &["web"], &lines), receipt_id)).await;
+            node.write(&batch_frame(&plain_batch("web", 1, &["web"], &lines), receipt_id))
+                .await;
             node.read_until(&receipt_frame(receipt_id)).await;
         }
 
@@ -269,7 +288,11 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
         }
 
         let backlog = rig.lease_backlog().await;
-        assert!(backlog.iter().all(|entry| &*entry.batch.origin.as_ref().unwrap().node == "us-east"));
+        assert!(
+            backlog
+                .iter()
+                .all(|entry| &*entry.batch.origin.as_ref().unwrap().node == "us-east")
+        );
         assert_eq!(rig.report().await.accepted.lines, 2, "both copies are accepted");
         rig.stop();
     })
@@ -282,8 +305,12 @@ async fn a_batch_of_another_mesh_is_accepted_like_lines_of_a_producer() {
     with_server(settings_with_peers(), async |rig: TestStompServer| {
         let batch = plain_batch("web", 1, &["us-east"], "a 1 1700000001\nb inf 1700000001\n");
         for mut client in [rig.connect_as_dmz().await, rig.connect().await] {
-            client.write(&batch_frame(&batch, "1").replace("mesh:acme", "mesh:other")).await;
-            client.read_until("RECEIPT\nreceipt-id:1\npacketboat-refused-lines:1\n\n\0\n").await;
+            client
+                .write(&batch_frame(&batch, "1").replace("mesh:acme", "mesh:other"))
+                .await;
+            client
+                .read_until("RECEIPT\nreceipt-id:1\npacketboat-refused-lines:1\n\n\0\n")
+                .await;
         }
 
         assert_eq!(
@@ -355,7 +382,8 @@ async fn nodes_report_their_backlog_to_each_other() {
     with_server(settings, async |rig: TestStompServer| {
         let mut node = rig.connect_as_dmz().await;
         let frame = batch_frame(&plain_batch("web", 9, &["web"], "a 1 1700000000\n"), "1");
-        node.write(&frame.replacen("\n\n", "\npacketboat-waiting:12\\c700\n\n", 1)).await;
+        node.write(&frame.replacen("\n\n", "\npacketboat-waiting:12\\c700\n\n", 1))
+            .await;
         node.read_until(&receipt_frame("1")).await;
         let view = &peers.views(Clock::system().read())[0];
         assert_eq!(
@@ -365,7 +393,8 @@ async fn nodes_report_their_backlog_to_each_other() {
 
         let now = forwarder::WallTime(9000);
         peers.publish_backlog(rig.report().await.sender_backlog(now), now);
-        node.write(&subscribers::subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n")).await;
+        node.write(&subscribers::subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n"))
+            .await;
         node.read_until("\npacketboat-waiting:1\\c5\n").await;
         rig.stop();
     })

@@ -7,7 +7,9 @@ async fn a_receipt_means_that_the_lines_are_on_disk() {
     with_server(default_settings(), async |rig: TestStompServer| {
         let mut client = rig.connect().await;
         for number in 1..=20 {
-            client.write(&send_frame(number, "a 1 1700000002\nb 2 1700000003\nbad\n")).await;
+            client
+                .write(&send_frame(number, "a 1 1700000002\nb 2 1700000003\nbad\n"))
+                .await;
             assert_eq!(client.read_until(&receipt_with_rejected_lines(number, 1)).await, "");
             assert_eq!(rig.report().await.accepted.lines, 2 * number);
             assert_eq!(rig.report().await.dead_letters, number);
@@ -26,13 +28,18 @@ async fn receipts_are_pipelined_in_order() {
         let (mut reader, mut writer) = client.stream.into_split();
 
         let send_frames = async {
-            let frames: String = (0..FRAMES).map(|number| send_frame(number, "a 1 1700000002")).collect();
+            let frames: String = (0..FRAMES)
+                .map(|number| send_frame(number, "a 1 1700000002"))
+                .collect();
             writer.write_all(frames.as_bytes()).await.unwrap();
         };
         let receive_receipts = async {
             let expected: String = (0..FRAMES).map(receipt_frame).collect();
             let mut response = vec![0; expected.len()];
-            timeout(TEST_TIMEOUT, reader.read_exact(&mut response)).await.unwrap().unwrap();
+            timeout(TEST_TIMEOUT, reader.read_exact(&mut response))
+                .await
+                .unwrap()
+                .unwrap();
             assert!(response == expected.as_bytes(), "receipts are missing or out of order");
         };
         tokio::join!(send_frames, receive_receipts);
@@ -62,7 +69,9 @@ async fn no_receipt_leaves_before_its_commit() {
             client.write(&send_frame(1, "a 1 1700000002")).await;
             client.write("BEGIN\ntransaction:t\nreceipt:2\n\n\0").await;
             assert_eq!(client.read_until(&receipt_frame(2)).await, "");
-            client.write("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0").await;
+            client
+                .write("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0")
+                .await;
             assert_eq!(client.read_until(&receipt_frame(3)).await, "");
 
             unblock_sender.send(()).unwrap();
@@ -95,7 +104,9 @@ async fn each_receipt_waits_for_its_own_commit() {
                 blocked_receiver.await.unwrap();
                 // A transaction has a commit of its own; the other line waits in the open batch.
                 client.write("BEGIN\ntransaction:t\n\n\0").await;
-                client.write("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0").await;
+                client
+                    .write("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0")
+                    .await;
                 client.write("COMMIT\ntransaction:t\nreceipt:whole\n\n\0").await;
                 client.write(&send_frame("open", "b 1 1700000002")).await;
                 assert_eq!(client.round_trip("1").await, "");
@@ -129,7 +140,12 @@ async fn an_error_comes_after_the_receipts_and_before_the_end() {
         client.write(&frames).await;
         let earlier_text = client.read_until("\nmessage:").await;
         assert_eq!(earlier_text, receipt_frame(1) + &receipt_frame(2) + "ERROR");
-        assert!(client.read_until("\nreceipt-id:3\n").await.contains("unknown destination"));
+        assert!(
+            client
+                .read_until("\nreceipt-id:3\n")
+                .await
+                .contains("unknown destination")
+        );
         assert!(client.read_until("\0\n").await.contains("use /queue/graphite"));
 
         for _ in 0..50 {
@@ -159,8 +175,15 @@ async fn a_send_without_a_valid_line_does_not_end_the_session() {
             "the dead letter is on disk before the RECEIPT leaves"
         );
 
-        client.write(&(send_frame(3, "\n \n") + &send_frame(4, "a 1 1700000002") + &send_frame(5, ""))).await;
-        assert_eq!(client.read_until(&(receipt_frame(3) + &receipt_frame(4) + &receipt_frame(5))).await, "");
+        client
+            .write(&(send_frame(3, "\n \n") + &send_frame(4, "a 1 1700000002") + &send_frame(5, "")))
+            .await;
+        assert_eq!(
+            client
+                .read_until(&(receipt_frame(3) + &receipt_frame(4) + &receipt_frame(5)))
+                .await,
+            ""
+        );
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.dead_letters), (1, 1));
         rig.stop();
@@ -200,14 +223,20 @@ async fn a_transaction_is_committed_whole_or_dropped() {
         assert_eq!(client.read_until(&receipt_frame("c")).await, "");
         assert_eq!(rig.report().await.accepted.lines, 2);
 
-        client.write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
+        client
+            .write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002")))
+            .await;
         client.write("ABORT\ntransaction:t\nreceipt:a\n\n\0").await;
         client.read_until(&receipt_frame("a")).await;
 
-        client.write("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0").await;
+        client
+            .write("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0")
+            .await;
         assert_eq!(client.read_until(&receipt_frame("empty")).await, "");
 
-        client.write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
+        client
+            .write(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002")))
+            .await;
         client.write("DISCONNECT\nreceipt:d\n\n\0").await;
         client.read_until(&receipt_frame("d")).await;
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -320,7 +349,12 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
     with_server(default_settings(), async |rig: TestStompServer| {
         let mut idle = rig.connect().await;
         let mut busy = rig.connect().await;
-        busy.write(&(0..1000).map(|number| send_frame(number, "a 1 1700000002")).collect::<String>()).await;
+        busy.write(
+            &(0..1000)
+                .map(|number| send_frame(number, "a 1 1700000002"))
+                .collect::<String>(),
+        )
+        .await;
 
         // All frames have reached the server's socket, but how many it has read depends on timing.
         rig.stop.cancel();

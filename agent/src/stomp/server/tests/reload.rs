@@ -53,7 +53,9 @@ async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
                 let response = client.read_to_end().await;
                 assert!(error_text(&response).contains("log in again"), "{response}");
             }
-            web_client.write(&send_frame(1, "mail.a 1 1700000002\nweb.a 1 1700000002")).await;
+            web_client
+                .write(&send_frame(1, "mail.a 1 1700000002\nweb.a 1 1700000002"))
+                .await;
             web_client.read_until(&receipt_with_rejected_lines(1, 1)).await;
             rig.stop();
         },
@@ -99,7 +101,9 @@ async fn a_subscriber_outlives_a_reload_that_keeps_its_queue() {
     let serving = || StompServerSettings { accepts_subscribers: true, ..default_settings() };
     with_server(serving(), async |rig: TestStompServer| {
         let mut subscriber = rig.connect().await;
-        subscriber.write("SUBSCRIBE\nid:0\ndestination:/queue/graphite\nack:client\n\n\0").await;
+        subscriber
+            .write("SUBSCRIBE\nid:0\ndestination:/queue/graphite\nack:client\n\n\0")
+            .await;
         let mut producer = rig.connect().await;
 
         for number in 1..4 {
@@ -136,10 +140,14 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
         let mut stalled_client = rig.connect().await;
         let frames = send_frame("x".repeat(1000), "a 1 1700000002").repeat(100);
         // The server stops reading once its own buffers and the kernel's are full.
-        while timeout(Duration::from_millis(500), stalled_client.write(&frames)).await.is_ok() {}
+        while timeout(Duration::from_millis(500), stalled_client.write(&frames))
+            .await
+            .is_ok()
+        {}
 
-        let pause_guard =
-            timeout(TEST_TIMEOUT, rig.intake.pause()).await.expect("a session holds up the reload");
+        let pause_guard = timeout(TEST_TIMEOUT, rig.intake.pause())
+            .await
+            .expect("a session holds up the reload");
         drop(pause_guard);
         rig.reload(settings_with_limits(limits), Users::without_authentication());
         drop(stalled_client);
@@ -160,7 +168,10 @@ async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
     with_server(settings_with_limits(limits), async |rig: TestStompServer| {
         let mut stalled_client = rig.connect().await;
         let frames = send_frame("x".repeat(1000), "a 1 1700000002").repeat(100);
-        while timeout(Duration::from_millis(500), stalled_client.write(&frames)).await.is_ok() {}
+        while timeout(Duration::from_millis(500), stalled_client.write(&frames))
+            .await
+            .is_ok()
+        {}
 
         let old_backend = Arc::downgrade(&rig.backend.borrow());
         rig.reload(
@@ -173,7 +184,9 @@ async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(TEST_TIMEOUT, backend_release).await.expect("the session keeps its backend");
+        timeout(TEST_TIMEOUT, backend_release)
+            .await
+            .expect("the session keeps its backend");
         drop(stalled_client);
         rig.stop();
     })

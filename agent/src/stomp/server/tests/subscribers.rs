@@ -20,7 +20,9 @@ async fn read_message(client: &mut RawStompClient) -> (String, String) {
 
 fn header_value<'a>(head: &'a str, name: &str) -> &'a str {
     let prefix = format!("{name}:");
-    head.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_else(|| panic!("no {name} in {head}"))
+    head.lines()
+        .find_map(|line| line.strip_prefix(&prefix))
+        .unwrap_or_else(|| panic!("no {name} in {head}"))
 }
 
 impl TestStompServer {
@@ -35,7 +37,9 @@ impl TestStompServer {
     /// Appends one batch that is not merged with others.
     pub(super) async fn append_batch(&self, name: &str) {
         let mut producer = self.connect().await;
-        producer.write(&send_frame("sent", &format!("{name} 1 1700000000"))).await;
+        producer
+            .write(&send_frame("sent", &format!("{name} 1 1700000000")))
+            .await;
         producer.read_until(&receipt_frame("sent")).await;
     }
 
@@ -52,7 +56,9 @@ impl TestStompServer {
 }
 
 async fn ack_message(client: &mut RawStompClient, head: &str) {
-    client.write(&format!("ACK\nid:{}\nreceipt:acked\n\n\0", header_value(head, "ack"))).await;
+    client
+        .write(&format!("ACK\nid:{}\nreceipt:acked\n\n\0", header_value(head, "ack")))
+        .await;
     client.wait_for_receipt("acked").await;
 }
 
@@ -63,7 +69,9 @@ async fn a_message_is_plain_lines_without_a_final_line_end() {
         let mut client = rig.connect_subscriber("ack:client-individual\n").await;
         let mut producer = rig.connect().await;
 
-        producer.write(&send_frame(1, "a 1 1700000000\nb 2 1700000001\n")).await;
+        producer
+            .write(&send_frame(1, "a 1 1700000000\nb 2 1700000001\n"))
+            .await;
         let (head, body) = read_message(&mut client).await;
         assert_eq!(
             head,
@@ -97,7 +105,8 @@ async fn without_acks_a_written_message_counts_as_delivered() {
         let (head, body) = read_message(&mut client).await;
         assert!(!head.contains("ack:"), "{head}");
         assert_eq!(body, "a 1 1700000000");
-        rig.wait_for_counters(|counters| counters.delivered.lines == 1 && counters.backlog.lines == 0).await;
+        rig.wait_for_counters(|counters| counters.delivered.lines == 1 && counters.backlog.lines == 0)
+            .await;
         rig.stop();
     })
     .await;
@@ -155,7 +164,9 @@ async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
         for delivery in 0..20 {
             let (head, _) = read_message(&mut client).await;
             assert_eq!(head.contains("redelivered:true"), delivery > 0);
-            client.write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
+            client
+                .write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack")))
+                .await;
         }
 
         rig.append_batch("good").await;
@@ -213,7 +224,9 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
             read_message(&mut greedy).await;
         }
 
-        let mut other = rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await;
+        let mut other = rig
+            .connect_subscriber("ack:client-individual\nprefetch-count:1\n")
+            .await;
         for name in ["c", "d", "e"] {
             rig.append_batch(name).await;
             let (head, body) = read_message(&mut other).await;
@@ -238,7 +251,9 @@ async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
         // An fsync may take longer than the session lasts.
         rig.append_batch("m").await;
         let mut client = RawStompClient::connect_tcp(rig.address).await;
-        client.write("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0").await;
+        client
+            .write("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0")
+            .await;
         client.write(&subscribe_frame("s", "")).await;
 
         let appending = async {
@@ -262,8 +277,10 @@ async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
 async fn subscribers_take_turns() {
     with_server(serving_settings(), async |rig: TestStompServer| {
         let mut clients = [
-            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await,
-            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n").await,
+            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n")
+                .await,
+            rig.connect_subscriber("ack:client-individual\nprefetch-count:1\n")
+                .await,
         ];
 
         for _ in 0..10 {
@@ -335,7 +352,9 @@ async fn nodes_get_batches_as_they_are_stored() {
         StompServerSettings { accepts_subscribers: true, ..nodes::settings_with_peers() },
         async |rig: TestStompServer| {
             let mut client = rig.connect_as_dmz().await;
-            client.write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n")).await;
+            client
+                .write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n"))
+                .await;
             client.wait_for_receipt("sub-s").await;
 
             rig.append_batch("a").await;
@@ -367,7 +386,9 @@ async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
     with_server(
         StompServerSettings { accepts_subscribers: true, ..nodes::settings_with_peers() },
         async |rig: TestStompServer| {
-            let mut stranger = rig.connect_subscriber("ack:client-individual\npacketboat-wire:1\n").await;
+            let mut stranger = rig
+                .connect_subscriber("ack:client-individual\npacketboat-wire:1\n")
+                .await;
             rig.append_batch("a").await;
             let (head, body) = read_message(&mut stranger).await;
             assert!(!head.contains("packetboat-"), "{head}");
@@ -380,9 +401,11 @@ async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
             drop(stranger);
 
             let mut node = rig.connect_as_dmz().await;
-            node.write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n")).await;
+            node.write(&subscribe_frame("s", "ack:client-individual\npacketboat-wire:1\n"))
+                .await;
             let (head, _) = read_message(&mut node).await;
-            node.write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
+            node.write(&format!("NACK\nid:{}\n\n\0", header_value(&head, "ack")))
+                .await;
             assert!(read_message(&mut node).await.0.contains("redelivered:true"));
             assert_eq!(rig.report().await.links[0].set_aside.lines, 0);
             rig.stop();
@@ -420,7 +443,9 @@ async fn a_full_spool_serves_a_new_subscriber() {
         let mut client = rig.connect_subscriber("ack:client\n").await;
         loop {
             let (head, body) = read_message(&mut client).await;
-            client.write(&format!("ACK\nid:{}\n\n\0", header_value(&head, "ack"))).await;
+            client
+                .write(&format!("ACK\nid:{}\n\n\0", header_value(&head, "ack")))
+                .await;
             if body.contains("late ") {
                 break;
             }
@@ -485,15 +510,22 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
         };
 
         let mut response = Vec::new();
-        let read_to_end =
-            async { while reader.read_buf(&mut response).await.is_ok_and(|bytes_read| bytes_read > 0) {} };
+        let read_to_end = async {
+            while reader
+                .read_buf(&mut response)
+                .await
+                .is_ok_and(|bytes_read| bytes_read > 0)
+            {}
+        };
         let exchange = async {
             tokio::select! {
                 () = read_to_end => {}
                 () = async { send_transactions.await; std::future::pending().await } => {}
             }
         };
-        timeout(TEST_TIMEOUT, exchange).await.expect("the client is not read and gets no error");
+        timeout(TEST_TIMEOUT, exchange)
+            .await
+            .expect("the client is not read and gets no error");
 
         let response = String::from_utf8_lossy(&response);
         assert!(error_text(&response).contains("the spool is full"), "{}", response.len());
@@ -512,7 +544,9 @@ async fn an_agent_that_does_not_serve_rejects_subscriptions() {
         assert!(response.contains("receipt-id:sub-s\n"), "{response}");
 
         let mut client = rig.connect().await;
-        client.write("SUBSCRIBE\nid:1\ndestination:/topic/graphite\n\n\0").await;
+        client
+            .write("SUBSCRIBE\nid:1\ndestination:/topic/graphite\n\n\0")
+            .await;
         let response = client.read_to_end().await;
         assert!(error_text(&response).contains("is a topic, but only queues are supported"), "{response}");
         rig.stop();

@@ -42,7 +42,9 @@ async fn read_until(stream: &mut (impl AsyncRead + Unpin), expected: &str) -> St
     let mut response = String::new();
     while !response.contains(expected) {
         let mut bytes = vec![0; 4096];
-        let result = timeout(TEST_TIMEOUT, stream.read(&mut bytes)).await.expect("data arrives in time");
+        let result = timeout(TEST_TIMEOUT, stream.read(&mut bytes))
+            .await
+            .expect("data arrives in time");
         let bytes_read = result.unwrap_or_else(|error| panic!("{error} after {response:?}"));
         assert_ne!(bytes_read, 0, "closed before {expected:?}, after {response:?}");
         response += std::str::from_utf8(&bytes[..bytes_read]).unwrap();
@@ -56,7 +58,10 @@ async fn a_send_gets_its_receipt_over_tls() {
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         let mut client = tls.connect(address, None).await.unwrap();
-        client.write_all((CONNECT.to_owned() + &send_frame(1, "a 1 1700000002")).as_bytes()).await.unwrap();
+        client
+            .write_all((CONNECT.to_owned() + &send_frame(1, "a 1 1700000002")).as_bytes())
+            .await
+            .unwrap();
         client.flush().await.unwrap();
         read_until(&mut client, &receipt_frame(1)).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
@@ -103,8 +108,9 @@ async fn many_receipts_reach_a_client_that_reads_late() {
         read_until(&mut client, "\0").await;
 
         let long_id = "r".repeat(2000);
-        let frames: String =
-            (0..2000).map(|number| send_frame(format_args!("{long_id}{number}"), "a 1 1700000002")).collect();
+        let frames: String = (0..2000)
+            .map(|number| send_frame(format_args!("{long_id}{number}"), "a 1 1700000002"))
+            .collect();
         let (mut reader, mut writer) = tokio::io::split(client);
         let send_frames = async {
             writer.write_all(frames.as_bytes()).await.unwrap();
@@ -158,7 +164,10 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
         slow.write_all(b"\x16\x03\x01\x02").await.unwrap();
 
         let mut client = tls.connect(address, None).await.unwrap();
-        client.write_all((CONNECT.to_owned() + &send_frame(1, "a 1 1700000002")).as_bytes()).await.unwrap();
+        client
+            .write_all((CONNECT.to_owned() + &send_frame(1, "a 1 1700000002")).as_bytes())
+            .await
+            .unwrap();
         client.flush().await.unwrap();
         read_until(&mut client, &receipt_frame(1)).await;
 
@@ -169,7 +178,10 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
             assert!(!matches!(result, Ok(1..)), "{result:?}");
         }
 
-        client.write_all(send_frame(2, "a 1 1700000002").as_bytes()).await.unwrap();
+        client
+            .write_all(send_frame(2, "a 1 1700000002").as_bytes())
+            .await
+            .unwrap();
         client.flush().await.unwrap();
         read_until(&mut client, &receipt_frame(2)).await;
         rig.stop();
@@ -216,7 +228,10 @@ async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
             // In TLS 1.3 a client can send data before it learns that it was rejected.
             let mut anonymous = tls.connect(address, None).await.unwrap();
             let error = match anonymous.write_all(CONNECT.as_bytes()).await {
-                Ok(()) => timeout(TEST_TIMEOUT, anonymous.read(&mut [0; 1])).await.unwrap().unwrap_err(),
+                Ok(()) => timeout(TEST_TIMEOUT, anonymous.read(&mut [0; 1]))
+                    .await
+                    .unwrap()
+                    .unwrap_err(),
                 Err(error) => error,
             };
             assert!(error.to_string().contains("set tls.cert and tls.key"), "{error}");
@@ -230,16 +245,19 @@ async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
 #[tokio::test]
 async fn an_open_handshake_does_not_delay_a_stop() {
     let tls = Tls::new();
-    let acceptor =
-        certificates(&tls).await.acceptor(ClientCertPolicy::Required).with_timeout(2 * TEST_TIMEOUT);
+    let acceptor = certificates(&tls)
+        .await
+        .acceptor(ClientCertPolicy::Required)
+        .with_timeout(2 * TEST_TIMEOUT);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         let mut silent = TcpStream::connect(address).await.unwrap();
         // Once this client is connected, the server has accepted the silent one before it.
         tls.connect(address, None).await.unwrap();
 
         rig.stop();
-        let result =
-            timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("the server closes the connection");
+        let result = timeout(TEST_TIMEOUT, silent.read(&mut [0; 1]))
+            .await
+            .expect("the server closes the connection");
         assert!(!matches!(result, Ok(1..)), "{result:?}");
     })
     .await;

@@ -11,8 +11,13 @@ const DMZ_NODE_HEADERS: &str = "packetboat-wire:1\npacketboat-node:dmz\npacketbo
 /// `web` may send names below `web.`, `ops` may subscribe, and `dmz` is the node of that name.
 pub(super) fn test_users() -> [User; 3] {
     let user = |login: &str, send: bool, prefixes: &[&str], subscribe: bool, node: Option<&str>| {
-        let queues =
-            |is_allowed: bool| if is_allowed { vec!["/queue/graphite".to_owned()] } else { Vec::new() };
+        let queues = |is_allowed: bool| {
+            if is_allowed {
+                vec!["/queue/graphite".to_owned()]
+            } else {
+                Vec::new()
+            }
+        };
         User {
             login: login.to_owned(),
             passcode: Some(PasscodeHash::Text(quick_hash(&format!("passcode of {login}")))),
@@ -31,7 +36,10 @@ pub(super) fn test_users() -> [User; 3] {
 }
 
 fn access_with_users() -> AccessControl {
-    AccessControl { users: Users::new(&test_users(), Clock::system()).unwrap(), ..open_access() }
+    AccessControl {
+        users: Users::new(&test_users(), Clock::system()).unwrap(),
+        ..open_access()
+    }
 }
 
 pub(super) fn serving_settings_with_peers() -> StompServerSettings {
@@ -93,7 +101,8 @@ async fn a_session_needs_the_correct_passcode() {
 async fn a_producer_may_send_only_below_its_prefix_and_may_not_subscribe() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
         let mut web = rig.connect_as_user("web", "").await;
-        web.write(&send_frame(1, "web.a 1 1700000000\nbank.a 1 1700000000\nweb.b 2 1700000000")).await;
+        web.write(&send_frame(1, "web.a 1 1700000000\nbank.a 1 1700000000\nweb.b 2 1700000000"))
+            .await;
         web.read_until(&receipt_with_rejected_lines(1, 1)).await;
         let report = rig.report().await;
         assert_eq!(
@@ -106,7 +115,8 @@ async fn a_producer_may_send_only_below_its_prefix_and_may_not_subscribe() {
         web.read_until(&receipt_with_rejected_lines(2, 1)).await;
 
         web.write("BEGIN\ntransaction:t\n\n\0").await;
-        web.write("SEND\ndestination:/queue/graphite\ntransaction:t\n\nbank.a 1 1700000000\0").await;
+        web.write("SEND\ndestination:/queue/graphite\ntransaction:t\n\nbank.a 1 1700000000\0")
+            .await;
         web.write("COMMIT\ntransaction:t\nreceipt:3\n\n\0").await;
         web.read_until(&receipt_with_rejected_lines(3, 1)).await;
 
@@ -143,11 +153,15 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
         node.read_until(&receipt_frame(1)).await;
 
         let backlog = rig.lease_backlog().await;
-        let origins: Vec<_> =
-            backlog.iter().map(|entry| &*entry.batch.origin.as_ref().unwrap().node).collect();
+        let origins: Vec<_> = backlog
+            .iter()
+            .map(|entry| &*entry.batch.origin.as_ref().unwrap().node)
+            .collect();
         assert_eq!(origins, ["us-east", "dmz"]);
 
-        let mut other = rig.send_login("dmz", "passcode of dmz", "packetboat-node:bank\n").await;
+        let mut other = rig
+            .send_login("dmz", "passcode of dmz", "packetboat-node:bank\n")
+            .await;
         let response = other.read_to_end().await;
         assert!(error_text(&response).contains("give each node its own user"), "{response}");
         rig.stop();
@@ -160,7 +174,8 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
         let mut node = rig.connect_as_user("dmz", DMZ_NODE_HEADERS).await;
         let lines = "dmz.a 1 1700000000\n".repeat(999) + "bank.a 1 1700000000\n";
-        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], &lines), "1")).await;
+        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], &lines), "1"))
+            .await;
         node.read_until(&receipt_frame(1)).await;
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.dead_letters), (999, 1));
@@ -171,7 +186,8 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
             "2",
         ))
         .await;
-        node.read_until("packetboat-refused:the `prefixes` of user `dmz` allow none of its metrics").await;
+        node.read_until("packetboat-refused:the `prefixes` of user `dmz` allow none of its metrics")
+            .await;
         assert_eq!(rig.report().await.dead_letters, 1);
         rig.stop();
     })
@@ -183,12 +199,14 @@ async fn a_node_sends_self_metrics_regardless_of_its_prefixes() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
         let mut node = rig.connect_as_user("dmz", DMZ_NODE_HEADERS).await;
         let self_metric = "carbon.packetboat.dmz.backlog 1 1700000000\n";
-        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], self_metric), "1")).await;
+        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], self_metric), "1"))
+            .await;
         node.read_until(&receipt_frame(1)).await;
 
         // The node keeps its other metrics until its user may send them, even if the batch also contains self-metrics.
         let mixed_lines = format!("{self_metric}carbon.packetboat.bank.backlog 1 1700000000\n");
-        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 2, &["dmz"], &mixed_lines), "2")).await;
+        node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 2, &["dmz"], &mixed_lines), "2"))
+            .await;
         node.read_until(&nodes::rejection_receipt(
             "2",
             "the `prefixes` of user `dmz` allow none of its metrics",

@@ -45,7 +45,9 @@ impl EndpointState {
         context: &mut PoolContext,
         now: Instant,
     ) {
-        let Some(index) = self.find_connection_index(|connection| connection.id == id) else { return };
+        let Some(index) = self.find_connection_index(|connection| connection.id == id) else {
+            return;
+        };
 
         match event {
             SocketEvent::Opened(address) => self.on_opened(index, address, context, now),
@@ -69,7 +71,9 @@ impl EndpointState {
             let should_test_port =
                 self.is_rejecting_lines && self.settings.is_ordered && role == ConnectionRole::Witness;
             if should_test_port {
-                context.actions.push(connection.start_write(PICKLE_PORT_TEST_LINES.to_vec(), now));
+                context
+                    .actions
+                    .push(connection.start_write(PICKLE_PORT_TEST_LINES.to_vec(), now));
             }
             self.on_permanent_connection_opened(address, context, now);
         } else if role == ConnectionRole::Probe {
@@ -129,7 +133,9 @@ impl EndpointState {
 
     /// Whether the port has read lines without closing the connection, so that it is not a pickle port.
     fn is_port_verified(&self, now: Instant) -> bool {
-        self.session.port_verified_at.is_some_and(|verified_at| now >= verified_at)
+        self.session
+            .port_verified_at
+            .is_some_and(|verified_at| now >= verified_at)
     }
 
     fn on_fin(&mut self, index: usize, context: &mut PoolContext, now: Instant) {
@@ -142,7 +148,11 @@ impl EndpointState {
 
         let latency = now - half_closed_at;
         let is_prompt = latency < connection.round_trip + FIN_SETTLE_DELAY;
-        if self.session.min_latency.is_none_or(|min_latency| latency < min_latency) {
+        if self
+            .session
+            .min_latency
+            .is_none_or(|min_latency| latency < min_latency)
+        {
             self.session.min_latency = Some(latency);
         }
 
@@ -186,7 +196,9 @@ impl EndpointState {
         if self.session.port_verified_at.is_none()
             && let Some(carrier) = self.find_carrier_written_by(half_closed_at)
         {
-            context.actions.push((carrier.id, SocketAction::Request(SocketRequest::QueryTcpState)));
+            context
+                .actions
+                .push((carrier.id, SocketAction::Request(SocketRequest::QueryTcpState)));
             self.session.port_verified_at = Some(now + FIN_SETTLE_DELAY);
         }
 
@@ -269,8 +281,11 @@ impl EndpointState {
         }
 
         while let Some(write) = self.session.connections[index].take_acknowledged() {
-            let sample =
-                AckSample { bytes: write.bytes, in_flight: write.in_flight, latency: now - write.written_at };
+            let sample = AckSample {
+                bytes: write.bytes,
+                in_flight: write.in_flight,
+                latency: now - write.written_at,
+            };
             self.window.on_ack(sample, self.target_latency(now));
 
             context.queue.confirm_chunks(&write.chunks);
@@ -398,8 +413,9 @@ impl EndpointState {
         now: Instant,
     ) -> FinEvidence {
         // A witness counts only if it was already open at the FIN.
-        let witness_age =
-            self.permanent_connection().and_then(|witness| fin_at.checked_duration_since(witness.opened_at));
+        let witness_age = self
+            .permanent_connection()
+            .and_then(|witness| fin_at.checked_duration_since(witness.opened_at));
         let has_older_witness = witness_age.is_some_and(|age| age >= fin.age);
         let is_young_and_unwitnessed = fin.age < MIN_TRUSTED_AGE && !has_older_witness;
 
@@ -614,7 +630,12 @@ mod tests {
             connection.phase = ConnectionPhase::HalfClosed(half_closed_at);
             endpoint.session.connections.push(connection);
         }
-        let write = UnconfirmedWrite { chunks: Vec::new(), written_at: start, bytes: 100, in_flight: 100 };
+        let write = UnconfirmedWrite {
+            chunks: Vec::new(),
+            written_at: start,
+            bytes: 100,
+            in_flight: 100,
+        };
         endpoint.session.connections[0].writes.push_back(write);
 
         let newest_probe = PoolConnectionId { endpoint_index: 0, serial: 3 };

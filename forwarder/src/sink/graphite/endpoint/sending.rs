@@ -42,7 +42,9 @@ impl EndpointState {
     fn bytes_in_flight(&self, timer: &DeadlineTracker) -> usize {
         let mut bytes = 0;
         for carrier in self.unconfirmed_carriers() {
-            let Some(silent_since) = carrier.silent_since() else { continue };
+            let Some(silent_since) = carrier.silent_since() else {
+                continue;
+            };
 
             let may_be_overtaken =
                 !self.settings.is_ordered && timer.poll_due(silent_since + STUCK_CONNECTION_TIMEOUT);
@@ -102,15 +104,18 @@ impl EndpointState {
             max_carriers += 1;
         }
 
-        let waiting_carriers =
-            self.unconfirmed_carriers().filter(|carrier| !carrier.has_received_fin()).count();
+        let waiting_carriers = self
+            .unconfirmed_carriers()
+            .filter(|carrier| !carrier.has_received_fin())
+            .count();
         waiting_carriers < max_carriers
     }
 
     /// Writes queued lines up to the available capacity, or opens a carrier for them.
     pub(crate) fn write_queued_lines(&mut self, context: &mut PoolContext, timer: &DeadlineTracker) {
-        let writable_index =
-            self.current_carrier_index().filter(|&index| !self.session.connections[index].is_writing);
+        let writable_index = self
+            .current_carrier_index()
+            .filter(|&index| !self.session.connections[index].is_writing);
         let Some(index) = writable_index else {
             self.ensure_spare_carrier(context, timer.now);
             return;
@@ -135,7 +140,10 @@ impl EndpointState {
         while text.len() < capacity
             && let Some(chunk_index) = context.queue.next_chunk_index(self.index)
         {
-            if let Some(chunk) = context.queue.take_chunk(chunk_index, capacity - text.len(), &mut text) {
+            if let Some(chunk) = context
+                .queue
+                .take_chunk(chunk_index, capacity - text.len(), &mut text)
+            {
                 chunks.push(chunk);
             }
         }
@@ -190,10 +198,15 @@ impl EndpointState {
             return;
         }
 
-        let Some(carrier) = self.unconfirmed_carriers().find(|carrier| needs_line_probe(carrier, now)) else {
+        let Some(carrier) = self
+            .unconfirmed_carriers()
+            .find(|carrier| needs_line_probe(carrier, now))
+        else {
             return;
         };
-        let Some(line) = context.queue.line_to_repeat(carrier.chunks()) else { return };
+        let Some(line) = context.queue.line_to_repeat(carrier.chunks()) else {
+            return;
+        };
 
         let probe = &mut self.session.connections[index];
         context.actions.push(probe.start_write(line, now));
@@ -208,14 +221,19 @@ impl EndpointState {
         timer: &DeadlineTracker,
     ) {
         let needs_response = self.has_unconfirmed_lines() || self.is_hung(timer.now);
-        let is_port_verified =
-            self.session.port_verified_at.is_some_and(|verified_at| timer.poll_due(verified_at));
+        let is_port_verified = self
+            .session
+            .port_verified_at
+            .is_some_and(|verified_at| timer.poll_due(verified_at));
         let is_dead_backend_suspected = self.is_dead_backend_suspected(timer.now);
         let should_flush = has_source_stopped && self.has_half_close_interval_passed(timer);
 
         // A proxy sends its own FIN if the half-close arrives before it has connected to Graphite.
-        let min_probe_age =
-            if self.session.port_verified_at.is_some() { FIN_SETTLE_DELAY } else { Duration::ZERO };
+        let min_probe_age = if self.session.port_verified_at.is_some() {
+            FIN_SETTLE_DELAY
+        } else {
+            Duration::ZERO
+        };
 
         for connection in &mut self.session.connections {
             if connection.phase != ConnectionPhase::Open || connection.is_writing {
@@ -239,7 +257,11 @@ impl EndpointState {
     }
 
     fn has_half_close_interval_passed(&self, timer: &DeadlineTracker) -> bool {
-        match self.unconfirmed_carriers().filter_map(GraphiteConnection::half_closed_at).max() {
+        match self
+            .unconfirmed_carriers()
+            .filter_map(GraphiteConnection::half_closed_at)
+            .max()
+        {
             Some(last_half_close_at) => timer.poll_due(last_half_close_at + MIN_HALF_CLOSE_INTERVAL),
             None => true,
         }
@@ -247,7 +269,10 @@ impl EndpointState {
 
     /// Opens missing connections, closes an unused one, and queries the kernel for bytes in transit.
     pub(crate) fn maintain_connections(&mut self, context: &mut PoolContext, timer: &DeadlineTracker) {
-        let is_in_backoff = self.session.retry_at.is_some_and(|retry_at| !timer.poll_due(retry_at));
+        let is_in_backoff = self
+            .session
+            .retry_at
+            .is_some_and(|retry_at| !timer.poll_due(retry_at));
         if !is_in_backoff {
             let permanent_role = self.permanent_role();
             if self.permanent_connection().is_some() {
@@ -272,7 +297,9 @@ impl EndpointState {
             if let Some(interval) = self.tcp_poll_interval(connection)
                 && timer.poll_due(connection.polled_at + interval)
             {
-                context.actions.push((connection.id, SocketAction::Request(SocketRequest::QueryTcpState)));
+                context
+                    .actions
+                    .push((connection.id, SocketAction::Request(SocketRequest::QueryTcpState)));
             }
         }
     }
@@ -318,7 +345,9 @@ impl EndpointState {
         }
 
         // A single probe may be stuck, for example on one backend of a load balancer.
-        let are_all_probes_old = self.probes().all(|probe| timer.poll_due(probe.opened_at + MIN_TRUSTED_AGE));
+        let are_all_probes_old = self
+            .probes()
+            .all(|probe| timer.poll_due(probe.opened_at + MIN_TRUSTED_AGE));
         if !are_all_probes_old || self.probes().count() >= MAX_PROBES {
             return false;
         }
@@ -351,13 +380,17 @@ impl EndpointState {
     }
 
     fn has_probe_interval_passed(&self, interval: Duration, timer: &DeadlineTracker) -> bool {
-        self.session.probed_at.is_none_or(|probed_at| timer.poll_due(probed_at + interval))
+        self.session
+            .probed_at
+            .is_none_or(|probed_at| timer.poll_due(probed_at + interval))
     }
 }
 
 /// Whether the FIN for `carrier` is about to be late, and no non-empty probe has completed recently.
 fn needs_line_probe(carrier: &GraphiteConnection, now: Instant) -> bool {
-    let Some(waiting_since) = carrier.awaiting_fin_since() else { return false };
+    let Some(waiting_since) = carrier.awaiting_fin_since() else {
+        return false;
+    };
     now >= waiting_since + LINE_PROBE_DELAY && !is_recent(carrier.line_probed_at, MIN_TRUSTED_AGE, now)
 }
 
@@ -369,7 +402,9 @@ fn is_receipt_due(
     is_dead_backend_suspected: bool,
     timer: &DeadlineTracker,
 ) -> bool {
-    let Some(oldest_write_at) = carrier.oldest_write_at() else { return false };
+    let Some(oldest_write_at) = carrier.oldest_write_at() else {
+        return false;
+    };
     let is_complete = carrier.is_full() || should_flush || timer.poll_due(oldest_write_at + MIN_TRUSTED_AGE);
 
     // Around this time, the FIN from a proxy that gives up could look like a prompt response.

@@ -27,10 +27,15 @@ impl DatabaseFlavor {
         let mut valid_samples = Vec::new();
         for sample in samples {
             let fields: Vec<_> = sample.split(' ').collect();
-            let [name, value, second] = fields[..] else { panic!("{sample}") };
+            let [name, value, second] = fields[..] else {
+                panic!("{sample}")
+            };
             let second: i64 = second.parse().unwrap();
 
-            let latest = storage.get(name).and_then(BTreeMap::last_key_value).map_or(0, |(time, _)| *time);
+            let latest = storage
+                .get(name)
+                .and_then(BTreeMap::last_key_value)
+                .map_or(0, |(time, _)| *time);
             if second >= oldest.max(latest) {
                 valid_samples.push((name, second, value));
                 continue;
@@ -143,8 +148,9 @@ async fn a_series_that_is_always_late_does_not_affect_others() {
         database.send_in_new_session(&["m7 1 1000\n".to_owned()]).await;
         database.send_in_new_session(&[scrape_lines(500, 1)]).await;
 
-        let (rejected_lines, requests) =
-            database.send_in_new_session(&[(2..5).map(|second| scrape_lines(500, second)).collect()]).await;
+        let (rejected_lines, requests) = database
+            .send_in_new_session(&[(2..5).map(|second| scrape_lines(500, second)).collect()])
+            .await;
 
         assert_eq!(rejected_lines, ["m7 1 2", "m7 1 3", "m7 1 4"], "{flavor:?}");
         assert!(requests <= 6, "{requests}");
@@ -267,8 +273,11 @@ fn a_retry_shares_no_request_with_fresh_batches() {
 
 #[tokio::test]
 async fn every_sample_is_stored_or_set_aside() {
-    for (seed, flavor) in (0..12).zip([DatabaseFlavor::Prometheus, DatabaseFlavor::Mimir].into_iter().cycle())
-    {
+    for (seed, flavor) in (0..12).zip(
+        [DatabaseFlavor::Prometheus, DatabaseFlavor::Mimir]
+            .into_iter()
+            .cycle(),
+    ) {
         let mut random = fastrand::Rng::with_seed(seed);
         let now = Clock::system().now_seconds();
         let database = OrderCheckingDatabase::new(flavor, now - 3600).await;
@@ -376,8 +385,10 @@ fn a_series_that_changes_its_kind_continues_in_the_next_request() {
     let requests =
         search::group_into_requests(samples.iter().collect(), &mut [search::SampleState::Pending; 6], false);
 
-    let ids: Vec<Vec<_>> =
-        requests.iter().map(|request| request.iter().map(|sample| sample.id).collect()).collect();
+    let ids: Vec<Vec<_>> = requests
+        .iter()
+        .map(|request| request.iter().map(|sample| sample.id).collect())
+        .collect();
     assert_eq!(ids, [&[0, 1, 2, 4][..], &[3], &[5]]);
 }
 
@@ -400,8 +411,10 @@ async fn a_rejected_tenant_does_not_block_others_for_long() {
         is_rejecting.store(tenant == "bad", Ordering::Relaxed);
 
         let mut lease = new_lease(1, "");
-        let sender =
-            RemoteWriteSenderInfo { tenant: vec![tenant.into()], ..RemoteWriteSenderInfo::default() };
+        let sender = RemoteWriteSenderInfo {
+            tenant: vec![tenant.into()],
+            ..RemoteWriteSenderInfo::default()
+        };
         lease.reduce_to(crate::remote_write::chunk_from_lines(&sender, b"a 1 1\n").unwrap());
         sink.send(lease).await.unwrap();
 

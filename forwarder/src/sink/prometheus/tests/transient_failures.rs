@@ -21,7 +21,11 @@ async fn start_flaky_database(
     ScriptedWriteServer::start_database(move |samples| {
         let should_fail = fails(request_count);
         request_count += 1;
-        if should_fail { failure.clone() } else { database(samples) }
+        if should_fail {
+            failure.clone()
+        } else {
+            database(samples)
+        }
     })
     .await
 }
@@ -153,7 +157,10 @@ async fn a_request_that_met_a_full_disk_is_not_repeated_at_once() {
             number == 0
         })
         .await;
-    server.send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    server
+        .send_batch(&mut server.open_sink().await.unwrap(), "a 1 1\n")
+        .await
+        .unwrap_err();
 }
 
 async fn count_deferred_lines(sink: &mut PrometheusSink, batch: &str) -> u64 {
@@ -196,7 +203,10 @@ async fn an_interrupted_search_defers_only_blocked_series() {
     let names = || (0..40).flat_map(|number| [format!("good{number}"), format!("bad{number}")]);
     let batch: String = (1..5).map(|second| format_lines(names(), second)).collect();
 
-    server.send_batch(&mut server.open_sink().await.unwrap(), &batch).await.unwrap_err();
+    server
+        .send_batch(&mut server.open_sink().await.unwrap(), &batch)
+        .await
+        .unwrap_err();
     assert_eq!(count_deferred_lines(&mut server.open_sink().await.unwrap(), &batch).await, 4 * 40);
 }
 
@@ -244,8 +254,12 @@ async fn no_outage_of_the_storage_lets_later_samples_overtake_the_first() {
         let deferred_lines = send_with_retries(&server, std::slice::from_ref(&batch)).await;
 
         for name in ["a", "b"] {
-            let series: Vec<_> =
-                stored_samples.lock().iter().filter(|sample| sample.starts_with(name)).cloned().collect();
+            let series: Vec<_> = stored_samples
+                .lock()
+                .iter()
+                .filter(|sample| sample.starts_with(name))
+                .cloned()
+                .collect();
             assert_eq!(
                 series,
                 [1, 2, 3].map(|second| format!("{name} 1 {second}")),

@@ -24,7 +24,11 @@ fn numbered_message(id: u32, first_seq: u64, lines: &[&'static str]) -> Vec<u8> 
     };
 
     let encoded = wire::encode(&batch, "acme", "us", model::LinkEncoding::Plain).unwrap();
-    let headers: String = encoded.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let headers: String = encoded
+        .headers
+        .iter()
+        .map(|(name, value)| format!("{name}:{value}\n"))
+        .collect();
     message_frame(id, &headers, &encoded.body)
 }
 
@@ -56,10 +60,13 @@ async fn a_duplicate_is_acknowledged_only_after_its_original() {
     let SubscriptionFixture { mut subscription, driver, mut peer, .. } = broker_fixture().await;
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
-        peer.send_bytes([1, 2].map(|id| numbered_message(id, 1, &["a 1 1\n"])).concat()).await;
+        peer.send_bytes([1, 2].map(|id| numbered_message(id, 1, &["a 1 1\n"])).concat())
+            .await;
 
         let lease = subscription.lease().await.unwrap();
-        timeout(Duration::from_secs(5), subscription.lease()).await.unwrap_err();
+        timeout(Duration::from_secs(5), subscription.lease())
+            .await
+            .unwrap_err();
         timeout(Duration::from_secs(5), peer.read_frame()).await.unwrap_err();
 
         confirm(&mut subscription, lease).await;

@@ -9,7 +9,8 @@ async fn a_batch_whose_lease_was_dropped_is_leased_again_in_its_place() {
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
         for id in 1..=4 {
-            peer.send_bytes(message_frame(id, "", format!("a {id} 1").as_bytes())).await;
+            peer.send_bytes(message_frame(id, "", format!("a {id} 1").as_bytes()))
+                .await;
         }
 
         for _ in 0..30 {
@@ -121,7 +122,11 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
         assert_eq!(exit, expected);
         assert_eq!(
             session_duration.as_secs(),
-            if hands_over { 0 } else { UNACKED_MESSAGE_TIMEOUT.as_secs() }
+            if hands_over {
+                0
+            } else {
+                UNACKED_MESSAGE_TIMEOUT.as_secs()
+            }
         );
     }
 }
@@ -173,11 +178,25 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
 #[tokio::test]
 async fn a_batch_from_another_mesh_is_treated_as_producer_lines() {
     let origin = BatchOrigin::new("web", Epoch([7; 16]));
-    let part = BatchPart { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
-    let batch =
-        Batch { origin: Some(origin), encoding: BatchEncoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    let part = BatchPart {
+        seq: 1,
+        lines: 2,
+        raw_bytes: 12,
+        body: "a 1 1\nbad 2\n".into(),
+        plain: None,
+    };
+    let batch = Batch {
+        origin: Some(origin),
+        encoding: BatchEncoding::Plain,
+        parts: vec![part],
+        accepted_ms: 1..=1,
+    };
     let encoded = wire::encode(&batch, "other", "web", model::LinkEncoding::Plain).unwrap();
-    let headers: String = encoded.headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let headers: String = encoded
+        .headers
+        .iter()
+        .map(|(name, value)| format!("{name}:{value}\n"))
+        .collect();
 
     for fixture in [broker_fixture().await, agent_fixture().await] {
         let SubscriptionFixture { mut subscription, driver, mut peer, node } = fixture;
@@ -224,7 +243,12 @@ async fn a_message_whose_invalid_lines_cannot_be_saved_is_not_acknowledged() {
     let (exit, lease) = tokio::join!(driver.run(), subscription.lease());
 
     assert_eq!(exit, SubscriptionExit::SetAsideFailed(SetAsideError("the spool failed".to_owned())));
-    assert!(lease.unwrap_err().to_string().contains("could not be set aside: the spool failed"));
+    assert!(
+        lease
+            .unwrap_err()
+            .to_string()
+            .contains("could not be set aside: the spool failed")
+    );
     assert_eq!(peer.read_frame().await.unwrap().command(), "SUBSCRIBE");
     assert!(peer.read_frame().await.is_none());
 }

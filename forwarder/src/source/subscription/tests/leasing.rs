@@ -64,13 +64,17 @@ async fn a_message_without_a_valid_line_is_acknowledged_and_never_leased() {
 #[tokio::test]
 async fn an_unsaved_invalid_line_blocks_only_its_own_message() {
     let free_space = Arc::new(Notify::new());
-    let node = MockReaderNode { free_space: Some(Arc::clone(&free_space)), ..MockReaderNode::default() };
+    let node = MockReaderNode {
+        free_space: Some(Arc::clone(&free_space)),
+        ..MockReaderNode::default()
+    };
     let SubscriptionFixture { mut subscription, driver, mut peer, node } =
         fixture_with(node, CONNECTED, 1024).await;
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
         peer.send_bytes(message_frame(1, "", b"a 1 1\nbad")).await;
-        peer.send_bytes(message_frame(2, "packetboat-wire:1\n", b"not of a node")).await;
+        peer.send_bytes(message_frame(2, "packetboat-wire:1\n", b"not of a node"))
+            .await;
         peer.send_bytes(message_frame(3, "", b"b 1 1")).await;
 
         for valid_lines in ["a 1 1\n", "b 1 1\n"] {
@@ -98,7 +102,10 @@ async fn large_messages_waiting_for_disk_space_or_an_upgrade_do_not_block_others
     let with_invalid_line = ("", large_line + "bad\n");
 
     for (headers, body) in [newer_version, with_invalid_line] {
-        let node = MockReaderNode { free_space: Some(Arc::default()), ..MockReaderNode::default() };
+        let node = MockReaderNode {
+            free_space: Some(Arc::default()),
+            ..MockReaderNode::default()
+        };
         let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
             fixture_with(node, CONNECTED, 8 << 20).await;
         run_with_driver(driver, async {
@@ -124,7 +131,13 @@ fn two_line_part(seq: u64, raw: &str, encoding: BatchEncoding) -> BatchPart {
         BatchEncoding::Plain => raw.to_owned().into_bytes(),
         _ => zstd::bulk::compress(raw.as_bytes(), 1).unwrap(),
     };
-    BatchPart { seq, lines: 2, raw_bytes: u32::try_from(raw.len()).unwrap(), body: body.into(), plain: None }
+    BatchPart {
+        seq,
+        lines: 2,
+        raw_bytes: u32::try_from(raw.len()).unwrap(),
+        body: body.into(),
+        plain: None,
+    }
 }
 
 /// A batch of these two lines.
@@ -164,7 +177,12 @@ fn wire_message_in_lane(lane: Lane, id: u32, lines: usize) -> Vec<u8> {
     let origin = BatchOrigin { lane, ..BatchOrigin::new("us-east", Epoch([7; 16])) };
     let part = two_line_part(id.into(), &"a 1 1\n".repeat(lines), BatchEncoding::Plain);
     let parts = vec![BatchPart { lines: u32::try_from(lines).unwrap(), ..part }];
-    let batch = Batch { origin: Some(origin), encoding: BatchEncoding::Plain, parts, accepted_ms: 1..=2 };
+    let batch = Batch {
+        origin: Some(origin),
+        encoding: BatchEncoding::Plain,
+        parts,
+        accepted_ms: 1..=2,
+    };
     wire_message_from_batch(id, "acme", &batch, |_| {})
 }
 
@@ -221,7 +239,8 @@ async fn lines_under_the_headers_of_a_node_are_checked_too() {
             assert_eq!(expect_ack(&mut peer).await, format!("a\\c{id}"));
         }
 
-        peer.send_bytes(wire_message_from_lines(3, &["bad", "also bad"])).await;
+        peer.send_bytes(wire_message_from_lines(3, &["bad", "also bad"]))
+            .await;
         let ack = tokio::select! {
             lease = subscription.lease() => panic!("{lease:?}"),
             ack = expect_ack(&mut peer) => ack,
@@ -237,8 +256,10 @@ async fn a_wire_frame_that_fails_its_checks_is_set_aside_and_acknowledged() {
     let SubscriptionFixture { mut subscription, driver, mut peer, node } = broker_fixture().await;
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
-        peer.send_bytes(wire_message(1, "acme", BatchEncoding::Zstd, |body| body[20] ^= 1)).await;
-        peer.send_bytes(message_frame(2, "packetboat-wire:1\n", b"a 1 1")).await;
+        peer.send_bytes(wire_message(1, "acme", BatchEncoding::Zstd, |body| body[20] ^= 1))
+            .await;
+        peer.send_bytes(message_frame(2, "packetboat-wire:1\n", b"a 1 1"))
+            .await;
 
         for id in 1..=2 {
             let ack = tokio::select! {
@@ -260,12 +281,18 @@ async fn an_unacceptable_batch_of_a_node_is_nacked_with_the_reason() {
     let SubscriptionFixture { mut subscription, driver, mut peer, node } = agent_fixture().await;
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
-        peer.send_bytes(wire_message(1, "acme", BatchEncoding::Zstd, |body| body[20] ^= 1)).await;
-        peer.send_bytes(message_frame(2, "packetboat-wire:1\npacketboat-mesh:acme\n", &[b'a'; 1025])).await;
-        peer.send_bytes(wire_message(3, "acme", BatchEncoding::Zstd, |_| {})).await;
+        peer.send_bytes(wire_message(1, "acme", BatchEncoding::Zstd, |body| body[20] ^= 1))
+            .await;
+        peer.send_bytes(message_frame(2, "packetboat-wire:1\npacketboat-mesh:acme\n", &[b'a'; 1025]))
+            .await;
+        peer.send_bytes(wire_message(3, "acme", BatchEncoding::Zstd, |_| {}))
+            .await;
 
         let lease = subscription.lease().await.unwrap();
-        subscription.set_aside(lease, "loop: it has passed `us` before").await.unwrap();
+        subscription
+            .set_aside(lease, "loop: it has passed `us` before")
+            .await
+            .unwrap();
 
         for (id, reason) in [
             ("a\\c1", "the body's CRC32C is"),
@@ -505,13 +532,22 @@ async fn the_memory_limit_grows_with_the_prefetch() {
 
 /// Queues 5 backlog batches followed by 15 fresh one-line batches, and returns their lanes in lease order.
 async fn lanes_in_lease_order(fresh_first: bool, backlog_lines: usize) -> Vec<Lane> {
-    let settings = SubscriptionSettings { prefetch: 32, max_prefetch: 32, fresh_first, ..default_settings() };
+    let settings = SubscriptionSettings {
+        prefetch: 32,
+        max_prefetch: 32,
+        fresh_first,
+        ..default_settings()
+    };
     let SubscriptionFixture { mut subscription, driver, mut peer, .. } =
         fixture_with_settings(settings, 1024).await;
     run_with_driver(driver, async {
         peer.read_frame().await.unwrap();
         for id in 0..20 {
-            let (lane, lines) = if id < 5 { (Lane::Backlog, backlog_lines) } else { (Lane::Fresh, 1) };
+            let (lane, lines) = if id < 5 {
+                (Lane::Backlog, backlog_lines)
+            } else {
+                (Lane::Fresh, 1)
+            };
             peer.send_bytes(wire_message_in_lane(lane, id, lines)).await;
         }
         while subscription.messages.len() < 20 {

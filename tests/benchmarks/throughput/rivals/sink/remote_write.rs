@@ -42,7 +42,9 @@ pub(super) fn serve(mut connection: TcpStream, state: &RivalSinkState) -> Result
 
 /// The body of the first request in `bytes`, and the length of the request. `None` while it is incomplete.
 fn first_request(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
-    let Some(head_end) = memmem::find(bytes, b"\r\n\r\n") else { return Ok(None) };
+    let Some(head_end) = memmem::find(bytes, b"\r\n\r\n") else {
+        return Ok(None);
+    };
     let head = std::str::from_utf8(&bytes[..head_end]).context("a head is no text")?;
     let mut fields = head.lines().filter_map(|line| line.split_once(':'));
     let length = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
@@ -60,7 +62,9 @@ fn record_samples(write_request: &[u8], state: &RivalSinkState) -> Result<()> {
     let now = Instant::now();
 
     for field in ProtobufFieldIter(write_request) {
-        let (1, ProtobufFieldValue::Bytes(series)) = field? else { continue };
+        let (1, ProtobufFieldValue::Bytes(series)) = field? else {
+            continue;
+        };
         let mut name: &[u8] = b"";
         for field in ProtobufFieldIter(series) {
             match field? {

@@ -51,9 +51,14 @@ impl SinkFrameReader {
 
 /// The first frame in `bytes` and its length. `None` while it is incomplete.
 fn first_frame(bytes: &[u8]) -> Result<Option<(SinkFrame<'_>, usize)>> {
-    let head_start = bytes.iter().take_while(|&&byte| matches!(byte, b'\n' | b'\r')).count();
+    let head_start = bytes
+        .iter()
+        .take_while(|&&byte| matches!(byte, b'\n' | b'\r'))
+        .count();
     let frame = &bytes[head_start..];
-    let Some(head_end) = memmem::find(frame, b"\n\n") else { return Ok(None) };
+    let Some(head_end) = memmem::find(frame, b"\n\n") else {
+        return Ok(None);
+    };
     let head = &frame[..=head_end];
     let rest = &frame[head_end + 2..];
 
@@ -128,7 +133,9 @@ pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &RivalSinkSta
                 state.register_connection(&writer)?;
             } else if frame.head.starts_with(b"MESSAGE\n") {
                 state.arrivals().record_lines(frame.body);
-                last_ack_id = header_value(frame.head, "ack").context("a MESSAGE without ack")?.to_owned();
+                last_ack_id = header_value(frame.head, "ack")
+                    .context("a MESSAGE without ack")?
+                    .to_owned();
                 unacknowledged += 1;
                 if unacknowledged >= prefetch / 4 {
                     unacknowledged = 0;
@@ -183,7 +190,9 @@ mod tests {
             assert_eq!(used, frame.len());
         }
 
-        let (frame, _) = first_frame(b"MESSAGE\nack:7\ncontent-length:3\n\na\0b\0").unwrap().unwrap();
+        let (frame, _) = first_frame(b"MESSAGE\nack:7\ncontent-length:3\n\na\0b\0")
+            .unwrap()
+            .unwrap();
         assert_eq!((frame.body, header_value(frame.head, "ack")), (&b"a\0b"[..], Some("7")));
         assert!(first_frame(b"MESSAGE\ncontent-length:1\n\nabc\0").is_err());
     }

@@ -86,7 +86,9 @@ fn a_graphite_link_has_the_options_of_its_pool() {
         .forward
         .remove(0);
 
-    let Upstream::Database(Database::Graphite(graphite)) = link.upstream else { panic!() };
+    let Upstream::Database(Database::Graphite(graphite)) = link.upstream else {
+        panic!()
+    };
     assert_eq!(graphite.endpoints[0].to_string(), "g:7");
     assert_eq!((graphite.connections, graphite.confirm), (5, GraphiteConfirmMode::Kernel));
 }
@@ -114,7 +116,10 @@ fn two_queues_yaml(a: &str) -> String {
 fn check_queues(link: &str, expected: &[(&str, &str)]) {
     let mesh = Topology::parse(&two_queues_yaml(&format!("serve: true, forward: {link}"))).unwrap();
     let queues = &mesh.agents[0].forward[0].queues;
-    let queues: Vec<_> = queues.iter().map(|entry| (&*entry.queue, &*entry.destination)).collect();
+    let queues: Vec<_> = queues
+        .iter()
+        .map(|entry| (&*entry.queue, &*entry.destination))
+        .collect();
     assert_eq!(queues, expected, "{link}");
 }
 
@@ -129,7 +134,9 @@ fn a_link_carries_every_queue_or_the_one_it_names() {
     check_queues("{ to: eu, queue: /queue/b }", &[(b, b)]);
     check_queues("{ to: eu, queue: /queue/graphite }", &[(default, default)]);
 
-    let link = parse_agent("forward: { to: eu, queue: /queue/other }").forward.remove(0);
+    let link = parse_agent("forward: { to: eu, queue: /queue/other }")
+        .forward
+        .remove(0);
     assert_eq!((&*link.queues[0].queue, &*link.queues[0].destination), (default, "/queue/other"));
 }
 

@@ -15,8 +15,14 @@ fn settings(rate: bool) -> MuninSettings {
     let text = "mesh: m
 agents: { a: { poll: { munin: w } } }";
     let poll = Topology::parse(text).unwrap().agents.remove(0).poll.remove(0);
-    let PollTarget::Munin { name, .. } = poll.target else { panic!() };
-    MuninSettings { name_template: name, converts_to_rates: rate, timeout: Duration::MAX }
+    let PollTarget::Munin { name, .. } = poll.target else {
+        panic!()
+    };
+    MuninSettings {
+        name_template: name,
+        converts_to_rates: rate,
+        timeout: Duration::MAX,
+    }
 }
 
 /// Converts the timestamped responses in `responses` to lines, without the `servers.h.` prefix.
@@ -33,7 +39,10 @@ fn parse_responses(rate: bool, responses: &[(i64, &str)]) -> Vec<String> {
         }
         parser.finish_graph().unwrap();
         lines.extend(
-            parser.lines_mut().lines().map(|line| line.strip_prefix("servers.h.").unwrap().to_owned()),
+            parser
+                .lines_mut()
+                .lines()
+                .map(|line| line.strip_prefix("servers.h.").unwrap().to_owned()),
         );
     }
     lines
@@ -87,7 +96,11 @@ fn endless_responses_cause_an_error() {
         let line = |number: i32| line.replace('#', &format!("{number:0300}"));
         let lines = (0..).flat_map(|number| line(number).lines().map(str::to_owned).collect::<Vec<_>>());
 
-        assert!(lines.map(|line| parser.parse_line(&line)).any(|result| result.is_err()));
+        assert!(
+            lines
+                .map(|line| parser.parse_line(&line))
+                .any(|result| result.is_err())
+        );
     }
 }
 
@@ -97,7 +110,9 @@ fn nodes_with_endless_output_leave_memory_for_an_ordinary_node() {
     let settings = settings(false);
     let memory = poll_budget();
     let mut readings: [LatestReadings; 6] = Default::default();
-    let mut nodes = readings.each_mut().map(|readings| MuninParser::new(&settings, readings, 1, &memory));
+    let mut nodes = readings
+        .each_mut()
+        .map(|readings| MuninParser::new(&settings, readings, 1, &memory));
     let [ordinary, endless @ ..] = &mut nodes;
 
     for parser in endless {
@@ -125,7 +140,10 @@ fn counters_become_rates_if_wanted() {
         let polls = [(0, &*responses[0]), (10, &*responses[1]), (20, &*responses[2])];
         let all_lines = parse_responses(true, &polls);
 
-        let rates: Vec<_> = all_lines.iter().filter(|line| line.starts_with("other.load.c")).collect();
+        let rates: Vec<_> = all_lines
+            .iter()
+            .filter(|line| line.starts_with("other.load.c"))
+            .collect();
         assert_eq!(rates, expected, "{kind}");
         assert_eq!(all_lines.len() - rates.len(), 3, "a gauge stays as it is");
         assert_eq!(parse_responses(false, &polls).len(), 6);

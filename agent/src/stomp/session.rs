@@ -5,6 +5,8 @@
 //! send once the lines are on disk. Replies that do not depend on the disk are buffered separately. For subscribers,
 //! the caller supplies batches and the session turns them into MESSAGE frames.
 
+mod connect;
+mod receipts;
 mod subscriber;
 
 use std::sync::Arc;
@@ -18,14 +20,16 @@ use line::ValidatedLines;
 use spool::SubscriberDelivery;
 use tokio::time::Instant;
 
+use self::receipts::BUFFERED_RECEIPT_HEADER;
+pub(super) use self::receipts::ReceiptFrames;
 use super::error::{StompServerError, required_header};
 use super::frame::{ClientCommand, ClientFrame, redacted_excerpt};
-use super::negotiate::{self, NegotiatedHeartbeats};
+use super::negotiate::NegotiatedHeartbeats;
 use super::subscriptions::{ClientSubscription, SessionSubscriptions};
 use super::transaction::{BufferedAck, SessionTransactions};
 use super::{StompServerSettings, encode, node_batch};
 use crate::clients::budget::BudgetShare;
-use crate::users::{Credentials, DeclaredPeers, NodeMismatchError, Permissions, TrustedPeer};
+use crate::users::{Credentials, Permissions, TrustedPeer};
 
 /// One session, from CONNECT to its last frame.
 #[derive(Debug)]
@@ -70,8 +74,6 @@ pub(super) struct BufferedLines {
     pub(super) receipts: ReceiptFrames,
 }
 
-/// Marks a RECEIPT that guarantees no durability, because its frame is part of an open transaction.
-const BUFFERED_RECEIPT_HEADER: (&str, &[u8]) = ("packetboat-receipt", b"buffered");
 /// The line buffer capacity that an idle session may retain, in bytes.
 const MAX_IDLE_BUFFER_CAPACITY: usize = 4096;
 
@@ -81,17 +83,6 @@ pub(super) struct CommittedTransaction {
     pub(super) lines: BufferedLines,
     /// The deliveries that were acknowledged in it.
     pub(super) acked_deliveries: Vec<SubscriberDelivery>,
-}
-
-/// RECEIPTs to send once the lines in their frames are on disk.
-#[derive(Debug, Default)]
-pub(super) struct ReceiptFrames {
-    /// The frames, ready to be written.
-    pub(super) frames: Vec<u8>,
-    /// The `receipt` header of the first frame, for the ERROR that is sent if the commit fails.
-    pub(super) first_id: Option<Vec<u8>>,
-    /// The number of rejected lines that the first frame reports.
-    pub(super) first_rejected_lines: u64,
 }
 
 /// The external state needed to process a frame.
@@ -327,152 +318,6 @@ impl ServerSession {
         let mut final_frames = Vec::new();
         encode::append_error(self.version, &error.to_string(), receipt_id, extra_headers, &mut final_frames);
         SessionAction::Close { final_frames, error: Some(error) }
-    }
-
-    fn on_connect(&mut self, frame: &ClientFrame<'_>) -> Result<SessionAction, StompServerError> {
-        if self.is_connected || self.negotiated.is_some() {
-            return Err(StompServerError::AlreadyConnected(frame.command.as_str()));
-        }
-
-        // During a drain, admit only clients that may fetch the backlog. A producer that cannot connect keeps its
-        // metrics.
-        let is_node = frame.header("packetboat-node").is_some();
-        let may_fetch = self.settings.accepts_subscribers && (is_node || self.settings.needs_subscribers);
-        if self.settings.is_draining && !may_fetch {
-            return Err(StompServerError::Drained);
-        }
-
-        let version = negotiate::select_version(frame)?;
-        let heartbeats = negotiate::select_heartbeats(frame, version, &self.settings)?;
-
-        let owned_header = |name| frame.header(name).map(|value| value.into_owned());
-        self.claimed_node = owned_header("packetboat-node");
-        self.capabilities = Capabilities::parse(&owned_header(wire::CAPABILITIES_HEADER).unwrap_or_default());
-        self.negotiated = Some((version, heartbeats));
-        Ok(SessionAction::Authenticate(Credentials {
-            login: owned_header("login"),
-            passcode: owned_header("passcode"),
-        }))
-    }
-
-    /// Opens the session for a client that was admitted with `permissions`.
-    pub(super) fn on_authenticated(&mut self, permissions: Permissions) -> SessionAction {
-        let Some((version, heartbeats)) = self.negotiated.take() else {
-            return SessionAction::Continue;
-        };
-        self.version = version;
-        self.is_connected = true;
-
-        if let Err(error) = self.identify_client(permissions) {
-            return self.close_with_error(error.into(), None);
-        }
-        if !self.is_node {
-            // Only nodes may use dictionary encoding.
-            self.capabilities.series = false;
-        }
-
-        self.queue_connected_frame();
-        SessionAction::Open(heartbeats)
-    }
-
-    /// Returns the value of the `packetboat-encodings` header for this client.
-    fn offered_encodings(&self) -> String {
-        // Only nodes with a link may send compressed frames. Other clients send plain lines.
-        let body_encodings = if self.peer.is_some() {
-            "plain,zstd,remote-write"
-        } else {
-            "plain"
-        };
-
-        let mut encodings = vec![body_encodings];
-        if self.capabilities.series {
-            encodings.push(wire::SERIES_ENCODING);
-        }
-        if self.capabilities.watermarks && self.is_node {
-            encodings.push(wire::WATERMARK_CAPABILITY);
-        }
-        encodings.join(",")
-    }
-
-    /// Queues the response to CONNECT (STOMP 1.2, "CONNECTED Frame").
-    fn queue_connected_frame(&mut self) {
-        let version = self.version;
-        let encodings = self.offered_encodings();
-        let session = format!("packetboat-{}", self.number);
-        let offered_ms = self.settings.offered_heartbeat_interval.as_millis();
-        let requested_ms = self.settings.requested_heartbeat_interval.as_millis();
-        let heart_beat = format!("{offered_ms},{requested_ms}");
-
-        let mut headers: Vec<(&str, &[u8])> = vec![
-            ("version", version.as_str().as_bytes()),
-            ("session", session.as_bytes()),
-            ("server", concat!("packetboat/", env!("CARGO_PKG_VERSION")).as_bytes()),
-            ("packetboat-wire", wire::WIRE_VERSION.as_bytes()),
-            ("packetboat-encodings", encodings.as_bytes()),
-            ("packetboat-node", self.settings.node.as_bytes()),
-        ];
-        if version > StompVersion::V1_0 {
-            headers.push(("heart-beat", heart_beat.as_bytes()));
-        }
-
-        encode::append_frame(version, "CONNECTED", &headers, b"", &mut self.replies);
-    }
-
-    /// Determines whether the client is a node, and its effective permissions.
-    fn identify_client(&mut self, permissions: Permissions) -> Result<(), NodeMismatchError> {
-        let node = self.claimed_node.as_deref();
-        self.is_node = DeclaredPeers::is_node(&permissions, node);
-        self.peer = self.settings.trusted_peers.identify_peer(&permissions, node)?;
-        self.next_hop = if self.peer.is_some() {
-            None
-        } else {
-            self.settings
-                .next_hops
-                .iter()
-                .find(|hop| node == Some(hop.as_bytes()))
-                .cloned()
-        };
-
-        // In addition to its user's permissions, a node may always send its self-metrics.
-        self.permissions = match &self.peer {
-            Some(peer) => peer.permissions().clone(),
-            None => permissions,
-        };
-        Ok(())
-    }
-
-    /// Applies the settings of a reloaded topology. The caller must have collected all buffered lines. `permissions`
-    /// are the client's new permissions, if it has logged in.
-    pub(super) fn on_reload(
-        &mut self,
-        settings: Arc<StompServerSettings>,
-        permissions: Option<Permissions>,
-    ) -> Result<(), StompServerError> {
-        let old_settings = std::mem::replace(&mut self.settings, settings);
-        let queues = &self.settings.destinations;
-        let old_indexes: Vec<_> = queues
-            .iter()
-            .map(|name| old_settings.destinations.iter().position(|old_name| old_name == name))
-            .collect();
-        self.transactions.remap_queues(&old_indexes)?;
-        self.buffered_lines = BufferedLines::new(queues.len());
-        self.sender_status = self.settings.peer_tracker.sender_status_feed();
-
-        let old_permissions = self.permissions.clone();
-        let was_peer = self.is_peer();
-        if let Some(permissions) = permissions {
-            self.identify_client(permissions)?;
-        }
-
-        let has_new_permissions = self.permissions != old_permissions;
-        if self.subscriptions.is_any_open() && (has_new_permissions || self.is_peer() != was_peer) {
-            return Err(StompServerError::Reloaded);
-        }
-        // An open transaction may contain lines that are no longer permitted.
-        if self.transactions.is_any_open() && has_new_permissions {
-            return Err(StompServerError::PermissionsChanged);
-        }
-        Ok(())
     }
 
     /// Whether the client is another node with a declared link to this one.
@@ -753,64 +598,6 @@ impl ServerSession {
         self.transactions.end(&name)?;
         self.queue_immediate_receipt(frame, None, 0);
         Ok(SessionAction::Continue)
-    }
-
-    /// Queues an immediate RECEIPT if `frame` requests one.
-    fn queue_immediate_receipt(
-        &mut self,
-        frame: &ClientFrame<'_>,
-        extra_header: Option<(&str, &[u8])>,
-        rejected_lines: u64,
-    ) {
-        if let Some(id) = frame.header("receipt") {
-            encode::append_receipt(self.version, &id, extra_header, rejected_lines, &mut self.replies);
-        }
-    }
-
-    /// Returns the RECEIPT for `frame`, if it requests one.
-    fn build_receipt(&self, frame: &ClientFrame<'_>, rejected_lines: u64) -> ReceiptFrames {
-        let mut receipts = ReceiptFrames::default();
-        receipts.add_if_requested(self.version, frame, rejected_lines);
-        receipts
-    }
-}
-
-impl ReceiptFrames {
-    /// Adds `rejected_lines` to the count that the first RECEIPT reports.
-    pub(super) fn add_rejected_lines(&mut self, version: StompVersion, rejected_lines: u64) {
-        if rejected_lines == 0 {
-            return;
-        }
-        let Some(id) = &self.first_id else { return };
-
-        // Encode the current RECEIPT again, to find out how many bytes to replace.
-        let mut old_frame = Vec::new();
-        encode::append_receipt(version, id, None, self.first_rejected_lines, &mut old_frame);
-
-        self.first_rejected_lines += rejected_lines;
-        let mut new_frame = Vec::new();
-        encode::append_receipt(version, id, None, self.first_rejected_lines, &mut new_frame);
-        self.frames.splice(..old_frame.len(), new_frame);
-    }
-
-    /// Adds the RECEIPTs of later frames.
-    pub(super) fn append(&mut self, later: Self) {
-        if self.frames.is_empty() {
-            *self = later;
-        } else {
-            self.frames.extend_from_slice(&later.frames);
-        }
-    }
-
-    /// Adds a RECEIPT if `frame` requests one.
-    fn add_if_requested(&mut self, version: StompVersion, frame: &ClientFrame<'_>, rejected_lines: u64) {
-        let Some(id) = frame.header("receipt") else { return };
-
-        if self.frames.is_empty() {
-            self.first_id = Some(id.to_vec());
-            self.first_rejected_lines = rejected_lines;
-        }
-        encode::append_receipt(version, &id, None, rejected_lines, &mut self.frames);
     }
 }
 

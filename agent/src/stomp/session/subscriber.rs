@@ -5,7 +5,8 @@ use forwarder::wire::{self, EncodedBatch, WatermarkFeed};
 use forwarder::{Batch, Lane};
 use spool::{BacklogName, SubscriberDelivery};
 
-use super::{BUFFERED_RECEIPT_HEADER, DeliveryAction, ServerSession, SessionAction};
+use super::receipts::BUFFERED_RECEIPT_HEADER;
+use super::{DeliveryAction, ServerSession, SessionAction};
 use crate::stomp::error::{StompServerError, truncate_reason};
 use crate::stomp::frame::{ClientCommand, ClientFrame};
 use crate::stomp::message;
@@ -116,7 +117,9 @@ impl ServerSession {
                 ..EncodedBatch::default()
             };
             let message_number = self.subscriptions.allocate_message_number();
-            let frame = message::build_frame(self.version, &subscription, message_number, false, &encoded);
+            let is_redelivered = false;
+            let frame =
+                message::build_frame(self.version, &subscription, message_number, is_redelivered, &encoded);
             self.replies.extend(frame);
         }
     }

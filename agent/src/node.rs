@@ -206,7 +206,7 @@ impl RunningNode {
             clock.clone(),
         )?;
 
-        let draining_since_ms = admin_state.subscribe().borrow().draining_since_ms;
+        let draining_since = admin_state.subscribe().borrow().draining_since_ms;
         Ok(Self {
             jobs: JobRunner::new(&setup).await,
             context: NodeContext {
@@ -225,7 +225,7 @@ impl RunningNode {
             monitor,
             survey_history: SurveyHistory::default(),
             peer_query_config: watch::Sender::default(),
-            draining_since: draining_since_ms,
+            draining_since,
         })
     }
 
@@ -372,8 +372,8 @@ impl RunningNode {
 
     /// Starts the jobs that are not running yet, and publishes the current setup to the monitor.
     async fn start_jobs(&mut self) -> Result<()> {
-        let Self { setup, context, draining_since: draining_since_ms, .. } = self;
-        let is_draining = draining_since_ms.is_some();
+        let Self { setup, context, draining_since, .. } = self;
+        let is_draining = draining_since.is_some();
 
         self.clients.set_limits(setup.limits);
         context.intake.cardinality().set_limit(setup.limits.series_per_client);
@@ -409,7 +409,7 @@ impl RunningNode {
             node: setup.node.clone(),
             links,
             users,
-            draining_since_ms: *draining_since_ms,
+            draining_since_ms: *draining_since,
         });
         self.jobs.forget_removed_links(&context.metrics);
         Ok(())

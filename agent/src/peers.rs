@@ -269,7 +269,7 @@ mod tests {
 
     fn example_peers() -> PeerTracker {
         let peer =
-            |name: &str, reports| model::SendingPeer { name: name.to_owned(), sends_self_metrics: reports };
+            |name: &str, sends_self_metrics| model::SendingPeer { name: name.to_owned(), sends_self_metrics };
         let peers = PeerTracker::empty();
         peers.reconfigure(&[peer("dmz", true), peer("standby", false)], &[], clock_reading(START).steady());
         peers
@@ -308,7 +308,7 @@ mod tests {
         receive_batch(&peers, "dmz", None, START + 7 * MS);
 
         let peer =
-            |name: &str, reports| model::SendingPeer { name: name.to_owned(), sends_self_metrics: reports };
+            |name: &str, sends_self_metrics| model::SendingPeer { name: name.to_owned(), sends_self_metrics };
         peers.reconfigure(
             &[peer("dmz", true), peer("new", false)],
             &[],

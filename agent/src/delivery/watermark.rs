@@ -96,7 +96,7 @@ pub(crate) struct WatermarkPlan {
     pub(crate) competitors: Vec<RosterMember>,
     /// The number of nodes that write an origin's metrics to a database, keyed by this node's databases and by origin.
     pub(crate) writer_counts: BTreeMap<(String, String), usize>,
-    /// The keys of `writers` whose nodes are all in one [consumer group](RosterMember::consumer_group).
+    /// The keys of `writer_counts` whose nodes are all in one [consumer group](RosterMember::consumer_group).
     pub(crate) written_by_one_group: BTreeSet<(String, String)>,
 }
 

@@ -137,12 +137,13 @@ impl AgentBacklogs {
         let mut outlets = Vec::new();
         for backlog in &self.all {
             let name = &backlog.config.name;
-            let next_hop = backlog.next_hop(agent);
+            let destination = backlog.next_hop(agent);
 
-            if matches!(next_hop, OutletDestination::Database(_)) || mesh.watermarked_backlogs.contains(name)
+            if matches!(destination, OutletDestination::Database(_))
+                || mesh.watermarked_backlogs.contains(name)
             {
                 let queue = mesh.queues[backlog.queue_index].name.clone();
-                outlets.push(MetricOutlet { backlog: name.clone(), queue, destination: next_hop });
+                outlets.push(MetricOutlet { backlog: name.clone(), queue, destination });
             }
         }
         outlets

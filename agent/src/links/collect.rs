@@ -23,32 +23,40 @@ use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
 use crate::users::TrustedPeer;
 
+/// What the topology says about one `collect` entry.
+pub(crate) struct CollectorConfig<'a> {
+    pub(crate) mesh: &'a str,
+    /// The name of the collecting agent.
+    pub(crate) node: &'a str,
+    pub(crate) link: &'a CollectLink,
+    /// The expected origins of the batches.
+    pub(crate) origins: Vec<String>,
+}
+
 /// One node or broker to collect from.
 pub(crate) struct CollectorTask {
     spool_connector: SpoolConnector,
-    config: CollectLink,
+    link: CollectLink,
     settings: SubscriptionSettings,
     validator: Arc<IntakeLineValidator>,
     observer: Arc<ReaderDeliveryObserver>,
 }
 
 impl CollectorTask {
-    /// Creates the collector for the `collect` entry of agent `node` in `mesh`. `origins` lists the expected batch
-    /// origins.
     pub(crate) fn new(
-        (mesh, node): (&str, &str),
-        collect: &CollectLink,
-        origins: Vec<String>,
+        config: CollectorConfig<'_>,
         intake: Intake,
         peers: PeerTracker,
         delivery: DeliveryState,
         clock: Clock,
     ) -> Self {
+        let CollectorConfig { mesh, node, link, origins } = config;
+
         let validator =
-            IntakeLineValidator::new(&collect.from, intake.clone(), InputKind::Collect, clock.clone());
+            IntakeLineValidator::new(&link.from, intake.clone(), InputKind::Collect, clock.clone());
         let observer = ReaderDeliveryObserver::new(
-            &collect.from,
-            &collect.upstream,
+            &link.from,
+            &link.upstream,
             ReaderRole::Collector,
             intake.clone(),
             peers,
@@ -57,24 +65,21 @@ impl CollectorTask {
         );
 
         let settings = SubscriptionSettings {
-            queue: collect.queue.clone(),
+            queue: link.queue.clone(),
             mesh: mesh.into(),
             prefetch: INITIAL_PREFETCH,
             max_prefetch: MAX_PREFETCH,
-            fresh_first: collect.pacing.fresh_first,
-            subscribe_headers: collect.upstream.subscribe_headers.clone(),
+            fresh_first: link.pacing.fresh_first,
+            subscribe_headers: link.upstream.subscribe_headers.clone(),
             unacked_timeout: UNACKED_MESSAGE_TIMEOUT,
             clock: clock.clone(),
         };
 
-        let peer = InboundPeer { name: collect.from.clone(), origins };
+        let peer = InboundPeer { name: link.from.clone(), origins };
         let store = CollectedBatchStore {
             intake,
-            queue: collect.queue.clone(),
-            sender: SenderIdentity {
-                input: InputKind::Collect,
-                peer: collect.name.as_str().into(),
-            },
+            queue: link.queue.clone(),
+            sender: SenderIdentity { input: InputKind::Collect, peer: link.name.as_str().into() },
             node: node.to_owned(),
             peer: TrustedPeer::for_collection(&peer),
             clock,
@@ -83,7 +88,7 @@ impl CollectorTask {
 
         Self {
             spool_connector: SpoolConnector { store },
-            config: collect.clone(),
+            link: link.clone(),
             settings,
             validator: Arc::new(validator),
             observer: Arc::new(observer),
@@ -92,7 +97,7 @@ impl CollectorTask {
 
     /// Collects until `stop`.
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
-        let CollectLink { upstream, pacing, .. } = &self.config;
+        let CollectLink { upstream, pacing, .. } = &self.link;
         let node = &self.spool_connector.store.node;
         let hooks = SubscriptionHooks {
             validator: self.validator.clone(),

@@ -194,11 +194,12 @@ impl ConsumerTask {
             .link_observer(REJECTED_SAMPLES_BACKLOG, "consumer");
         let watch = LinkWatch::new(REJECTED_SAMPLES_BACKLOG, self.clock.clone(), observer);
 
+        let is_ordered = true;
         pump_with_reconnect(
             &mut source,
             uplink,
             ReconnectBackoff::default(),
-            PoisonDetector::new(true),
+            PoisonDetector::new(is_ordered),
             &watch,
             stop,
         )

@@ -51,14 +51,7 @@ pub(crate) trait DatabaseSendJob {
 impl DatabaseConnector {
     /// Runs `job` with uplinks to the database.
     pub(crate) async fn run<J: DatabaseSendJob>(&self, job: J) -> J::Output {
-        let Self {
-            name,
-            database,
-            pacing,
-            network,
-            intake,
-            restart_observer: observer,
-        } = self;
+        let Self { name, database, pacing, network, intake, restart_observer } = self;
         match database {
             Database::Graphite(upstream) => {
                 let hung_endpoints = HungEndpoints::default();
@@ -70,10 +63,10 @@ impl DatabaseConnector {
                         Arc::clone(network),
                         &hung_endpoints,
                         intake.clone(),
-                        Arc::clone(observer),
+                        Arc::clone(restart_observer),
                     )
                 };
-                observer.probe_during(job.run(new_uplink), &**network).await
+                restart_observer.probe_during(job.run(new_uplink), &**network).await
             }
             Database::Prometheus(upstream) => {
                 job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone()))
@@ -100,13 +93,13 @@ impl GraphiteUplink {
         network: Arc<dyn SocketConnector>,
         hung_endpoints: &HungEndpoints,
         intake: Intake,
-        observer: Arc<RestartObserver>,
+        restart_observer: Arc<RestartObserver>,
     ) -> Self {
         let rejections = DatabaseRejectionTracker::new(name, intake);
         let on_long_name = move |line: &[u8]| rejections.record_long_name(line);
         let graphite =
             GraphiteDestination::new(name, upstream, pacing, network, hung_endpoints, on_long_name)
-                .with_observer(observer);
+                .with_observer(restart_observer);
         Self { graphite, name_to_log: Some(name.to_owned()) }
     }
 }

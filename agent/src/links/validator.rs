@@ -94,7 +94,7 @@ impl IntakeLineValidator {
         self.intake
             .record_invalidated_lines_as_lost(stats.invalidated_count, &stats.rejections);
 
-        let request = remote_write::join_chunks(chunks.into_iter().map(|chunk| chunk.chunk));
+        let request = remote_write::join_chunks(chunks.into_iter().map(|routed_chunk| routed_chunk.chunk));
         Some(ValidatedBody { lines: request.into(), dead_letters })
     }
 

@@ -25,7 +25,7 @@ use crate::inputs::poll::prometheus::ExporterScraper;
 use crate::inputs::poll::{self, PollContext, Pollable, TargetPoller};
 use crate::inputs::self_metrics::{LineTotals, SelfMetricsReporter};
 use crate::links::backlog_sender::BacklogSender;
-use crate::links::collect::CollectorTask;
+use crate::links::collect::{CollectorConfig, CollectorTask};
 use crate::links::consume::ConsumerTask;
 use crate::links::failover::FailoverConnector;
 use crate::metrics::NodeMetrics;
@@ -253,9 +253,13 @@ impl JobRunner {
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
             NodeJob::Collect { from, origins } => {
-                let names = (mesh_name, node_name);
-                let collector =
-                    CollectorTask::new(names, from, origins.clone(), intake, peers, delivery, clock);
+                let config = CollectorConfig {
+                    mesh: mesh_name,
+                    node: node_name,
+                    link: from,
+                    origins: origins.clone(),
+                };
+                let collector = CollectorTask::new(config, intake, peers, delivery, clock);
                 let watch = self.get_or_create_watch(&from.name, context);
                 tasks.spawn_fallible(job_name, |stop| async move {
                     let run_collector = |stop| collector.run(&watch, stop).map(Ok);
@@ -473,13 +477,13 @@ impl SharedPollState {
         let target = poll.target.to_string();
         let sender = SenderIdentity { input, peer: target.as_str().into() };
         let client_errors = intake.client_errors();
-        let feed = PollContext { intake, sender, clock, memory: self.memory_budget.clone() };
+        let poll_context = PollContext { intake, sender, clock, memory: self.memory_budget.clone() };
 
         let poller = TargetPoller {
             target,
             interval: poll.every,
             client,
-            context: feed,
+            context: poll_context,
             client_errors,
             metrics,
         };

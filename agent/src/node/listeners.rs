@@ -203,12 +203,12 @@ impl NodeServers {
         monitor: &NodeMonitor,
         clock: &Clock,
     ) -> Self {
-        let ListenerBackends { stomp, http_inputs: posts, auth, surveyor } = backends;
+        let ListenerBackends { stomp, http_inputs, auth, surveyor } = backends;
         let mut servers = Self {
             servers: Vec::new(),
             stomp: watch::Sender::new(stomp),
             previous_stomp_backends: Vec::new(),
-            http_inputs: watch::Sender::new(posts),
+            http_inputs: watch::Sender::new(http_inputs),
             otlp_collisions: Arc::default(),
             auth: watch::Sender::new(auth),
             surveyor: watch::Sender::new(surveyor),

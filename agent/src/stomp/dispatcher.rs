@@ -84,14 +84,7 @@ impl SubscriptionDispatcher {
         node: Option<&[u8]>,
         queues: &[QueueSubscribers],
     ) {
-        let ClientSubscription {
-            number,
-            queue,
-            prefetch,
-            lane,
-            uses_wire_format: takes_frames,
-            ..
-        } = *subscription;
+        let ClientSubscription { number, queue, prefetch, lane, uses_wire_format, .. } = *subscription;
         let Some(subscribers) = queues.get(queue).cloned() else {
             return;
         };
@@ -107,7 +100,7 @@ impl SubscriptionDispatcher {
 
         // A node that requests no lane gets all batches in order.
         let subscribers = match node {
-            Some(node) if takes_frames && lane.is_none() => feeds
+            Some(node) if uses_wire_format && lane.is_none() => feeds
                 .ordered_subscribers
                 .entry(queue)
                 .or_insert_with(|| subscribers.with_ordered_session(node))

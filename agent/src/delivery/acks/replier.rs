@@ -391,8 +391,9 @@ impl AckReplier {
         clock: &Clock,
     ) -> usize {
         let replies = self.take_replies(ReplyRecipients::All, spool, clock).await;
+        let wants_receipt = true;
         for (queue, reply) in &replies {
-            reply.send(connection, queue, true, clock.now());
+            reply.send(connection, queue, wants_receipt, clock.now());
         }
         replies.len()
     }

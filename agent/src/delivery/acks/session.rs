@@ -33,9 +33,14 @@ pub(super) struct ReplySessionConnector<'a, C> {
 }
 
 impl<'a, C: Connect> ReplySessionConnector<'a, C> {
-    pub(super) fn new(connect: C, acks: &'a AckTracker, broker: &'a str, direction: ReplyDirection) -> Self {
+    pub(super) fn new(
+        connector: C,
+        acks: &'a AckTracker,
+        broker: &'a str,
+        direction: ReplyDirection,
+    ) -> Self {
         Self {
-            connector: connect,
+            connector,
             acks,
             broker,
             direction,

@@ -79,8 +79,8 @@ pub(super) struct FeedState {
 }
 
 impl FeedState {
-    pub(super) fn new(feed: InboundFeed, checkpoint: FeedCheckpoint, max_ranges: usize) -> Self {
-        Self { config: feed, checkpoint, max_ranges }
+    pub(super) fn new(config: InboundFeed, checkpoint: FeedCheckpoint, max_ranges: usize) -> Self {
+        Self { config, checkpoint, max_ranges }
     }
 
     /// Returns the state to carry over when the feed is reconfigured as `new_config`.

@@ -4,7 +4,7 @@ use tokio::io::AsyncRead;
 
 use super::*;
 use crate::tls::testing::CertificateSpec;
-use crate::tls::tests::TlsFixture as Tls;
+use crate::tls::tests::TlsFixture;
 use crate::tls::{ClientCertPolicy, ListenerCertificates};
 
 /// Runs `test` against a server with a plaintext listener and a TLS listener. `test` receives the TLS address.
@@ -33,7 +33,7 @@ async fn with_both_ports_and_limits<F: Future<Output = ()>>(
     .await;
 }
 
-async fn certificates(tls: &Tls) -> ListenerCertificates {
+async fn certificates(tls: &TlsFixture) -> ListenerCertificates {
     tls.load_certificates(&tls.server_settings()).await
 }
 
@@ -54,7 +54,7 @@ async fn read_until(stream: &mut (impl AsyncRead + Unpin), expected: &str) -> St
 
 #[tokio::test]
 async fn a_send_gets_its_receipt_over_tls() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         let mut client = tls.connect(address, None).await.unwrap();
@@ -81,7 +81,7 @@ async fn a_send_gets_its_receipt_over_tls() {
 
 #[tokio::test]
 async fn a_full_spool_does_not_keep_tls_clients_that_have_disconnected() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         rig.fill_spool().await;
@@ -99,7 +99,7 @@ async fn a_full_spool_does_not_keep_tls_clients_that_have_disconnected() {
 
 #[tokio::test]
 async fn many_receipts_reach_a_client_that_reads_late() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         let mut client = tls.connect(address, None).await.unwrap();
@@ -130,7 +130,7 @@ async fn many_receipts_reach_a_client_that_reads_late() {
 
 #[tokio::test]
 async fn a_client_on_the_wrong_port_gets_an_error() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
         let mut plain = RawStompClient::connect_tcp(address).await;
@@ -155,7 +155,7 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
 
 #[tokio::test]
 async fn a_silent_client_is_closed_in_time_while_others_are_served() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     let acceptor = acceptor.with_timeout(Duration::from_secs(3));
     with_both_ports(default_settings(), acceptor, async |rig: TestStompServer, address| {
@@ -191,7 +191,7 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
 
 #[tokio::test]
 async fn a_client_over_the_limit_gets_an_error_over_tls() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertPolicy::Required);
     with_both_ports_and_limits(
         access_with_connection_limit(1).clients,
@@ -213,7 +213,7 @@ async fn a_client_over_the_limit_gets_an_error_over_tls() {
 
 #[tokio::test]
 async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let mutual = tls.load_certificates(&tls.mutual_tls_settings()).await;
     let certificate = tls.ca.issue(CertificateSpec::for_hosts(&["web-1.test"]));
     with_both_ports(
@@ -244,7 +244,7 @@ async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
 /// The agent stops at once, even during a handshake.
 #[tokio::test]
 async fn an_open_handshake_does_not_delay_a_stop() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let acceptor = certificates(&tls)
         .await
         .acceptor(ClientCertPolicy::Required)

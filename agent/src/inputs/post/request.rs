@@ -1,0 +1,200 @@
+//! Admits a request to any HTTP input: checks the login, the limits and the queue, and rechecks after a reload.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use line::{InputKind, SenderIdentity};
+use percent_encoding::percent_decode_str;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use topology::model::OtlpSettings;
+use topology::text::EscapedBytes;
+
+use super::PostError;
+use crate::clients::{ClientLimiter, ConnectionPermit};
+use crate::ingest::intake::Intake;
+use crate::users::{AuthenticatedUser, AuthenticationError, LoginAttempt, Permissions, Users};
+
+/// Everything that a request needs from the node. A reload or a drain replaces it.
+#[derive(Clone)]
+pub(crate) struct HttpInputBackend {
+    pub(crate) users: Users,
+    /// The default queue is first.
+    pub(crate) queues: Arc<[String]>,
+    pub(crate) intake: Intake,
+    /// Whether the agent is being drained.
+    pub(crate) is_draining: bool,
+    pub(crate) otlp: OtlpSettings,
+}
+
+/// The client that sends a request.
+#[derive(Debug, Clone)]
+pub(crate) struct HttpClientIdentity {
+    pub(crate) address: IpAddr,
+    /// The names in its verified certificate. Empty if it presented none.
+    pub(crate) certificate_names: Arc<[String]>,
+}
+
+/// A request that was admitted.
+pub(crate) struct PostRequest {
+    backend_updates: watch::Receiver<HttpInputBackend>,
+    pub(crate) intake: Intake,
+    client: HttpClientIdentity,
+    admission: AuthenticatedUser,
+    path: String,
+    pub(crate) queue: String,
+    pub(crate) sender: SenderIdentity,
+    pub(crate) permit: ConnectionPermit,
+    /// The client exceeded its rate limit, so further lines are delayed until this time.
+    pub(super) throttled_until: Option<Instant>,
+}
+
+impl PostRequest {
+    /// Authenticates the sender, and checks that the spool is accepting metrics for the queue.
+    pub(crate) async fn admit(
+        backend_updates: &watch::Receiver<HttpInputBackend>,
+        clients: &ClientLimiter,
+        client: HttpClientIdentity,
+        input: InputKind,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Self, PostError> {
+        if headers.contains_key(header::ORIGIN) {
+            return Err(PostError::BrowserRequest);
+        }
+
+        let mut permit = clients
+            .admit_connection(client.address, input)
+            .map_err(PostError::TooManyRequests)?;
+        let mut backend_updates = backend_updates.clone();
+        let backend = backend_updates.borrow_and_update().clone();
+
+        let (login, passcode) = parse_basic_auth(headers).unzip();
+        let claim = LoginAttempt {
+            login: login.as_deref(),
+            passcode: passcode.as_deref(),
+            certificate_names: &client.certificate_names,
+            peer: client.address,
+        };
+        let admission = match backend.users.authenticate(claim).await {
+            Ok(admission) => admission,
+            Err(error) => {
+                if error != AuthenticationError::MissingCredentials {
+                    clients.record_rejected_login();
+                    backend
+                        .intake
+                        .client_errors()
+                        .on_session_error(client.address, &error.to_string());
+                }
+                return Err(error.into());
+            }
+        };
+
+        let queue = backend.resolve_queue(path, &admission.permissions)?;
+        if backend.intake.full_queues().is_queue_full(&queue) {
+            return Err(PostError::SpoolFull);
+        }
+
+        Ok(Self {
+            sender: SenderIdentity {
+                input,
+                peer: client.address.to_canonical().to_string().into(),
+            },
+            throttled_until: permit.charge_rate_limit(0, Instant::now()),
+            backend_updates,
+            intake: backend.intake,
+            client,
+            admission,
+            path: path.to_owned(),
+            queue,
+            permit,
+        })
+    }
+
+    pub(crate) fn permissions(&self) -> &Permissions {
+        &self.admission.permissions
+    }
+
+    /// Counts metrics against the client's rate limit.
+    pub(crate) fn charge_rate_limit(&mut self, metrics: u64) {
+        self.throttled_until = self.permit.charge_rate_limit(metrics, Instant::now());
+    }
+
+    /// Waits for free space in the spool, then rechecks the user and queue if there has been a reload or a drain.
+    pub(crate) async fn wait_for_capacity(&mut self, max_wait: Duration) -> Result<(), PostError> {
+        let has_capacity = timeout(max_wait, self.intake.wait_for_capacity(&self.queue))
+            .await
+            .is_ok();
+
+        if self.backend_updates.has_changed().unwrap_or_default() {
+            let backend = self.backend_updates.borrow_and_update().clone();
+            self.admission = backend
+                .users
+                .reauthenticate(&self.admission, &self.client.certificate_names)
+                .await?;
+            self.queue = backend.resolve_queue(&self.path, &self.admission.permissions)?;
+        }
+
+        if has_capacity {
+            Ok(())
+        } else {
+            Err(PostError::SpoolFull)
+        }
+    }
+}
+
+impl HttpInputBackend {
+    /// Resolves `path` to a queue. Fails if the agent is draining or `permissions` do not allow the queue.
+    fn resolve_queue(&self, path: &str, permissions: &Permissions) -> Result<String, PostError> {
+        if self.is_draining {
+            return Err(PostError::Draining);
+        }
+
+        let name: Vec<u8> = percent_decode_str(path).collect();
+        let Some(queue) = self.find_queue(path, &name) else {
+            let valid_paths: Vec<_> = self
+                .queues
+                .iter()
+                .map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)))
+                .collect();
+            return Err(PostError::UnknownQueue(EscapedBytes(&name).to_string(), valid_paths.join(", ")));
+        };
+
+        if !permissions.may_send(queue) {
+            let login = permissions.login().unwrap_or_default().to_owned();
+            return Err(PostError::NotAllowed(login, queue.clone()));
+        }
+        Ok(queue.clone())
+    }
+
+    /// Finds the queue that `path` names, either as written or percent-decoded.
+    fn find_queue(&self, path: &str, decoded_path: &[u8]) -> Option<&String> {
+        if path == "/" {
+            return self.queues.first();
+        }
+
+        // A path always starts with a slash, but a queue name need not.
+        let without_slash = decoded_path.get(1..).unwrap_or_default();
+        let candidates = [path.as_bytes(), decoded_path, without_slash];
+        candidates
+            .into_iter()
+            .find_map(|name| self.queues.iter().find(|queue| queue.as_bytes() == name))
+    }
+}
+
+/// Returns the Basic authentication login and passcode.
+fn parse_basic_auth(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = value.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+
+    let pair = BASE64_STANDARD.decode(token.trim()).ok()?;
+    let colon = pair.iter().position(|&byte| byte == b':')?;
+    Some((pair[..colon].to_vec(), pair[colon + 1..].to_vec()))
+}

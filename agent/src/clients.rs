@@ -123,7 +123,7 @@ impl ClientLimiter {
         let inherited_delay = std::mem::take(&mut client.leftover_delay);
         drop(clients);
 
-        let paid_up = if inherited_delay.is_zero() {
+        let finish_time = if inherited_delay.is_zero() {
             None
         } else {
             Some(Instant::now() + inherited_delay)
@@ -132,7 +132,7 @@ impl ClientLimiter {
             limiter: self.clone(),
             client: client_id,
             input,
-            finish_time: paid_up,
+            finish_time,
             silence_token: None,
         })
     }

@@ -79,6 +79,9 @@ impl DatagramValidator {
     }
 
     /// Rejects the `head` of a datagram if it is the second half of a line. Returns whether it did.
+    ///
+    /// This also settles the buffered tail of `sender`: it is rejected together with a `head` that continues it, and is
+    /// otherwise validated as a line of its own.
     fn reject_if_continuation(
         &mut self,
         head: &[u8],

@@ -12,7 +12,7 @@ const ESTIMATED_LINE_BYTES: usize = 32;
 #[derive(Debug, Default)]
 pub struct ValidatedLines {
     /// LF-terminated `name value timestamp` lines. Callers may move the buffer out, but must modify it only through
-    /// `revise`.
+    /// [`Self::apply_revisions`] or [`Self::rename_all`].
     pub lines: Vec<u8>,
     /// One entry per valid line, which avoids scanning for the names again.
     lengths: Vec<LineLengths>,

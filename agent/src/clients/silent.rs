@@ -30,8 +30,8 @@ struct EvictableConnection {
 }
 
 impl SilentConnections {
-    /// Adds a new connection, which counts as silent while `silence` is alive.
-    pub(crate) fn add(&mut self, silence: Weak<()>, session: AbortHandle) {
+    /// Adds a new connection, which counts as silent while `silence_token` is alive.
+    pub(crate) fn add(&mut self, silence_token: Weak<()>, session: AbortHandle) {
         // Prune only when the queue would have to grow, which amortizes the cost.
         if self.connections.len() == self.connections.capacity() {
             self.connections.retain(EvictableConnection::is_silent);
@@ -40,7 +40,7 @@ impl SilentConnections {
 
         self.connections.push_back(EvictableConnection {
             accepted_at: Instant::now(),
-            silence_token: silence,
+            silence_token,
             session,
         });
     }

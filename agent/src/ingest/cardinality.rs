@@ -149,19 +149,23 @@ impl CardinalityTracker {
 
     pub(crate) fn view(&self) -> CardinalityView {
         let CardinalityState {
-            known_series: known,
+            known_series,
             clients,
             prefixes,
-            expected_to_grow: expected,
+            expected_to_grow,
             new_site_until,
             ..
         } = &*self.0.lock();
         CardinalityView {
-            known: known.len() as u64,
-            is_full: known.is_full(),
-            clients: clients.top_views(expected),
+            known: known_series.len() as u64,
+            is_full: known_series.is_full(),
+            clients: clients.top_views(expected_to_grow),
             prefixes: prefixes.top_views(&ClientSet::default()),
-            fleet_spike: clients.detect_fleet_spike(expected, known.len(), new_site_until.is_some()),
+            fleet_spike: clients.detect_fleet_spike(
+                expected_to_grow,
+                known_series.len(),
+                new_site_until.is_some(),
+            ),
         }
     }
 }

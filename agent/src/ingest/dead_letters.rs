@@ -79,12 +79,12 @@ mod tests {
         lines: usize,
         bytes: usize,
     ) -> usize {
-        let mut checked = ValidatedLines::default();
-        validate_lines(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut checked);
+        let mut validated_lines = ValidatedLines::default();
+        validate_lines(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut validated_lines);
 
-        limiter.trim_to_limit(&sender(peer), second, &mut checked);
-        assert_eq!(checked.rejected_count(), lines as u64, "every line is kept or counted");
-        checked.rejected.len()
+        limiter.trim_to_limit(&sender(peer), second, &mut validated_lines);
+        assert_eq!(validated_lines.rejected_count(), lines as u64, "every line is kept or counted");
+        validated_lines.rejected.len()
     }
 
     #[test]
@@ -103,10 +103,14 @@ mod tests {
         let mut limiter = DeadLetterRateLimiter::default();
         assert_eq!(send_invalid_lines(&mut limiter, "a", 1, 100, 10), 100);
 
-        let mut checked = ValidatedLines::default();
-        validate_lines(b"x\n", 0, &mut checked);
-        limiter.trim_to_limit(&SenderIdentity { input: InputKind::Stomp, peer: "a".into() }, 1, &mut checked);
-        assert_eq!(checked.rejected.len(), 1);
+        let mut validated_lines = ValidatedLines::default();
+        validate_lines(b"x\n", 0, &mut validated_lines);
+        limiter.trim_to_limit(
+            &SenderIdentity { input: InputKind::Stomp, peer: "a".into() },
+            1,
+            &mut validated_lines,
+        );
+        assert_eq!(validated_lines.rejected.len(), 1);
     }
 
     #[test]

@@ -238,11 +238,8 @@ impl Intake {
         };
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
-        let RoutingOutcome {
-            groups,
-            invalidated_count: broken,
-            over_series_limit: over_limit,
-        } = self.filter_and_route(from, router, routing.queue_index, lines);
+        let RoutingOutcome { groups, invalidated_count, over_series_limit } =
+            self.filter_and_route(from, router, routing.queue_index, lines);
 
         let mut commits = Vec::with_capacity(groups.len());
         for group in groups {
@@ -252,14 +249,14 @@ impl Intake {
         }
 
         let dead_letters = self.take_dead_letters(from, lines);
-        self.record_invalidated_lines_as_lost(broken, lines);
+        self.record_invalidated_lines_as_lost(invalidated_count, lines);
         if !dead_letters.is_empty() {
             // Dead letters belong to no link, so any batch can carry them.
             commits.push(shared_batches[0].add_dead_letters(dead_letters, Instant::now()));
         }
 
         lines.clear();
-        PendingCommit { commits, over_series_limit: over_limit }
+        PendingCommit { commits, over_series_limit }
     }
 
     /// Counts a producer's lines, and applies the rules, the series limit and the routes.
@@ -278,7 +275,7 @@ impl Intake {
 
         // Self-metrics are exempt from the node's rules and from the series limit.
         let mut invalidated_by_node = 0;
-        let mut over_limit = 0;
+        let mut over_series_limit = 0;
         if from.input != InputKind::SelfMetrics {
             self.0
                 .producers
@@ -287,7 +284,7 @@ impl Intake {
 
             let rejected_before = lines.rejected_count();
             self.0.cardinality.count_and_limit_series(from, lines);
-            over_limit = lines.rejected_count() - rejected_before;
+            over_series_limit = lines.rejected_count() - rejected_before;
         }
 
         self.0.taps.copy_to_all(from, &lines.lines);
@@ -296,7 +293,7 @@ impl Intake {
         RoutingOutcome {
             groups,
             invalidated_count: invalidated_by_node + invalidated_by_links,
-            over_series_limit: over_limit,
+            over_series_limit,
         }
     }
 
@@ -323,12 +320,9 @@ impl Intake {
                 Err(error) => return PendingCommit::from_error(error),
             };
 
-            let RoutingOutcome {
-                groups,
-                invalidated_count: broken,
-                over_series_limit: over_limit,
-            } = self.filter_and_route(from, router, queue_index, lines);
-            total_over_limit += over_limit;
+            let RoutingOutcome { groups, invalidated_count, over_series_limit } =
+                self.filter_and_route(from, router, queue_index, lines);
+            total_over_limit += over_series_limit;
 
             for group in groups {
                 // The transaction must not overtake earlier lines for the same links.
@@ -337,13 +331,12 @@ impl Intake {
                 let mut incoming = IncomingLines::new(&group, from.input);
                 while !incoming.lines.is_empty() {
                     let mut batch = OpenBatch::default();
-                    let (now, wall_time) = self.now();
-                    batch.add_lines(&mut incoming, now, wall_time);
+                    batch.add_lines(&mut incoming, Instant::now(), self.wall_time());
                     request.own_batches.push(batch.take_batch().seal(group.link_set));
                 }
             }
 
-            if let Some(dead_letters) = self.seal_dead_letters(from, broken, lines) {
+            if let Some(dead_letters) = self.seal_dead_letters(from, invalidated_count, lines) {
                 request.own_batches.push(dead_letters);
             }
             lines.clear();
@@ -365,9 +358,7 @@ impl Intake {
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let IntakeState {
-            clock, peer_rejection_log: refused_of_nodes, producers, taps, ..
-        } = &*self.0;
+        let IntakeState { clock, peer_rejection_log, producers, taps, .. } = &*self.0;
         let routing = match self.lock_routing(queue).await {
             Ok(routing) => routing,
             Err(error) => return PendingCommit::from_error(error),
@@ -395,7 +386,7 @@ impl Intake {
             batch,
         };
         let peer_batches = transit.route_parts(lines, clock.now_seconds(), |rejected_lines| {
-            refused_of_nodes.log_rejections(peer.name(), rejected_lines);
+            peer_rejection_log.log_rejections(peer.name(), rejected_lines);
             self.seal_dead_letters(from, 0, rejected_lines)
         });
 
@@ -438,9 +429,9 @@ impl Intake {
     }
 
     /// Compresses a chunk of a newly received request.
-    pub(crate) fn seal_chunk(&self, chunk: RoutedChunk, input: InputKind) -> SealedBatch {
-        let RoutedChunk { link_set, chunk: piece, mut copies } = chunk;
-        let mut batch = RawBatch::from_chunk(piece, TimeRange::from_instant(self.0.clock.now()));
+    pub(crate) fn seal_chunk(&self, routed_chunk: RoutedChunk, input: InputKind) -> SealedBatch {
+        let RoutedChunk { link_set, chunk, mut copies } = routed_chunk;
+        let mut batch = RawBatch::from_chunk(chunk, TimeRange::from_instant(self.0.clock.now()));
         batch.attribute_lines(batch.lines, input, &mut copies);
         batch.seal(link_set)
     }
@@ -549,9 +540,9 @@ impl Intake {
         Arc::clone(&self.0.producers)
     }
 
-    /// The monotonic time and the wall-clock time.
-    pub(crate) fn now(&self) -> (Instant, WallTime) {
-        (Instant::now(), self.0.clock.now())
+    /// The current time on the node's wall clock.
+    pub(crate) fn wall_time(&self) -> WallTime {
+        self.0.clock.now()
     }
 }
 

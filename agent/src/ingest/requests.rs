@@ -118,7 +118,8 @@ impl<'a> RequestRouter<'a> {
             request_router.copy_undecoded_series(&mut message);
         }
 
-        let chunks = request_router.take_chunks(true);
+        request_router.complete_chunks();
+        let chunks = request_router.take_completed_chunks();
         Ok((chunks, request_router.stats))
     }
 
@@ -379,14 +380,17 @@ impl<'a> RequestRouter<'a> {
         }
     }
 
-    /// Removes and returns the full chunks, or all chunks at the end of the request.
-    pub(crate) fn take_chunks(&mut self, is_end: bool) -> Vec<RoutedChunk> {
+    /// Completes the partly filled chunk of each link set, at the end of the request.
+    pub(crate) fn complete_chunks(&mut self) {
+        for output in self.outputs.values_mut() {
+            output.chunker.complete_chunk();
+        }
+    }
+
+    /// Removes and returns the completed chunks. A full chunk is completed automatically.
+    pub(crate) fn take_completed_chunks(&mut self) -> Vec<RoutedChunk> {
         let mut chunks = Vec::new();
         for (&link_set, output) in &mut self.outputs {
-            if is_end {
-                output.chunker.complete_chunk();
-            }
-
             for chunk in output.chunker.take_completed_chunks() {
                 let copies = chunk.metric_count().min(output.copies);
                 output.copies -= copies;
@@ -508,8 +512,9 @@ mod tests {
             RequestRouter::new(&router, 0, &permissions, RemoteWriteSenderInfo::default());
         request_router.add_item(RemoteWriteItem::Series(series));
 
+        request_router.complete_chunks();
         assert_eq!(
-            request_router.take_chunks(true).len() + request_router.stats.rejections.rejected.len(),
+            request_router.take_completed_chunks().len() + request_router.stats.rejections.rejected.len(),
             1
         );
         request_router

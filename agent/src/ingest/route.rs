@@ -75,13 +75,13 @@ impl LineRouter {
     /// Creates a router without rules. Each queue's links must be in topology file order.
     pub fn new(queues: &[Vec<RoutableLink>]) -> Self {
         let all_links = queues.iter().flatten();
-        let shards = all_links
+        let shard_links = all_links
             .filter(|link| link.ring.is_some())
             .map(|link| LinkIndex(link.link))
             .collect();
         let mut router = Self {
             link_sets: Vec::new(),
-            shard_links: shards,
+            shard_links,
             queues: Vec::new(),
             rules: Arc::default(),
             cache: Arc::default(),
@@ -285,9 +285,9 @@ impl LineRouter {
             }];
         }
 
-        let mut checked = ValidatedLines::default();
-        line::validate_accepted_lines(lines, 0, &mut checked);
-        let (groups, _) = self.route_lines(queue, &mut checked);
+        let mut validated_lines = ValidatedLines::default();
+        line::validate_accepted_lines(lines, 0, &mut validated_lines);
+        let (groups, _) = self.route_lines(queue, &mut validated_lines);
         groups
             .into_iter()
             .map(|group| RoutedLines { lines: group.lines.into_owned().into(), ..group })
@@ -438,12 +438,12 @@ mod tests {
 
     #[test]
     fn a_ring_has_one_group_per_shard_and_each_line_counts_once() {
-        let shards = (0..48)
+        let shard_links = (0..48)
             .map(|shard| format!("store{shard}"))
             .collect::<Vec<_>>()
             .join(", ");
         let text = format!(
-            "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shards}], replicas: 3 }} }} }} }}"
+            "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shard_links}], replicas: 3 }} }} }} }}"
         );
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();
@@ -491,10 +491,10 @@ mod tests {
             .collect()]);
 
         for round in 1..3 {
-            let mut checked = ValidatedLines::default();
-            line::validate_accepted_lines(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
+            let mut validated_lines = ValidatedLines::default();
+            line::validate_accepted_lines(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut validated_lines);
 
-            let (groups, invalidated_count) = router.route_lines(0, &mut checked);
+            let (groups, invalidated_count) = router.route_lines(0, &mut validated_lines);
 
             let groups: Vec<_> = groups
                 .iter()
@@ -502,7 +502,7 @@ mod tests {
                 .collect();
             assert_eq!(groups, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
             assert_eq!(invalidated_count, 1);
-            assert_eq!(checked.rejected[0].line, b"a 2 1");
+            assert_eq!(validated_lines.rejected[0].line, b"a 2 1");
             assert_eq!(router.rules.views()[0].metrics, round);
         }
     }

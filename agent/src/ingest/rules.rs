@@ -255,10 +255,10 @@ mod tests {
     }
 
     fn validate_and_apply(rules: &NodeRules, lines: &str) -> ValidatedLines {
-        let mut checked = ValidatedLines::default();
-        validate_lines(lines.as_bytes(), 1_700_000_000, &mut checked);
-        rules.apply(&mut checked);
-        checked
+        let mut validated_lines = ValidatedLines::default();
+        validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
+        rules.apply(&mut validated_lines);
+        validated_lines
     }
 
     #[test]
@@ -277,9 +277,12 @@ mod tests {
         let rules = rules("[{ keep: a.kept }, { drop: a.* }, { rename: b.**, to: c.$1 }]");
 
         for _ in 0..3 {
-            let checked = validate_and_apply(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
-            assert_eq!(checked.lines, b"a.kept 1 1700000000\nc.y.z;t=1 3 1700000000\nd 4 1700000000\n");
-            assert_eq!((checked.valid_count(), checked.rejected_count()), (3, 0));
+            let validated_lines = validate_and_apply(&rules, "a.kept 1\na.x 2\nb.y.z;t=1 3\nd 4\na.y 5\n");
+            assert_eq!(
+                validated_lines.lines,
+                b"a.kept 1 1700000000\nc.y.z;t=1 3 1700000000\nd 4 1700000000\n"
+            );
+            assert_eq!((validated_lines.valid_count(), validated_lines.rejected_count()), (3, 0));
         }
 
         let counts: Vec<_> = rules
@@ -293,10 +296,14 @@ mod tests {
     #[test]
     fn a_line_that_a_rename_makes_invalid_is_rejected() {
         let rules = rules("[{ rename: a*, to: $1$1 }]");
-        let checked = validate_and_apply(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
+        let validated_lines = validate_and_apply(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
 
-        let reasons: Vec<_> = checked.rejected.iter().map(|rejection| rejection.reason).collect();
-        assert_eq!((checked.valid_count(), &*checked.lines), (0, &b""[..]));
+        let reasons: Vec<_> = validated_lines
+            .rejected
+            .iter()
+            .map(|rejection| rejection.reason)
+            .collect();
+        assert_eq!((validated_lines.valid_count(), &*validated_lines.lines), (0, &b""[..]));
         assert_eq!(reasons, [RejectionReason::Name, RejectionReason::Name, RejectionReason::TooLong]);
     }
 

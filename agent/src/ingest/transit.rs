@@ -97,7 +97,7 @@ impl PeerBatchRouter<'_> {
             return Vec::new();
         };
         let hops = origin.hops.join(",");
-        let is_expected = self.peer.may_relay_origin(&origin.node);
+        let is_on_expected_route = self.peer.may_relay_origin(&origin.node);
 
         let mut lines = ValidatedLines::default();
         let mut peer_batches = Vec::with_capacity(self.batch.parts.len());
@@ -107,7 +107,9 @@ impl PeerBatchRouter<'_> {
 
             let mut lost_lines = 0;
             let stored_as = match self.route_part(part, part_content, now_seconds, &mut lines) {
-                RoutedBatchPart::Unchanged(batch) if is_expected => PeerBatchStorage::Unchanged(batch),
+                RoutedBatchPart::Unchanged(batch) if is_on_expected_route => {
+                    PeerBatchStorage::Unchanged(batch)
+                }
                 RoutedBatchPart::Unchanged(batch) => PeerBatchStorage::Renumbered(vec![batch]),
                 RoutedBatchPart::Changed(mut batches) => {
                     if let Some(dead_letters) = seal_dead_letters(&mut lines) {
@@ -128,7 +130,7 @@ impl PeerBatchRouter<'_> {
                 checksum: crc32c(part_content),
                 accepted_at: self.batch.accepted_period(),
                 sent_by: self.peer.name().clone(),
-                is_on_expected_route: is_expected,
+                is_on_expected_route,
                 lane: origin.lane,
                 hops: hops.clone(),
                 stored_as,
@@ -202,9 +204,9 @@ impl PeerBatchRouter<'_> {
         let is_unchanged =
             stats.invalidated_count == 0 && matches!(&chunks[..], [only] if only.chunk.content == content);
         let mut sealed_batches = Vec::new();
-        for RoutedChunk { link_set, chunk: piece, mut copies } in chunks {
-            self.taps.copy_to_all(self.origin, &piece.content);
-            let batch = RawBatch::from_chunk(piece, self.batch.accepted_period());
+        for RoutedChunk { link_set, chunk, mut copies } in chunks {
+            self.taps.copy_to_all(self.origin, &chunk.content);
+            let batch = RawBatch::from_chunk(chunk, self.batch.accepted_period());
             if is_unchanged {
                 return self.forward_unchanged(part, link_set, batch.timestamps);
             }

@@ -212,7 +212,7 @@ async fn ingest_request(
     } else {
         (*request.sender.peer).into()
     };
-    let writer = SeriesWriter::new(&settings, &default_host, intake.now().1);
+    let writer = SeriesWriter::new(&settings, &default_host, intake.wall_time());
 
     let now = Instant::now();
     let mut attribute_to_promote = None;

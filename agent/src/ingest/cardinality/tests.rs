@@ -20,20 +20,20 @@ fn send_series(cardinality: &CardinalityTracker, client: &str, name: &str, numbe
     let lines: String = numbers
         .map(|number| name.replace('#', &number.to_string()) + " 1\n")
         .collect();
-    let mut checked = ValidatedLines::default();
-    validate_lines(lines.as_bytes(), 1_700_000_000, &mut checked);
+    let mut validated_lines = ValidatedLines::default();
+    validate_lines(lines.as_bytes(), 1_700_000_000, &mut validated_lines);
 
     cardinality.count_and_limit_series(
         &SenderIdentity { input: InputKind::Graphite, peer: client.into() },
-        &mut checked,
+        &mut validated_lines,
     );
     assert!(
-        checked
+        validated_lines
             .rejected
             .iter()
             .all(|rejection| rejection.reason == RejectionReason::TooManySeries)
     );
-    checked.valid_count()
+    validated_lines.valid_count()
 }
 
 fn counts(tallies: &[SeriesTallyView]) -> Vec<(&str, u32, u32)> {

@@ -272,12 +272,12 @@ impl SharedOpenBatch {
 
         let mut batch = self.batch.lock();
         let was_empty = batch.is_empty();
-        let bytes = batch.add_lines(incoming, now, wall_time);
+        let added_bytes = batch.add_lines(incoming, now, wall_time);
 
         if was_empty {
             self.first_line_added.notify_one();
         }
-        if bytes > 0
+        if added_bytes > 0
             && let Some(chain) = chain
         {
             batch.commit.join_chain(chain);
@@ -285,7 +285,7 @@ impl SharedOpenBatch {
 
         let is_full = !incoming.lines.is_empty() || batch.is_full();
         BatchFillOutcome {
-            added_bytes: bytes,
+            added_bytes,
             commit: Arc::clone(&batch.commit),
             is_full,
             opened_at: batch.opened_at().unwrap_or(now),

@@ -54,9 +54,9 @@ impl IntakeFixture {
 }
 
 fn validated_lines(lines: usize) -> ValidatedLines {
-    let mut checked = ValidatedLines::default();
-    line::validate_lines("a 1 1700000001\n".repeat(lines).as_bytes(), 0, &mut checked);
-    checked
+    let mut validated_lines = ValidatedLines::default();
+    line::validate_lines("a 1 1700000001\n".repeat(lines).as_bytes(), 0, &mut validated_lines);
+    validated_lines
 }
 
 fn sender(peer: &str) -> SenderIdentity {
@@ -244,10 +244,14 @@ async fn send_line(intake: &Intake, letter: char) -> PendingCommit {
 }
 
 async fn send_lines(intake: &Intake, letter: char, lines: usize) -> PendingCommit {
-    let mut checked = ValidatedLines::default();
-    line::validate_lines(format!("{letter}.load 1 1700000001\n").repeat(lines).as_bytes(), 0, &mut checked);
+    let mut validated_lines = ValidatedLines::default();
+    line::validate_lines(
+        format!("{letter}.load 1 1700000001\n").repeat(lines).as_bytes(),
+        0,
+        &mut validated_lines,
+    );
     intake
-        .accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut checked)
+        .accept_with_backpressure(&sender("a"), DEFAULT_QUEUE, &mut validated_lines)
         .await
 }
 

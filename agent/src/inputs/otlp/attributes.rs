@@ -6,6 +6,7 @@ use std::rc::Rc;
 use forwarder::remote_write::protobuf::ProtobufReader;
 use prost::Message as _;
 use smallvec::SmallVec;
+use topology::model::OtlpNamingScheme;
 
 use super::messages::KeyValue;
 use super::names;
@@ -41,7 +42,8 @@ pub(super) struct AttributeReader {
 }
 
 impl AttributeReader {
-    pub(super) fn new(normalizes_keys: bool) -> Self {
+    pub(super) fn new(naming_scheme: &OtlpNamingScheme) -> Self {
+        let normalizes_keys = *naming_scheme == OtlpNamingScheme::Prometheus;
         Self { normalizes_keys, ..Self::default() }
     }
 
@@ -51,15 +53,16 @@ impl AttributeReader {
         } else {
             key.clone()
         };
-        let mut field = Vec::with_capacity(label.len() + value.len() + LABEL_FRAMING_BYTES);
-        put_label(&label, [&value, ""], &mut field);
-        Rc::new(TranslatedAttribute { label, key, value, encoded_label: field })
+        let mut encoded_label = Vec::with_capacity(label.len() + value.len() + LABEL_FRAMING_BYTES);
+        put_label(&label, [&value, ""], &mut encoded_label);
+        Rc::new(TranslatedAttribute { label, key, value, encoded_label })
     }
 
     /// Reads the attributes from field `field_number` of `point`. Returns `None` if any is malformed.
     pub(super) fn read_point_attributes(&mut self, point: &[u8], field_number: u64) -> Option<AttributeList> {
         if self.cache_bytes > MAX_CACHE_BYTES {
-            *self = Self::new(self.normalizes_keys);
+            self.cache = foldhash::HashMap::default();
+            self.cache_bytes = 0;
         }
 
         let mut fields = ProtobufReader(point);

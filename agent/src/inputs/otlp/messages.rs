@@ -61,6 +61,15 @@ pub(super) mod prometheus_field {
     pub(crate) const METADATA_UNIT: u8 = 5;
 }
 
+/// The period that a point of a sum or a histogram covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AggregationTemporality {
+    /// The time since the previous point.
+    Delta,
+    /// The time since a fixed start. Gauges and summaries are treated like this, too.
+    Cumulative,
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct KeyValue {
     #[prost(string, tag = "1")]

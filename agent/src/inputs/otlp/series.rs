@@ -19,8 +19,8 @@ use topology::model::{OtlpNamingScheme, OtlpSettings};
 use super::attributes::{AttributeList, AttributeReader, put_joined_label};
 use super::collisions::SampledSeries;
 use super::messages::{
-    ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar, SummaryDataPoint,
-    ValueAtQuantile, otlp_field, prometheus_field,
+    AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
+    SummaryDataPoint, ValueAtQuantile, otlp_field, prometheus_field,
 };
 use super::names::{self, ResourceAttributes};
 use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram};
@@ -83,7 +83,7 @@ pub(super) struct SeriesWriter<'a> {
     metric_name: String,
     /// The encoded metadata field.
     metadata: Vec<u8>,
-    is_delta: bool,
+    temporality: AggregationTemporality,
 
     // The current point.
     /// The path of the point, if there is a template.
@@ -103,13 +103,13 @@ pub(super) struct SeriesWriter<'a> {
 }
 
 impl<'a> SeriesWriter<'a> {
-    pub(super) fn new(settings: &'a OtlpSettings, host: &'a str, now: WallTime) -> Self {
+    pub(super) fn new(settings: &'a OtlpSettings, default_host: &'a str, now: WallTime) -> Self {
         Self {
             settings,
-            default_host: host,
+            default_host,
             max_target_info_ms: now.0.saturating_add(MAX_TARGET_INFO_AHEAD_MS),
             path_hashes: foldhash::HashSet::default(),
-            attribute_reader: AttributeReader::new(settings.names == OtlpNamingScheme::Prometheus),
+            attribute_reader: AttributeReader::new(&settings.names),
             resource: ResourceAttributes::new(),
             identity_labels: AttributeList::new(),
             promoted_attributes: AttributeList::new(),
@@ -117,7 +117,7 @@ impl<'a> SeriesWriter<'a> {
             time_range_ms: None,
             metric_name: String::new(),
             metadata: Vec::new(),
-            is_delta: false,
+            temporality: AggregationTemporality::Cumulative,
             path: None,
             labels: Vec::new(),
             bound_label_range: 0..0,
@@ -169,7 +169,7 @@ impl<'a> SeriesWriter<'a> {
     pub(super) fn begin_metric(
         &mut self,
         kind: OtlpMetricType,
-        is_delta: bool,
+        temporality: AggregationTemporality,
         name: &str,
         help: &str,
         unit: &str,
@@ -184,7 +184,7 @@ impl<'a> SeriesWriter<'a> {
         } else {
             name.to_owned()
         };
-        self.is_delta = is_delta;
+        self.temporality = temporality;
 
         self.metadata.clear();
         if self.has_path_template() {
@@ -193,7 +193,7 @@ impl<'a> SeriesWriter<'a> {
 
         let metric_type = match kind {
             // Prometheus has no type for deltas.
-            _ if is_delta => PrometheusMetricType::Unknown,
+            _ if temporality == AggregationTemporality::Delta => PrometheusMetricType::Unknown,
             OtlpMetricType::Counter => PrometheusMetricType::Counter,
             OtlpMetricType::Gauge | OtlpMetricType::UpDownSum => PrometheusMetricType::Gauge,
             OtlpMetricType::Histogram | OtlpMetricType::ExponentialHistogram => {
@@ -229,7 +229,13 @@ impl<'a> SeriesWriter<'a> {
             return None;
         }
 
-        self.begin_metric(OtlpMetricType::Gauge, false, TARGET_INFO, "Target metadata", "");
+        self.begin_metric(
+            OtlpMetricType::Gauge,
+            AggregationTemporality::Cumulative,
+            TARGET_INFO,
+            "Target metadata",
+            "",
+        );
         self.begin_point(attributes, "", 0, 0, 0);
         Some(time_range_ms)
     }
@@ -374,7 +380,7 @@ impl<'a> SeriesWriter<'a> {
             return self.write_sum_and_count(point.sum, point.count);
         }
 
-        let histogram = to_native_histogram(&point, self.is_stale, self.is_delta)
+        let histogram = to_native_histogram(&point, self.is_stale, self.temporality)
             .ok_or(RejectionReason::Value)?
             .encode_to_vec();
         let put_sample =
@@ -526,7 +532,7 @@ impl<'a> SeriesWriter<'a> {
 
             out.extend_from_slice(&self.metadata);
             // The start time of a delta changes with each point.
-            if !self.is_delta {
+            if self.temporality == AggregationTemporality::Cumulative {
                 put_varint_field(prometheus_field::SERIES_START_TIMESTAMP, self.start_ms, out);
             }
         });

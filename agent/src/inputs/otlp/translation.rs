@@ -6,7 +6,7 @@ use line::RejectionReason;
 use prost::Message as _;
 
 use super::collisions::SampledSeries;
-use super::messages::{KeyValue, otlp_field};
+use super::messages::{AggregationTemporality, KeyValue, otlp_field};
 use super::names::ResourceAttributes;
 use super::series::{OtlpMetricType, SeriesWriter};
 use super::values::format_attribute_value;
@@ -112,15 +112,16 @@ impl<'a, E: From<TranslationError>, F: FnMut(TranslationEvent<'_>) -> Result<(),
         };
 
         self.writer
-            .begin_metric(metric.kind, metric.is_delta, metric.name, metric.help, metric.unit);
+            .begin_metric(metric.kind, metric.temporality, metric.name, metric.help, metric.unit);
         visit_fields(metric.points, otlp_field::DATA_POINTS, |point| self.translate_point(&metric, point))
     }
 
     /// Emits the series of `point`, or its rejection.
     fn translate_point(&mut self, metric: &OtlpMetric<'_>, point: &[u8]) -> Result<(), E> {
+        let is_delta = metric.temporality == AggregationTemporality::Delta;
         let result = match metric.rejection {
             Some(reason) => Err(reason),
-            None if metric.is_delta && !self.writer.settings.forwards_deltas => Err(RejectionReason::Delta),
+            None if is_delta && !self.writer.settings.forwards_deltas => Err(RejectionReason::Delta),
             None if point.len() > MAX_POINT_BYTES => Err(RejectionReason::TooLong),
             None => self.writer.write_point(metric.kind, point),
         };
@@ -213,7 +214,7 @@ struct OtlpMetric<'m> {
     help: &'m str,
     unit: &'m str,
     kind: OtlpMetricType,
-    is_delta: bool,
+    temporality: AggregationTemporality,
     /// The message that contains the points.
     points: &'m [u8],
     /// The reason for rejecting all points, if any.
@@ -287,7 +288,10 @@ impl<'m> OtlpMetric<'m> {
             help,
             unit,
             kind,
-            is_delta: temporality == TEMPORALITY_DELTA,
+            temporality: match temporality {
+                TEMPORALITY_DELTA => AggregationTemporality::Delta,
+                _ => AggregationTemporality::Cumulative,
+            },
             points,
             rejection,
         }))

@@ -10,8 +10,8 @@ use forwarder::remote_write::protobuf::{
 };
 
 use super::messages::{
-    AnyValue, AnyValueKind, ExponentialBuckets, ExponentialHistogramDataPoint, NativeBucketSpan,
-    NativeHistogram, OtlpExemplar, prometheus_field,
+    AggregationTemporality, AnyValue, AnyValueKind, ExponentialBuckets, ExponentialHistogramDataPoint,
+    NativeBucketSpan, NativeHistogram, OtlpExemplar, prometheus_field,
 };
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
@@ -151,7 +151,7 @@ fn to_hex(bytes: &[u8]) -> String {
 pub(super) fn to_native_histogram(
     point: &ExponentialHistogramDataPoint,
     is_stale: bool,
-    is_delta: bool,
+    temporality: AggregationTemporality,
 ) -> Option<NativeHistogram> {
     if point.scale < MIN_HISTOGRAM_SCALE {
         return None;
@@ -176,7 +176,10 @@ pub(super) fn to_native_histogram(
         negative_deltas,
         positive_span,
         positive_deltas,
-        reset_hint: if is_delta { RESET_HINT_GAUGE } else { 0 },
+        reset_hint: match temporality {
+            AggregationTemporality::Delta => RESET_HINT_GAUGE,
+            AggregationTemporality::Cumulative => 0,
+        },
         time_ms: point.time_unix_nano / NS_PER_MS,
     })
 }

@@ -20,7 +20,7 @@ pub(super) enum BodyCompression {
 pub(super) struct RemoteWriteHead {
     pub(super) version: RemoteWriteVersion,
     pub(super) compression: BodyCompression,
-    /// See [`forwarder::remote_write::Sender::tenant`].
+    /// See [`forwarder::remote_write::RemoteWriteSenderInfo::tenant`].
     pub(super) tenant: Vec<Vec<u8>>,
     /// Labels to add to every series, from `extra_label=NAME=VALUE` query parameters, as in VictoriaMetrics.
     pub(super) extra_labels: Vec<(Vec<u8>, Vec<u8>)>,

@@ -295,7 +295,7 @@ impl<'a> RequestSealer<'a> {
 
     pub(crate) fn add_item(&mut self, item: RemoteWriteItem<'_>) -> Result<(), PipelineError> {
         self.router.add_item(item);
-        self.seal_chunks(false)
+        self.seal_completed_chunks()
     }
 
     /// Adds all items in `message`. After each series with a rejected sample, calls `on_rejection` with the number of
@@ -312,7 +312,7 @@ impl<'a> RequestSealer<'a> {
             }
 
             let Some(item) = message.next_item()? else {
-                return self.seal_chunks(false);
+                return self.seal_completed_chunks();
             };
             let rejected_before = self.rejections_mut().rejected_count();
             self.add_item(item)?;
@@ -328,7 +328,8 @@ impl<'a> RequestSealer<'a> {
     }
 
     pub(crate) fn finish(mut self) -> Result<SealedRequest, PipelineError> {
-        self.seal_chunks(true)?;
+        self.router.complete_chunks();
+        self.seal_completed_chunks()?;
         Ok(SealedRequest {
             chunks: self.chunks,
             stats: self.router.stats,
@@ -336,12 +337,12 @@ impl<'a> RequestSealer<'a> {
         })
     }
 
-    /// Compresses the chunks that are full, or all of them at the end of the request.
-    fn seal_chunks(&mut self, is_end: bool) -> Result<(), PipelineError> {
+    /// Compresses the completed chunks, and reserves memory for them.
+    fn seal_completed_chunks(&mut self) -> Result<(), PipelineError> {
         let PostRequest { intake, sender, .. } = self.request;
-        for chunk in self.router.take_chunks(is_end) {
-            intake.taps().copy_to_all(sender, &chunk.chunk.content);
-            let mut batch = intake.seal_chunk(chunk, sender.input);
+        for routed in self.router.take_completed_chunks() {
+            intake.taps().copy_to_all(sender, &routed.chunk.content);
+            let mut batch = intake.seal_chunk(routed, sender.input);
             batch.keep_uncompressed_if_fits(&mut self.uncompressed_allowance);
 
             let missing_bytes = batch.body_bytes().saturating_sub(self.spare_bytes);

@@ -3,11 +3,11 @@
 use forwarder::tls::TlsStream;
 
 use super::*;
-use crate::tls::tests::TlsFixture as Tls;
+use crate::tls::tests::TlsFixture;
 use crate::tls::{ClientCertPolicy, TcpListeners};
 
 /// Adds a listener with TLS to `agent`.
-async fn add_tls_listener(agent: &mut GraphiteTestAgent, tls: &Tls) -> SocketAddr {
+async fn add_tls_listener(agent: &mut GraphiteTestAgent, tls: &TlsFixture) -> SocketAddr {
     let certificates = tls.load_certificates(&tls.server_settings()).await;
     let listener = bind::bind_tcp("graphite+tls", "127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
@@ -43,7 +43,7 @@ async fn assert_no_tls_response(client: &mut TlsStream) {
 #[tokio::test]
 async fn a_close_notify_is_acknowledged_once_all_lines_are_committed() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     let mut client = tls.connect(address, None).await.unwrap();
 
@@ -65,7 +65,7 @@ async fn a_close_notify_is_acknowledged_once_all_lines_are_committed() {
 #[tokio::test]
 async fn lines_are_committed_while_the_connection_is_open() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     agent.start_committing();
     let mut client = tls.connect(address, None).await.unwrap();
@@ -85,7 +85,7 @@ async fn lines_are_committed_while_the_connection_is_open() {
 async fn a_long_stream_arrives_complete_and_in_order() {
     const LINES: usize = 100_000;
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     agent.start_committing();
     let mut client = tls.connect(address, None).await.unwrap();
@@ -102,7 +102,7 @@ async fn a_long_stream_arrives_complete_and_in_order() {
 #[tokio::test]
 async fn if_a_commit_fails_a_tls_client_is_reset() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     let mut closed = tls.connect(address, None).await.unwrap();
     let mut open = tls.connect(address, None).await.unwrap();
@@ -126,7 +126,7 @@ async fn if_a_commit_fails_a_tls_client_is_reset() {
 #[tokio::test]
 async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     let mut client = tls.connect(address, None).await.unwrap();
 
@@ -145,7 +145,7 @@ async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored()
 #[tokio::test]
 async fn when_the_agent_stops_only_closed_tls_sessions_get_a_receipt() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     let mut closed = tls.connect(address, None).await.unwrap();
     let mut open = tls.connect(address, None).await.unwrap();
@@ -171,7 +171,7 @@ async fn when_the_agent_stops_only_closed_tls_sessions_get_a_receipt() {
 #[tokio::test]
 async fn a_client_on_the_wrong_port_is_reset_and_its_lines_are_ignored() {
     let mut agent = GraphiteTestAgent::new().await;
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
     agent.start_committing();
 

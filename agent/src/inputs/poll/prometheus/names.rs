@@ -21,6 +21,13 @@ const JOB_LABEL: &str = "job";
 /// The maximum name length, which leaves space in the line for the value and timestamp.
 const MAX_NAME_BYTES: usize = MAX_LINE_BYTES - 64;
 
+/// Whether a label that Graphite cannot represent exactly is carried next to its tag.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OriginalLabels {
+    Keep,
+    Omit,
+}
+
 /// Appends the name of a sample of `exporter`.
 pub(super) fn write_series_name(
     exporter: &PrometheusExporter,
@@ -78,12 +85,12 @@ fn write_tagged_name(
     line: &mut String,
 ) {
     let start = line.len();
-    write_name_and_tags(exporter, metric, labels, true, line);
+    write_name_and_tags(exporter, metric, labels, OriginalLabels::Keep, line);
 
     // If the original labels make the name too long, omit them.
     if line.len() - start > MAX_NAME_BYTES {
         line.truncate(start);
-        write_name_and_tags(exporter, metric, labels, false, line);
+        write_name_and_tags(exporter, metric, labels, OriginalLabels::Omit, line);
     }
 }
 
@@ -91,9 +98,11 @@ fn write_name_and_tags(
     exporter: &PrometheusExporter,
     metric: &str,
     labels: &ScrapedLabels<'_>,
-    keep_originals: bool,
+    originals: OriginalLabels,
     line: &mut String,
 ) {
+    let keep_originals = originals == OriginalLabels::Keep;
+
     line.push_str(metric);
     write_tag(INSTANCE_LABEL, (INSTANCE_LABEL, &exporter.instance), keep_originals, line);
     if let Some(job) = &exporter.job {

@@ -1,0 +1,139 @@
+//! Lists the hops of a mesh, regardless of metric names.
+
+use std::collections::HashSet;
+
+use super::{HopKind, RouteHop, RouteStop};
+use crate::groups::group_by_key;
+use crate::model::{
+    Agent, Database, Endpoint, Link, LinkQueue, ListenProtocol, ListenerIndex, Mesh, is_loopback,
+};
+
+impl Mesh {
+    /// Every hop that some metric can take, in file order.
+    pub fn hops(&self) -> impl Iterator<Item = RouteHop<'_>> {
+        let listeners = ListenerIndex::new(self.agents.iter().flat_map(|agent| {
+            let addresses = agent.listen.addresses(ListenProtocol::Graphite);
+            addresses.map(|address| (&*agent.name, address, agent.host.as_deref()))
+        }));
+
+        let write_hops: Vec<_> = self
+            .consumers
+            .iter()
+            .map(|consumer| RouteHop {
+                from: RouteStop::Consumer(&consumer.name),
+                kind: HopKind::Write,
+                to: self.database_stops(&listeners, &consumer.database, consumer.host.as_deref()),
+                new_name: None,
+            })
+            .collect();
+
+        let links = self
+            .agents
+            .iter()
+            .flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
+        let link_hops = links.flat_map(move |(agent, link)| self.link_hops(&listeners, agent, link));
+
+        link_hops.chain(self.fetch_hops()).chain(write_hops)
+    }
+
+    /// One hop for each queue that `link` carries.
+    fn link_hops<'m>(
+        &'m self,
+        listeners: &ListenerIndex<'_, &'m str>,
+        agent: &'m Agent,
+        link: &'m Link,
+    ) -> impl Iterator<Item = RouteHop<'m>> + use<'m> {
+        let host = agent.host.as_deref();
+        let database_stops = link
+            .upstream
+            .database()
+            .map(|database| self.database_stops(listeners, database, host));
+
+        link.queues.iter().map(move |LinkQueue { queue, destination }| {
+            let from = RouteStop::Queue { node: &agent.name, queue };
+            let to = match &database_stops {
+                Some(stops) => stops.clone(),
+                None => link
+                    .to
+                    .iter()
+                    .map(|node| RouteStop::Queue { node, queue: destination })
+                    .collect(),
+            };
+            RouteHop { from, kind: HopKind::Link(link), to, new_name: None }
+        })
+    }
+
+    /// One hop for each queue that other nodes fetch.
+    fn fetch_hops(&self) -> impl Iterator<Item = RouteHop<'_>> {
+        let mut subscriptions = Vec::new();
+        for agent in &self.agents {
+            for collect in &agent.collect {
+                let source = RouteStop::Queue { node: &collect.from, queue: &collect.queue };
+                subscriptions.push((source, RouteStop::Queue { node: &agent.name, queue: &collect.queue }));
+            }
+        }
+        for consumer in &self.consumers {
+            let source = RouteStop::Queue { node: &consumer.from, queue: &consumer.queue };
+            subscriptions.push((source, RouteStop::Consumer(&consumer.name)));
+        }
+
+        let readers_by_source = group_by_key(subscriptions);
+        let sources_with_readers: HashSet<_> =
+            readers_by_source.iter().map(|(source, _)| source.clone()).collect();
+
+        let reader_hops = readers_by_source.into_iter().map(|(from, to)| RouteHop {
+            from,
+            kind: HopKind::Fetch,
+            to,
+            new_name: None,
+        });
+        reader_hops.chain(
+            self.subscriber_hops()
+                .filter(move |hop| !sources_with_readers.contains(&hop.from)),
+        )
+    }
+
+    /// The hops of the copies that agents queue for subscribers, in addition to the copies for their links.
+    fn subscriber_hops(&self) -> impl Iterator<Item = RouteHop<'_>> {
+        let serving_agents = self
+            .agents
+            .iter()
+            .filter(|agent| agent.serve && !agent.forward.is_empty());
+        serving_agents.flat_map(|agent| {
+            self.queues.iter().map(|queue| RouteHop {
+                from: RouteStop::Queue { node: &agent.name, queue: &queue.name },
+                kind: HopKind::Fetch,
+                to: vec![RouteStop::Subscribers(&agent.name)],
+                new_name: None,
+            })
+        })
+    }
+
+    /// The stops that a node on `host` writes to. A Graphite address may point to one of the agents' `listeners`.
+    fn database_stops<'m>(
+        &'m self,
+        listeners: &ListenerIndex<'_, &'m str>,
+        database: &Database,
+        host: Option<&str>,
+    ) -> Vec<RouteStop<'m>> {
+        let is_graphite = matches!(database, Database::Graphite(_));
+
+        let mut stops = Vec::new();
+        for endpoint in database.endpoints() {
+            let agents = listeners.find_reachable(std::slice::from_ref(endpoint), host);
+            if is_graphite && let Some(node) = agents.first() {
+                stops.push(RouteStop::Queue { node, queue: &self.queue });
+                continue;
+            }
+
+            let endpoint = match host {
+                Some(host) if is_loopback(&endpoint.host) => {
+                    Endpoint { host: host.to_owned(), port: endpoint.port }
+                }
+                _ => endpoint.clone(),
+            };
+            stops.push(RouteStop::Database(database.kind_name(), endpoint));
+        }
+        stops
+    }
+}

@@ -1,8 +1,8 @@
 //! Warns about rules and link filters that never match.
 //!
-//! The analysis follows a metric through the rules, and tracks the patterns that its name can no longer match. A pattern
-//! is reported as shadowed only if `language` proves that one of those patterns covers it. Results are cached by pattern
-//! text, so agents that share rules also share the work.
+//! The analysis follows a metric through the rules, and tracks the patterns that its name can no longer match. A
+//! pattern is reported as shadowed only if `language` proves that one of those patterns covers it. Results are cached
+//! by pattern text, so agents that share rules also share the work.
 
 mod language;
 mod mistakes;

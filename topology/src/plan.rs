@@ -92,7 +92,7 @@ impl<'m> MeshVersions<'m> {
 
     /// Whether the [`MeshView`] of the node `name` differs between the versions.
     fn has_view_changed(&self, name: &str) -> bool {
-        let local_view = |paths: &LinkGraph<'_>| paths.fill_agent_view(name, MeshView::default());
+        let local_view = |graph: &LinkGraph<'_>| graph.fill_agent_view(name, MeshView::default());
         self.has_common_view_changed || local_view(&self.old) != local_view(&self.new)
     }
 }

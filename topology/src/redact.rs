@@ -2,8 +2,8 @@
 //!
 //! Each section has an allowlist of fields: topology keys in `file`, and status keys, metric labels and log fields in
 //! `output`. The value of any other field is hidden, so a new field stays hidden until it is listed. Error messages
-//! have no fields. They lose their [`Untrusted`] text, the private parts of each `address`, and every value that a field
-//! has shown to be secret.
+//! have no fields. They lose their [`Untrusted`] text, the private parts of each `address`, and every value that a
+//! field has shown to be secret.
 
 mod address;
 mod file;

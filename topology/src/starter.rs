@@ -50,7 +50,7 @@ impl NextHop {
                 })
             }
             Some((scheme, _)) if scheme.starts_with("stomp") => {
-                let (endpoint, ..) = addresses::parse_broker_url(text)?;
+                let endpoint = addresses::parse_broker_url(text)?.endpoint;
                 Ok(Self {
                     protocol: NextHopProtocol::Stomp,
                     url: text.to_owned(),

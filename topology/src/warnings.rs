@@ -62,7 +62,7 @@ impl Mesh {
     /// carries remote write requests gets a warning instead, which recommends another encoding.
     fn uncompressed_link_hints(&self) -> Vec<Diagnostic> {
         let write_paths = RemoteWritePaths::new(self);
-        let paths = LinkGraph::from_mesh(self);
+        let link_graph = LinkGraph::from_mesh(self);
         let mut hints = Vec::new();
 
         for agent in &self.agents {
@@ -70,7 +70,7 @@ impl Mesh {
                 let defaults_to_plain = link.upstream.is_broker() && !link.is_encoding_explicit;
                 if !defaults_to_plain
                     || carries_remote_write(&write_paths, agent, link)
-                    || !has_known_readers(&paths, link)
+                    || !has_known_readers(&link_graph, link)
                 {
                     continue;
                 }
@@ -88,11 +88,11 @@ impl Mesh {
 }
 
 /// Whether every queue that `link` sends to has a reader in the topology.
-fn has_known_readers(paths: &LinkGraph<'_>, link: &Link) -> bool {
+fn has_known_readers(link_graph: &LinkGraph<'_>, link: &Link) -> bool {
     link.to.iter().all(|node| {
         link.queues
             .iter()
-            .all(|queue| !paths.subscribers(node, &queue.destination).is_empty())
+            .all(|queue| !link_graph.subscribers(node, &queue.destination).is_empty())
     })
 }
 

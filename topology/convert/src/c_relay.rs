@@ -15,7 +15,7 @@ use topology::names::escape_for_message;
 use super::condition::{NameCondition, format_regex_pattern};
 use super::expression::{RegexDialect, TranslatedRegex};
 use super::relay::{InstalledRelay, RelayListener, RelayModel};
-use super::target::{RelayTarget, split_destination};
+use super::target::{DestinationParts, RelayTarget, split_destination};
 use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
 use cluster::CRelayCluster;
 use statements::unquote;
@@ -515,10 +515,12 @@ impl<'s> CRelayReader<'s> {
             let &[address, "proto", protocol] = window else {
                 continue;
             };
-            let (host, port) = match split_destination(unquote(address)) {
-                (port, "", _) if port.parse::<u16>().is_ok() => ("", port),
-                (host, "", _) => (host, "2003"),
-                (host, port, _) => (host, port),
+            let DestinationParts { host, port, .. } = split_destination(unquote(address));
+            let (host, port) = match port {
+                // A bare number is a port on all addresses.
+                "" if host.parse::<u16>().is_ok() => ("", host),
+                "" => (host, "2003"),
+                _ => (host, port),
             };
 
             match (protocol, &tls) {

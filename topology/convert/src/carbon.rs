@@ -110,7 +110,7 @@ fn sends_to_local_daemon(sender: &IniSection, receiver: &IniSection) -> bool {
     destinations
         .into_iter()
         .map(split_destination)
-        .any(|(host, port, _)| is_loopback(host) && port == receiver_port)
+        .any(|destination| is_loopback(destination.host) && destination.port == receiver_port)
 }
 
 fn sends_plaintext(settings: &IniSection) -> bool {
@@ -362,9 +362,9 @@ impl CarbonConfigReader<'_> {
         }
     }
 
-    fn note_unsupported_settings(&mut self, settings: &IniSection) {
-        for IniSetting { key, .. } in &settings.settings {
-            let (value, location) = settings.get_or(key, "");
+    fn note_unsupported_settings(&mut self, section: &IniSection) {
+        for IniSetting { key, .. } in &section.settings {
+            let (value, location) = section.get_or(key, "");
             let (is_untranslated, fix) = match (key.as_str(), value.to_lowercase().as_str()) {
                 (_, "" | "false" | "no" | "off" | "0" | "none")
                 | ("DESTINATION_PROTOCOL", "line" | "pickle") => continue,
@@ -457,7 +457,7 @@ impl CarbonConfigReader<'_> {
             return destination.to_owned();
         }
 
-        let (_, port, _) = split_destination(destination);
+        let port = split_destination(destination).port;
         let is_receiver =
             |daemon: &&IniSection| daemon.name != settings.name && daemon.receiver_port("PICKLE").0 == port;
         let Some(receiver) = self.daemons.iter().find(is_receiver) else {
@@ -504,7 +504,7 @@ impl CarbonConfigReader<'_> {
         }
 
         let is_diverse = settings.get_bool("DIVERSE_REPLICAS").unwrap_or(true);
-        let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).0).collect();
+        let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).host).collect();
         // carbon uses fewer replicas if there are too few destinations.
         let max_replicas = settings
             .value_or("REPLICATION_FACTOR", "1")

@@ -10,7 +10,7 @@ use topology::names::escape_for_message;
 use super::condition::{NameCondition, format_regex_pattern, subtract_condition};
 use super::expression::{RegexDialect, TranslatedRegex};
 use super::relay::RelayModel;
-use super::target::split_destination;
+use super::target::{DestinationParts, split_destination};
 use super::{ConfigLocation, ConversionDraft, RelayHost, quote_yaml};
 use table::{NgRoutingTable, NgTableEntry};
 
@@ -127,7 +127,7 @@ fn build_relay_behind_aggregator(
 
     // The relay stays, and keeps its ports.
     for (_, value) in table.settings.values() {
-        let (_, port, _) = split_destination(value);
+        let port = split_destination(value).port;
         if let Ok(port) = port.parse() {
             draft.used_ports.push(port);
         }
@@ -163,7 +163,7 @@ fn translate_settings(
     let setting = |key: &str| table.settings.get(key).filter(|(_, value)| !value.is_empty());
     for (key, name) in [("graphite", "listen_addr"), ("udp", "listen_addr"), ("pickle", "pickle_addr")] {
         if let Some((location, address)) = setting(name) {
-            let (host, port, _) = split_destination(address);
+            let DestinationParts { host, port, .. } = split_destination(address);
             relay.add_listener(draft, location, key, host, port);
         }
     }

@@ -49,19 +49,15 @@ impl ConversionDraft {
         &mut self,
         location: &ConfigLocation,
         name: &str,
-        entries: Vec<String>,
+        yaml_entries: Vec<String>,
     ) -> Option<Rc<RelayTarget>> {
-        let keys = format!("forward: {{ name: link, {} }}", entries.join(", "));
+        let keys = format!("forward: {{ name: link, {} }}", yaml_entries.join(", "));
         if let Some(target) = self.targets.get(&keys) {
             return Some(Rc::clone(target));
         }
 
         let agent = self.parse_trial_agent(location, &format!("`{}`", escape_for_message(name)), &keys)?;
-        let target = Rc::new(RelayTarget {
-            name: name.to_owned(),
-            yaml_entries: entries,
-            links: agent.forward,
-        });
+        let target = Rc::new(RelayTarget { name: name.to_owned(), yaml_entries, links: agent.forward });
         self.used_ports
             .extend(target.loopback_endpoints().map(|endpoint| endpoint.port));
         self.targets.insert(keys, Rc::clone(&target));
@@ -120,7 +116,7 @@ impl ConversionDraft {
         destination: &str,
         known_port: Option<u16>,
     ) -> String {
-        let (host, pickle_port, instance) = split_destination(destination);
+        let DestinationParts { host, port: pickle_port, instance } = split_destination(destination);
         let plaintext_port = match (known_port, pickle_port.parse::<u16>()) {
             (Some(port), _) => port,
             (None, Ok(port)) if port > 0 => port - 1,
@@ -170,7 +166,7 @@ fn graphite_url(shard: &str) -> String {
 
 /// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
 pub(super) fn shard_address(shard: &str) -> String {
-    let (host, port, _) = split_destination(shard);
+    let DestinationParts { host, port, .. } = split_destination(shard);
     let host = if matches!(host, "" | "0.0.0.0") {
         "127.0.0.1"
     } else {
@@ -179,16 +175,24 @@ pub(super) fn shard_address(shard: &str) -> String {
     format!("{host}:{port}")
 }
 
-/// Splits a destination into host, port, and instance (with its leading colon).
-pub(super) fn split_destination(text: &str) -> (&str, &str, &str) {
+/// The parts of a relay's destination, `HOST[:PORT[:INSTANCE]]`. A missing part is empty.
+pub(super) struct DestinationParts<'t> {
+    pub(super) host: &'t str,
+    pub(super) port: &'t str,
+    /// Includes the leading colon.
+    pub(super) instance: &'t str,
+}
+
+/// Splits a destination without validating its parts.
+pub(super) fn split_destination(text: &str) -> DestinationParts<'_> {
     // Skip the colons within an IPv6 address.
     let search_start = text.find(']').unwrap_or(0);
     let Some(offset) = text[search_start..].find(':') else {
-        return (text, "", "");
+        return DestinationParts { host: text, port: "", instance: "" };
     };
     let colon = search_start + offset;
 
     let rest = &text[colon + 1..];
     let (port, instance) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
-    (&text[..colon], port, instance)
+    DestinationParts { host: &text[..colon], port, instance }
 }

@@ -30,8 +30,15 @@ const WRONG_ROOT_MESSAGE: &str = "no name matches a route, so the paths may star
 const ALL_DROPPED_MESSAGE: &str =
     "nothing was verified because the relay drops all these names; list the names as the senders write them";
 
-/// A metric's receivers, each with the name that it receives. This is a set because Graphite stores duplicates once.
-type MetricDestinations = BTreeSet<(String, String)>;
+/// All destinations of a metric. This is a set because Graphite stores duplicates once.
+type MetricDestinations = BTreeSet<MetricDestination>;
+
+/// A server that receives a metric, and the name under which it arrives there.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MetricDestination {
+    receiver: String,
+    new_name: String,
+}
 
 /// The result of a comparison.
 #[derive(Debug, Default)]
@@ -268,7 +275,7 @@ fn route_names(agent: &Agent, names: &[&str]) -> Vec<MetricDestinations> {
 }
 
 /// Returns a metric's destination on `link`, assuming that all receivers are up.
-fn destination_on_link(link: &Link, name: &[u8]) -> (String, String) {
+fn destination_on_link(link: &Link, name: &[u8]) -> MetricDestination {
     let receiver = match link.upstream.database() {
         Some(Database::Graphite(graphite)) => {
             let index = graphite
@@ -282,7 +289,7 @@ fn destination_on_link(link: &Link, name: &[u8]) -> (String, String) {
 }
 
 /// Normalizes the receiver address for comparison.
-fn normalize_destination(receiver: &str, name: &str) -> (String, String) {
+fn normalize_destination(receiver: &str, name: &str) -> MetricDestination {
     let mut receiver = if receiver.contains(':') {
         shard_address(receiver).to_lowercase()
     } else {
@@ -291,7 +298,7 @@ fn normalize_destination(receiver: &str, name: &str) -> (String, String) {
     if let Ok(socket) = receiver.parse::<SocketAddr>() {
         receiver = socket.to_string();
     }
-    (receiver, name.to_owned())
+    MetricDestination { receiver, new_name: name.to_owned() }
 }
 
 fn cannot_simulate_message(location: &ConfigLocation, reason: &str) -> String {
@@ -305,7 +312,7 @@ fn format_destinations(destinations: &MetricDestinations, old_name: &str) -> Str
     }
 
     let mut entries = Vec::new();
-    for (receiver, new_name) in destinations {
+    for MetricDestination { receiver, new_name } in destinations {
         if new_name == old_name {
             entries.push(receiver.clone());
         } else {

@@ -146,7 +146,8 @@ impl DraftResolver<'_> {
         }
     }
 
-    /// The default `hold` for the metrics that pass through `node`, if that is a broker with end-to-end acknowledgements.
+    /// The default `hold` for the metrics that pass through `node`, if that is a broker with end-to-end
+    /// acknowledgements.
     fn default_hold(&self, node: &str) -> Option<HoldRetention> {
         let broker = self.drafts.brokers.get(node)?.ok()?;
         match broker.acks {
@@ -324,7 +325,8 @@ impl DraftResolver<'_> {
         })
     }
 
-    /// Builds the connection settings from `node` to `remotes`, a non-empty list of brokers or agents in failover order.
+    /// Builds the connection settings from `node` to `remotes`, a non-empty list of brokers or agents in failover
+    /// order.
     fn resolve_connection(
         &self,
         node: &NodeDraft<'_>,

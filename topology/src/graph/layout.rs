@@ -174,8 +174,8 @@ fn assign_columns(box_count: usize, arrows: &[(usize, usize)]) -> Vec<usize> {
     columns
 }
 
-/// Applies the barycenter heuristic: sorts each column by the mean position of adjacent vertices, and moves the vertices
-/// towards that position. Sweeps alternate between forwards and backwards.
+/// Applies the barycenter heuristic: sorts each column by the mean position of adjacent vertices, and moves the
+/// vertices towards that position. Sweeps alternate between forwards and backwards.
 fn arrange_vertically(vertices: &mut [LayoutVertex], columns: &mut [Vec<usize>]) {
     for column in columns.iter() {
         position_column(vertices, column, |vertices, index| vertices[index].y);

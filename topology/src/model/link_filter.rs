@@ -73,13 +73,13 @@ impl LinkFilter {
 }
 
 /// Whether a link would receive the metrics of a removed link, and can therefore inherit its backlog. `links` lists the
-/// queue's links in order, and `heir_index` is the candidate's index. `removed_filter` is the
+/// queue's links in order, and `successor_index` is the candidate's index. `removed_filter` is the
 /// [stored](LinkFilter::stored_form) filter of the removed link.
-pub fn can_inherit_backlog(links: &[LinkFilter], heir_index: usize, removed_filter: &str) -> bool {
-    let heir = &links[heir_index];
+pub fn can_inherit_backlog(links: &[LinkFilter], successor_index: usize, removed_filter: &str) -> bool {
+    let successor = &links[successor_index];
     let is_hash = LinkFilter::from_stored_form(removed_filter).is_none();
-    if is_hash || heir.is_copy || !heir.rules.is_empty() {
-        return heir.stored_form() == removed_filter;
+    if is_hash || successor.is_copy || !successor.rules.is_empty() {
+        return successor.stored_form() == removed_filter;
     }
 
     // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long
@@ -97,11 +97,11 @@ pub fn can_inherit_backlog(links: &[LinkFilter], heir_index: usize, removed_filt
             let first_match = links
                 .iter()
                 .position(|link| link.is_exclusive() && link.matches(&name));
-            let reaches_heir = match first_match {
-                Some(index) => index == heir_index,
-                None => heir.matches(&name),
+            let reaches_successor = match first_match {
+                Some(index) => index == successor_index,
+                None => successor.matches(&name),
             };
-            if !reaches_heir {
+            if !reaches_successor {
                 return false;
             }
         }

@@ -22,7 +22,7 @@ pub struct LinkGraph<'m> {
 impl<'m> LinkGraph<'m> {
     /// Indexes the links of `mesh`.
     pub fn from_mesh(mesh: &'m Mesh) -> Self {
-        let mut paths = Self {
+        let mut graph = Self {
             mesh,
             agent_indices: HashMap::new(),
             senders: HashMap::new(),
@@ -31,21 +31,21 @@ impl<'m> LinkGraph<'m> {
         };
 
         for (index, agent) in mesh.agents.iter().enumerate() {
-            paths.agent_indices.insert(&agent.name, index);
+            graph.agent_indices.insert(&agent.name, index);
             for next_hop in agent.forward.iter().flat_map(|link| &link.to) {
-                paths.senders.entry(next_hop).or_default().push(&agent.name);
-                paths.clients.entry(next_hop).or_default().insert(&agent.name, true);
+                graph.senders.entry(next_hop).or_default().push(&agent.name);
+                graph.clients.entry(next_hop).or_default().insert(&agent.name, true);
             }
             for collect in &agent.collect {
-                paths.senders.entry(&agent.name).or_default().push(&collect.from);
-                paths.add_subscriber(&agent.name, &collect.from, &collect.queue, collect.pacing);
+                graph.senders.entry(&agent.name).or_default().push(&collect.from);
+                graph.add_subscriber(&agent.name, &collect.from, &collect.queue, collect.pacing);
             }
         }
 
         for consumer in &mesh.consumers {
-            paths.add_subscriber(&consumer.name, &consumer.from, &consumer.queue, consumer.pacing);
+            graph.add_subscriber(&consumer.name, &consumer.from, &consumer.queue, consumer.pacing);
         }
-        paths
+        graph
     }
 
     fn add_subscriber(&mut self, subscriber: &'m str, server: &'m str, queue: &'m str, pacing: LinkPacing) {
@@ -216,10 +216,10 @@ consumers: { c: { from: web, graphite: [g] } }";
     #[test]
     fn the_origins_of_a_link_are_all_nodes_behind_it() {
         let mesh = Topology::parse(TOPOLOGY_YAML).unwrap();
-        let paths = LinkGraph::from_mesh(&mesh);
+        let graph = LinkGraph::from_mesh(&mesh);
 
         let peers = |name: &str| -> Vec<(String, String)> {
-            paths
+            graph
                 .inbound_peers(name)
                 .iter()
                 .map(|peer| (peer.name.clone(), peer.origins.join(" ")))
@@ -230,7 +230,7 @@ consumers: { c: { from: web, graphite: [g] } }";
         assert_eq!(peers("web"), [pair("c", ""), pair("edge", "")]);
 
         let collect = |name: &str, index: usize| {
-            paths
+            graph
                 .origins(&mesh.agent(name).unwrap().collect[index].from)
                 .join(" ")
         };

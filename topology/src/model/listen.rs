@@ -39,10 +39,10 @@ pub struct ProtocolSpec {
     pub protocol: ListenProtocol,
     /// The display name used in messages.
     pub display_name: &'static str,
-    /// Its key under `listen`, and the help text of that key.
-    pub plain_key: (&'static str, &'static str),
-    /// The key and help text of the TLS listener. `None` if TLS is not supported.
-    pub tls_key: Option<(&'static str, &'static str)>,
+    /// The key of the listener without TLS.
+    pub plain_key: ListenerConfigKey,
+    /// The key of the TLS listener. `None` if TLS is not supported.
+    pub tls_key: Option<ListenerConfigKey>,
     /// The socket types of the plaintext listener.
     pub transport: ListenTransport,
     /// The loopback port used if an agent omits `listen`. `None` if the listener is disabled by default.
@@ -51,6 +51,15 @@ pub struct ProtocolSpec {
     pub supports_logins: bool,
     /// Whether it ingests metrics. Consumers only support protocols that do not.
     pub accepts_metrics: bool,
+}
+
+/// How a key under `listen` is written and documented.
+#[derive(Debug, Clone, Copy)]
+pub struct ListenerConfigKey {
+    /// The key as written in the file, such as `stomp+tls`.
+    pub name: &'static str,
+    /// The help text in the JSON schema.
+    pub description: &'static str,
 }
 
 /// The sockets of a listener.
@@ -71,8 +80,14 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Stomp,
         display_name: "STOMP",
-        plain_key: ("stomp", "The address for STOMP, such as 127.0.0.1:61613."),
-        tls_key: Some(("stomp+tls", "The address for STOMP over TLS, such as 0.0.0.0:61614.")),
+        plain_key: ListenerConfigKey {
+            name: "stomp",
+            description: "The address for STOMP, such as 127.0.0.1:61613.",
+        },
+        tls_key: Some(ListenerConfigKey {
+            name: "stomp+tls",
+            description: "The address for STOMP over TLS, such as 0.0.0.0:61614.",
+        }),
         transport: ListenTransport::Tcp,
         default_port: Some(STOMP_PORT),
         supports_logins: true,
@@ -81,11 +96,14 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Graphite,
         display_name: "Graphite plaintext",
-        plain_key: (
-            "graphite",
-            "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003.",
-        ),
-        tls_key: Some(("graphite+tls", "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.")),
+        plain_key: ListenerConfigKey {
+            name: "graphite",
+            description: "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003.",
+        },
+        tls_key: Some(ListenerConfigKey {
+            name: "graphite+tls",
+            description: "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.",
+        }),
         transport: ListenTransport::TcpAndUdp,
         default_port: Some(GRAPHITE_PORT),
         supports_logins: false,
@@ -94,8 +112,11 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Post,
         display_name: "POST",
-        plain_key: ("post", "The address for metric lines over HTTP POST, such as 127.0.0.1:2005."),
-        tls_key: Some(("post+tls", "The same over TLS.")),
+        plain_key: ListenerConfigKey {
+            name: "post",
+            description: "The address for metric lines over HTTP POST, such as 127.0.0.1:2005.",
+        },
+        tls_key: Some(ListenerConfigKey { name: "post+tls", description: "The same over TLS." }),
         transport: ListenTransport::Tcp,
         default_port: None,
         supports_logins: true,
@@ -104,8 +125,11 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::RemoteWrite,
         display_name: "remote write",
-        plain_key: ("remote_write", "The address for Prometheus remote write, such as 127.0.0.1:9201."),
-        tls_key: Some(("remote_write+tls", "The same over TLS.")),
+        plain_key: ListenerConfigKey {
+            name: "remote_write",
+            description: "The address for Prometheus remote write, such as 127.0.0.1:9201.",
+        },
+        tls_key: Some(ListenerConfigKey { name: "remote_write+tls", description: "The same over TLS." }),
         transport: ListenTransport::Tcp,
         default_port: None,
         supports_logins: true,
@@ -114,8 +138,11 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Otlp,
         display_name: "OTLP",
-        plain_key: ("otlp", "The addresses for OpenTelemetry, such as [127.0.0.1:4317, 127.0.0.1:4318]."),
-        tls_key: Some(("otlp+tls", "The same over TLS.")),
+        plain_key: ListenerConfigKey {
+            name: "otlp",
+            description: "The addresses for OpenTelemetry, such as [127.0.0.1:4317, 127.0.0.1:4318].",
+        },
+        tls_key: Some(ListenerConfigKey { name: "otlp+tls", description: "The same over TLS." }),
         transport: ListenTransport::TcpPorts,
         default_port: None,
         supports_logins: true,
@@ -124,7 +151,10 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Pickle,
         display_name: "pickle",
-        plain_key: ("pickle", "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
+        plain_key: ListenerConfigKey {
+            name: "pickle",
+            description: "The address for carbon's pickle protocol, such as 127.0.0.1:2004.",
+        },
         tls_key: None,
         transport: ListenTransport::Tcp,
         default_port: None,
@@ -134,10 +164,10 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Unix,
         display_name: "the Unix socket",
-        plain_key: (
-            "unix",
-            "The path of a Unix socket for Graphite plaintext, such as /run/packetboat/edge.sock.",
-        ),
+        plain_key: ListenerConfigKey {
+            name: "unix",
+            description: "The path of a Unix socket for Graphite plaintext, such as /run/packetboat/edge.sock.",
+        },
         tls_key: None,
         transport: ListenTransport::Unix,
         default_port: None,
@@ -147,8 +177,11 @@ pub const PROTOCOLS: &[ProtocolSpec] = &[
     ProtocolSpec {
         protocol: ListenProtocol::Status,
         display_name: "the status endpoints",
-        plain_key: ("http", "The address for metrics and status, such as 127.0.0.1:9613."),
-        tls_key: Some(("https", "The same over TLS.")),
+        plain_key: ListenerConfigKey {
+            name: "http",
+            description: "The address for metrics and status, such as 127.0.0.1:9613.",
+        },
+        tls_key: Some(ListenerConfigKey { name: "https", description: "The same over TLS." }),
         transport: ListenTransport::Tcp,
         default_port: Some(HTTP_PORT),
         supports_logins: false,
@@ -181,12 +214,12 @@ impl ListenProtocol {
 
     /// Lists the protocols that `users` protects, for use in a message.
     pub(crate) fn list_login_protocols() -> String {
-        let titles: Vec<_> = PROTOCOLS
+        let display_names: Vec<_> = PROTOCOLS
             .iter()
             .filter(|spec| spec.supports_logins)
             .map(|spec| spec.display_name)
             .collect();
-        let (others, last) = titles.split_at(titles.len() - 1);
+        let (others, last) = display_names.split_at(display_names.len() - 1);
         format!("{} and {}", others.join(", "), last[0])
     }
 }
@@ -212,11 +245,10 @@ impl ListenKey {
     /// The key as written in the file.
     pub fn name(self) -> &'static str {
         let spec = self.protocol.spec();
-        let (name, _help) = match spec.tls_key {
-            Some(tls_key) if self.is_tls => tls_key,
-            _ => spec.plain_key,
-        };
-        name
+        match spec.tls_key {
+            Some(tls_key) if self.is_tls => tls_key.name,
+            _ => spec.plain_key.name,
+        }
     }
 }
 

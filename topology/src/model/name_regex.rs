@@ -34,19 +34,19 @@ pub(super) struct NameRegex {
 
 impl NameRegex {
     /// Validates `text`, or returns an error message.
-    pub(super) fn parse(text: &str, sees_tags: bool) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, includes_tags: bool) -> Result<Self, String> {
         let tree = parse_syntax_tree(text)?;
         if count_nfa_elements(&tree) > MAX_UNCHECKED_ELEMENTS {
             compile_regex(&tree, Some(MAX_NFA_BYTES))?;
         }
 
-        let mut groups = Vec::new();
-        collect_group_names(&tree, &mut groups);
+        let mut group_names = Vec::new();
+        collect_group_names(&tree, &mut group_names);
         Ok(Self {
             text: text.to_owned(),
             regex: OnceLock::new(),
-            group_names: groups,
-            includes_tags: sees_tags,
+            group_names,
+            includes_tags,
             example_name: example_match(&tree),
         })
     }

@@ -43,8 +43,10 @@ impl NamePattern {
     /// Graphite (`?`, `[a-z]`, `{a,b}`).
     pub fn parse(text: &str) -> Result<NamePattern, PatternError> {
         match text.split_once(' ') {
-            Some(("regex", source)) => Self::parse_regex(text, source, false),
-            Some(("regex+tags", source)) => Self::parse_regex(text, source, true),
+            Some((keyword @ ("regex" | "regex+tags"), source)) => {
+                let includes_tags = keyword == "regex+tags";
+                Self::parse_regex(text, source, includes_tags)
+            }
             _ => Self::parse_glob(text),
         }
     }

@@ -27,13 +27,13 @@ pub struct PatternList {
 impl PatternList {
     /// Compiles `patterns`, which takes about 15 µs per pattern.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p NamePattern>) -> Self {
-        let (expressions, globs): (Vec<_>, Vec<_>) = patterns
+        let (regexes, globs): (Vec<_>, Vec<_>) = patterns
             .cloned()
             .enumerate()
             .partition(|(_, pattern)| pattern.is_regex());
         Self {
             glob_groups: globs.chunks(MAX_PATTERNS_PER_GROUP).map(GlobGroup::new).collect(),
-            regexes: expressions,
+            regexes,
         }
     }
 

@@ -37,8 +37,12 @@ enum RenameTemplatePart {
     Group(usize, Vec<usize>),
 }
 
-/// An error message and its remedy.
-type RenameTemplateError = (String, &'static str);
+/// An error in the `to` of a `rename` rule.
+#[derive(Debug)]
+pub(crate) struct RenameTemplateError {
+    pub(crate) problem: String,
+    pub(crate) fix: &'static str,
+}
 
 impl RenameTemplate {
     /// Parses a replacement for up to `times` matches of `pattern`.
@@ -51,7 +55,10 @@ impl RenameTemplate {
         let mut rest = text;
         while let Some((literal, after_dollar)) = rest.split_once('$') {
             let Some((reference, after_reference)) = split_group_reference(after_dollar) else {
-                return Err(("has a `$` without a number".to_owned(), "use $1 to $9"));
+                return Err(RenameTemplateError {
+                    problem: "has a `$` without a number".to_owned(),
+                    fix: "use $1 to $9",
+                });
             };
 
             parts.push(RenameTemplatePart::Text(literal.to_owned()));
@@ -126,7 +133,7 @@ impl RenameTemplatePart {
         let mut words = text.split(':');
         let name = words.next().unwrap_or_default();
         let Some(group_index) = pattern.group_index(name) else {
-            let message = format!(
+            let problem = format!(
                 "refers to ${}, but `{}` captures only {}",
                 escape_for_message(name),
                 escape_for_message(pattern.as_str()),
@@ -137,14 +144,16 @@ impl RenameTemplatePart {
             } else {
                 "each `*` and each `**` is one capture group"
             };
-            return Err((message, fix));
+            return Err(RenameTemplateError { problem, fix });
         };
 
         let mut modifiers = Vec::new();
         for word in words {
             let Some(index) = GROUP_MODIFIERS.iter().position(|(keyword, _)| *keyword == word) else {
-                let message = format!("uses the unknown modifier `{}`", escape_for_message(word));
-                return Err((message, "use lower, upper or nodots"));
+                return Err(RenameTemplateError {
+                    problem: format!("uses the unknown modifier `{}`", escape_for_message(word)),
+                    fix: "use lower, upper or nodots",
+                });
             };
             modifiers.push(index);
         }

@@ -34,10 +34,24 @@ pub struct HashRing {
     relay: RelayFlavor,
     /// Rules that rewrite a name for hashing only.
     hash_as: Vec<Rule>,
-    /// Sorted ring positions, each with the shards for names that hash up to that position. Empty for the jump hash.
-    points: Vec<(u32, ShardMask)>,
+    /// Sorted by position. Empty for the jump hash.
+    segments: Vec<RingSegment>,
     /// The shard indices in jump hash bucket order.
     buckets: Vec<usize>,
+}
+
+/// One of the positions that a shard occupies on the ring.
+#[derive(Clone, Copy)]
+struct RingPoint {
+    position: u32,
+    shard: usize,
+}
+
+/// The part of the ring between two points, with the shards that store the names in it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RingSegment {
+    last_position: u32,
+    shards: ShardMask,
 }
 
 /// One carbon-cache.
@@ -104,7 +118,7 @@ impl HashRing {
             hash,
             relay,
             hash_as: Vec::new(),
-            points: Vec::new(),
+            segments: Vec::new(),
             buckets: Vec::new(),
         };
         if hash == RingHashFunction::JumpFnv1a {
@@ -112,20 +126,22 @@ impl HashRing {
             return ring;
         }
 
-        let owners = build_ring_points(&ring.shards, hash, relay);
-        ring.points = owners
+        let points = build_ring_points(&ring.shards, hash, relay);
+        ring.segments = points
             .iter()
             .enumerate()
-            .map(|(index, &(position, _))| (position, ring.choose_replicas(&owners, index, is_diverse)))
+            .map(|(index, point)| RingSegment {
+                last_position: point.position,
+                shards: ring.choose_replicas(&points, index, is_diverse),
+            })
             .collect();
         ring
     }
 
-    /// Walks around the ring from the point `start` until it has enough distinct shards. `owners` lists each point as
-    /// (position, shard index).
-    fn choose_replicas(&self, owners: &[(u32, usize)], start: usize, is_diverse: bool) -> ShardMask {
+    /// Walks around the ring from the point `start` until it has enough distinct shards.
+    fn choose_replicas(&self, points: &[RingPoint], start: usize, is_diverse: bool) -> ShardMask {
         let mut replicas: Vec<usize> = Vec::new();
-        for &(_, shard) in owners[start..].iter().chain(&owners[..start]) {
+        for &RingPoint { shard, .. } in points[start..].iter().chain(&points[..start]) {
             let host = &self.shards[shard].endpoint.host;
             let is_duplicate = replicas
                 .iter()
@@ -185,9 +201,12 @@ impl HashRing {
         }
 
         let key_position = self.hash.ring_position(key, self.relay);
-        let next_point = self.points.partition_point(|&(position, _)| position < key_position);
-        let (_, shards) = self.points[next_point % self.points.len()];
-        shards
+        let index = self
+            .segments
+            .partition_point(|segment| segment.last_position < key_position);
+
+        // The positions after the last point wrap around to the first segment.
+        self.segments[index % self.segments.len()].shards
     }
 
     /// Each additional replica is chosen from the remaining shards by rehashing the hash. Bytes are signed, as in C on
@@ -218,25 +237,26 @@ fn xorshift64_star(mut state: u64) -> u64 {
     state.wrapping_mul(2_685_821_657_736_338_717)
 }
 
-/// The points of all shards, as (position, shard index).
-fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavor) -> Vec<(u32, usize)> {
+/// The points of all shards, sorted by position.
+fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavor) -> Vec<RingPoint> {
     let mut points = Vec::new();
     for (index, shard) in shards.iter().enumerate() {
         for point in 0..POINTS_PER_SHARD {
             let key = shard.point_hash_key(hash, relay, point);
-            points.push((hash.ring_position(key.as_bytes(), relay), index));
+            let position = hash.ring_position(key.as_bytes(), relay);
+            points.push(RingPoint { position, shard: index });
         }
     }
 
     // Each relay resolves collisions in its own way.
     let rank = |index: usize| shards[index].collision_rank(hash, relay);
     if relay == RelayFlavor::OldCarbon {
-        points.sort_by_key(|&(position, shard)| (position, rank(shard)));
+        points.sort_by_key(|point| (point.position, rank(point.shard)));
         return points;
     }
 
     let mut owners = BTreeMap::new();
-    for (mut position, shard) in points {
+    for RingPoint { mut position, shard } in points {
         while let Some(&owner) = owners.get(&position) {
             position = match relay {
                 RelayFlavor::Carbon => position + 1,
@@ -250,7 +270,10 @@ fn build_ring_points(shards: &[Shard], hash: RingHashFunction, relay: RelayFlavo
             *owner = shard;
         }
     }
-    owners.into_iter().collect()
+    owners
+        .into_iter()
+        .map(|(position, shard)| RingPoint { position, shard })
+        .collect()
 }
 
 /// The shard indices, sorted by instance. Shards without an instance come last, in their original order.
@@ -417,6 +440,10 @@ mod tests {
     #[test]
     fn diverse_replicas_are_on_different_hosts() {
         let ring = build_ring(&["a", "a", "b"], 2, RingHashFunction::Carbon);
-        assert!(ring.points.iter().all(|(_, shards)| [0b101, 0b110].contains(shards)));
+        assert!(
+            ring.segments
+                .iter()
+                .all(|segment| [0b101, 0b110].contains(&segment.shards))
+        );
     }
 }

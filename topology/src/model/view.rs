@@ -40,7 +40,7 @@ pub struct MeshView {
 impl Mesh {
     /// The mesh as the agent or consumer `node_name` sees it.
     pub fn view_for_node(&self, node_name: &str) -> MeshView {
-        let paths = LinkGraph::from_mesh(self);
+        let link_graph = LinkGraph::from_mesh(self);
         let feeds = FeedGraph::from_mesh(self);
 
         let mut view = MeshView { roster: self.roster(), ..self.common_view() };
@@ -48,7 +48,7 @@ impl Mesh {
             view.feeds.extend(feeds.inbound_feeds(node));
         }
 
-        if let Some(agent) = paths.agent(node_name) {
+        if let Some(agent) = link_graph.agent(node_name) {
             view.watermarked_backlogs = feeds.outbound_backlogs(agent);
             view.end_to_end_backlogs = feeds.end_to_end_backlogs(agent);
 
@@ -57,7 +57,7 @@ impl Mesh {
             view.nodes = agents.chain(brokers).cloned().collect();
         }
 
-        paths.fill_agent_view(node_name, view)
+        link_graph.fill_agent_view(node_name, view)
     }
 
     /// The settings common to all nodes.

@@ -271,8 +271,8 @@ impl<'m> ConfiguredBacklog<'m> {
         }
     }
 
-    /// Pairs one queue's `removed_backlogs` with the `added_backlogs` that inherit them. `added_backlogs` is a subset of
-    /// `new_backlogs`.
+    /// Pairs one queue's `removed_backlogs` with the `added_backlogs` that inherit them. `added_backlogs` is a subset
+    /// of `new_backlogs`.
     fn pair_with_successors<'b>(
         mut removed_backlogs: Vec<&'b Self>,
         mut added_backlogs: Vec<&'b Self>,

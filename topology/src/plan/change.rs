@@ -86,20 +86,25 @@ pub(super) struct NodeEffectRecorder<'c> {
 }
 
 impl NodeEffectRecorder<'_> {
-    pub(super) fn add(&mut self, effect: ChangeEffect, text: impl Into<String>) {
+    pub(super) fn add(&mut self, effect: ChangeEffect, description: impl Into<String>) {
         self.changes.push(PlannedChange {
             effect,
             node: self.node.to_owned(),
-            description: text.into(),
+            description: description.into(),
             limit: None,
         });
     }
 
-    pub(super) fn add_with_limit(&mut self, effect: ChangeEffect, text: String, limit: TightenedLimit) {
+    pub(super) fn add_with_limit(
+        &mut self,
+        effect: ChangeEffect,
+        description: String,
+        limit: TightenedLimit,
+    ) {
         self.changes.push(PlannedChange {
             effect,
             node: self.node.to_owned(),
-            description: text,
+            description,
             limit: Some(limit),
         });
     }

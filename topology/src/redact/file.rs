@@ -73,14 +73,14 @@ pub(super) fn collect_secrets(text: &str) -> Vec<String> {
     write_document(text, false).unwrap_or_default().secrets
 }
 
-fn write_document(text: &str, has_faults: bool) -> Option<RedactingYamlWriter> {
+fn write_document(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {
     let document = yaml::parse_document(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
     let YamlNode::Map(mut entries) = document.root.node else {
         return None;
     };
     entries.retain(|(key, _)| !yaml::is_extension_path(key));
 
-    let mut writer = RedactingYamlWriter { has_errors: has_faults, ..RedactingYamlWriter::default() };
+    let mut writer = RedactingYamlWriter { has_errors, ..RedactingYamlWriter::default() };
     writer.write_node(
         &YamlNode::Map(entries),
         ValueShape::Map(TOP_LEVEL_KEYS),

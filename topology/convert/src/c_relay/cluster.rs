@@ -6,7 +6,7 @@ use std::rc::Rc;
 use topology::names::escape_for_message;
 
 use super::statements::unquote;
-use crate::target::{RelayTarget, split_destination};
+use crate::target::{DestinationParts, RelayTarget, split_destination};
 use crate::{ConfigLocation, ConversionDraft, RelayHost};
 
 /// The keywords that select a protocol or transport other than plaintext over TCP.
@@ -131,7 +131,9 @@ impl<'s> CRelayCluster<'s> {
                     self.location,
                     "metrics for an unreachable shard are queued, not rerouted; size the spool accordingly",
                 ),
-                _ if split_destination(word).1.is_empty() => shards.push(format!("{}:2003", unquote(word))),
+                _ if split_destination(word).port.is_empty() => {
+                    shards.push(format!("{}:2003", unquote(word)))
+                }
                 _ => shards.push(unquote(word).to_owned()),
             }
         }
@@ -154,7 +156,7 @@ impl<'s> CRelayCluster<'s> {
         host: &dyn RelayHost,
         shard: String,
     ) -> Vec<String> {
-        let (name, port, _) = split_destination(&shard);
+        let DestinationParts { host: name, port, .. } = split_destination(&shard);
         let is_ip_address = format!("{name}:{port}").parse::<SocketAddr>().is_ok();
         if is_ip_address {
             return vec![shard];
@@ -216,7 +218,7 @@ impl<'s> CRelayCluster<'s> {
     }
 
     fn ring_claim<'m>(&self, index: usize, shard: &'m str) -> RingClaim<'m> {
-        let (host, port, instance) = split_destination(shard);
+        let DestinationParts { host, port, instance } = split_destination(shard);
         match self.kind {
             "carbon_ch" => RingClaim {
                 hash_key: format!("{host}{instance}"),

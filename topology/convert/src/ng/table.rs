@@ -43,14 +43,14 @@ pub(super) struct NgTableEntry {
 }
 
 impl NgTableEntry {
-    fn new(location: &ConfigLocation, keys: &[(&str, &str)], options: &[&str]) -> Self {
-        let keys = keys
+    fn new(location: &ConfigLocation, settings: &[(&str, &str)], options: &[&str]) -> Self {
+        let settings = settings
             .iter()
             .map(|(key, value)| (key.to_lowercase(), (*value).to_owned()))
             .collect();
         let mut entry = Self {
             location: location.clone(),
-            settings: keys,
+            settings,
             destinations: Vec::new(),
         };
         entry.set_options(options);
@@ -101,6 +101,9 @@ pub(super) struct NgRoutingTable {
     pub(super) routes: Vec<NgTableEntry>,
 }
 
+/// An `[init]` command is unknown, or refers to an unknown route or destination.
+struct InvalidNgCommandError;
+
 impl NgRoutingTable {
     pub(super) fn parse(draft: &mut ConversionDraft, file: &Path, text: &str) -> Result<Self, String> {
         let locator = LineLocator::new(file, text);
@@ -123,7 +126,7 @@ impl NgRoutingTable {
         };
         for command in commands {
             let location = locator.locate(command);
-            if table.apply_command(&location, scalar_text(command)).is_none() {
+            if table.apply_command(&location, scalar_text(command)).is_err() {
                 draft.note_untranslated(
                     &location,
                     "unknown command; rewrite it as a [[route]] and convert again",
@@ -164,12 +167,16 @@ impl NgRoutingTable {
         }
     }
 
-    /// Applies an `[init]` command. Returns `None` if it is unknown, or refers to an unknown route or destination.
-    fn apply_command(&mut self, location: &ConfigLocation, command: &str) -> Option<()> {
+    /// Applies an `[init]` command.
+    fn apply_command(
+        &mut self,
+        location: &ConfigLocation,
+        command: &str,
+    ) -> Result<(), InvalidNgCommandError> {
         // Each destination is preceded by two spaces.
         let mut parts = command.trim().split("  ");
         let head = if command.trim().starts_with("addRoute") {
-            parts.next()?
+            parts.next().ok_or(InvalidNgCommandError)?
         } else {
             command
         };
@@ -196,14 +203,19 @@ impl NgRoutingTable {
                 ..NgTableEntry::new(location, &[("type", kind), ("key", key)], options)
             }),
             ["delRoute", key] => self.routes.retain(|route| route.get("key") != key),
-            ["modRoute", key, ref options @ ..] => self.route_mut(key)?.set_options(options),
-            ["modDest", key, index, ref options @ ..] => {
-                let index: usize = index.parse().ok()?;
-                self.route_mut(key)?.destinations.get_mut(index)?.set_options(options);
+            ["modRoute", key, ref options @ ..] => {
+                let route = self.route_mut(key).ok_or(InvalidNgCommandError)?;
+                route.set_options(options);
             }
-            _ => return None,
+            ["modDest", key, index, ref options @ ..] => {
+                let index: usize = index.parse().map_err(|_| InvalidNgCommandError)?;
+                let route = self.route_mut(key).ok_or(InvalidNgCommandError)?;
+                let destination = route.destinations.get_mut(index).ok_or(InvalidNgCommandError)?;
+                destination.set_options(options);
+            }
+            _ => return Err(InvalidNgCommandError),
         }
-        Some(())
+        Ok(())
     }
 
     fn route_mut(&mut self, key: &str) -> Option<&mut NgTableEntry> {

@@ -130,7 +130,8 @@ fn whisper_root(path: &str) -> Option<&str> {
     Some(&path[..start + directory.len()])
 }
 
-/// Returns the `whisper/` directory that contains all `files`. Otherwise `whisper` in a relative path is a name segment.
+/// Returns the `whisper/` directory that contains all `files`. Otherwise `whisper` in a relative path is a name
+/// segment.
 fn shared_whisper_root<'f>(files: &[&'f str]) -> Option<&'f str> {
     whisper_root(files.first()?).filter(|root| files.iter().all(|file| file.starts_with(root)))
 }

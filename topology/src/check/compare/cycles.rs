@@ -320,8 +320,8 @@ fn report_routing_loop(cycle: &[&RoutingEdge<'_>]) {
     }
     let message = format!("creates a routing loop: {} -> {}", names.join(" -> "), names[0]);
 
-    for RoutingEdge { value, kind: cause, .. } in cycle {
-        let RoutingEdgeKind::Listener(listener) = cause else {
+    for RoutingEdge { value, kind, .. } in cycle {
+        let RoutingEdgeKind::Listener(listener) = kind else {
             continue;
         };
 

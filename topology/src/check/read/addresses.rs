@@ -14,9 +14,15 @@ const HTTPS_PORT: u16 = 443;
 const MAX_DNS_NAME_BYTES: usize = 253;
 const MAX_DNS_LABEL_BYTES: usize = 63;
 
-/// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Also returns whether it uses
-/// TLS.
-pub(crate) fn parse_broker_url(text: &str) -> ParseResult<(Endpoint, bool)> {
+/// One of a broker's `urls`.
+#[derive(Debug)]
+pub(crate) struct BrokerUrl {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) is_tls: bool,
+}
+
+/// Parses `stomp://host[:port]` or `stomp+tls://host[:port]`.
+pub(crate) fn parse_broker_url(text: &str) -> ParseResult<BrokerUrl> {
     let Some((scheme, rest)) = split_scheme(text)? else {
         return invalid_text_error(
             text,
@@ -26,8 +32,11 @@ pub(crate) fn parse_broker_url(text: &str) -> ParseResult<(Endpoint, bool)> {
     };
 
     match scheme {
-        "stomp" => Ok((parse_endpoint(rest, STOMP_PORT)?, false)),
-        "stomp+tls" => Ok((parse_endpoint(rest, STOMP_TLS_PORT)?, true)),
+        "stomp" => Ok(BrokerUrl { endpoint: parse_endpoint(rest, STOMP_PORT)?, is_tls: false }),
+        "stomp+tls" => Ok(BrokerUrl {
+            endpoint: parse_endpoint(rest, STOMP_TLS_PORT)?,
+            is_tls: true,
+        }),
         "stomp+ssl" | "stomps" => parse_error(
             format!("{scheme}:// is not supported"),
             format!("use stomp+tls://{}", escape_for_message(rest)),
@@ -261,7 +270,7 @@ mod tests {
     }
 
     fn check_broker(url: &str, expected: &str) {
-        assert_eq!(parse_broker_url(url).unwrap().0.to_string(), expected);
+        assert_eq!(parse_broker_url(url).unwrap().endpoint.to_string(), expected);
     }
 
     #[test]

@@ -156,14 +156,14 @@ fn read_broker_urls(value: &ConfigValue<'_>, stomp: &mut StompUpstream) -> Check
     let items = value.read_list(URLS_FIX)?;
     let urls = collect_all_results(items.iter().map(|url| url.parse(addresses::parse_broker_url)))?;
 
-    let has_tls = urls.iter().any(|(_, is_tls)| *is_tls);
-    let has_plaintext = urls.iter().any(|(_, is_tls)| !is_tls);
+    let has_tls = urls.iter().any(|url| url.is_tls);
+    let has_plaintext = urls.iter().any(|url| !url.is_tls);
     if has_tls && has_plaintext {
         let message = "mixes stomp:// and stomp+tls://, so a failover could disable encryption";
         return Err(value.report_error(message, "use stomp+tls:// for all URLs"));
     }
 
-    stomp.endpoints = urls.into_iter().map(|(endpoint, _)| endpoint).collect();
+    stomp.endpoints = urls.into_iter().map(|url| url.endpoint).collect();
     stomp.tls = has_tls.then(TlsClientSettings::default);
     Ok(())
 }

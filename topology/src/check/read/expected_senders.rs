@@ -29,8 +29,8 @@ pub(super) const KEYS: &[KeySpec] = &[
     ),
 ];
 
-/// `source_names` lists the agent's poll targets and `collect` entries. Only their new series can be expected, because their
-/// silence is an outage.
+/// `source_names` lists the agent's poll targets and `collect` entries. Only their new series can be expected, because
+/// their silence is an outage.
 pub(super) fn read_expected_senders(
     value: &ConfigValue<'_>,
     source_names: &[String],

@@ -59,10 +59,9 @@ const fn build_listen_keys(with_inputs: bool) -> ListenKeyList {
         } else {
             ValueShape::Text
         };
-        let (name, description) = protocol.plain_key;
-        keys.push(KeySpec::new(name, shape, description));
-        if let Some((name, description)) = protocol.tls_key {
-            keys.push(KeySpec::new(name, shape, description));
+        keys.push(KeySpec::new(protocol.plain_key.name, shape, protocol.plain_key.description));
+        if let Some(tls_key) = protocol.tls_key {
+            keys.push(KeySpec::new(tls_key.name, shape, tls_key.description));
         }
     }
 
@@ -144,8 +143,8 @@ impl<'c> ListenerDrafts<'c> {
     }
 
     fn read(section: &ConfigSection<'c>, owner: &'c str) -> ListenerDrafts<'c> {
-        let lacks_udp = section.read_if_valid("udp", ConfigValue::read_bool) == Some(false);
-        let mut listeners = ListenerDrafts { ports: Vec::new(), unix: None, is_udp_disabled: lacks_udp };
+        let is_udp_disabled = section.read_if_valid("udp", ConfigValue::read_bool) == Some(false);
+        let mut listeners = ListenerDrafts { ports: Vec::new(), unix: None, is_udp_disabled };
 
         for key in ListenKey::all() {
             let Some(value) = section.get(key.name()).cloned() else {

@@ -13,7 +13,7 @@ const MAX_LISTED_NAMES: usize = 5;
 pub(crate) struct NodeTable<'c, T> {
     /// The nodes that could be parsed, in file order.
     pub(crate) all: Vec<T>,
-    /// The position in `all` of each valid node.
+    /// The position of each valid node in that list.
     positions: HashMap<&'c str, CheckResult<usize>>,
 }
 
@@ -37,11 +37,18 @@ impl<'c, T> NodeTable<'c, T> {
     }
 }
 
+/// The entry of a node in the file.
+struct NodeDeclaration<'c> {
+    /// Describes the node in messages.
+    kind: &'static str,
+    value: ConfigValue<'c>,
+}
+
 /// The node names in use.
 #[derive(Default)]
 pub(crate) struct NodeIndex<'c> {
-    /// The kind and location of the first node with each name.
-    declarations: HashMap<&'c str, (&'static str, ConfigValue<'c>)>,
+    /// The first node with each name.
+    declarations: HashMap<&'c str, NodeDeclaration<'c>>,
     /// The names of brokers and agents, in file order.
     servers: Vec<&'c str>,
 }
@@ -91,9 +98,9 @@ impl<'c> NodeIndex<'c> {
         }
 
         match self.declarations.get(name) {
-            Some((first_kind, first)) if *first_kind == kind => Err(value.report_duplicate(first)),
-            Some((first_kind, first)) => {
-                let problem = format!("is already {first_kind}{}", first.line_suffix());
+            Some(first) if first.kind == kind => Err(value.report_duplicate(&first.value)),
+            Some(first) => {
+                let problem = format!("is already {}{}", first.kind, first.value.line_suffix());
                 Err(value.report_invalid_text(
                     name,
                     problem,
@@ -101,7 +108,8 @@ impl<'c> NodeIndex<'c> {
                 ))
             }
             None => {
-                self.declarations.insert(name, (kind, value.clone()));
+                self.declarations
+                    .insert(name, NodeDeclaration { kind, value: value.clone() });
                 Ok(())
             }
         }

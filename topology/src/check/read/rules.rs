@@ -325,7 +325,7 @@ fn parse_new_name(text: &str, pattern: &NamePattern, times: usize) -> ParseResul
     }
 
     RenameTemplate::parse(text, pattern, times)
-        .or_else(|(problem, fix)| invalid_text_error(text, problem, fix))
+        .or_else(|error| invalid_text_error(text, error.problem, error.fix))
 }
 
 #[cfg(test)]

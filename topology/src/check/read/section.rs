@@ -151,7 +151,8 @@ impl<'c> ConfigSection<'c> {
         Ok(ConfigSection { value: value.clone(), entries })
     }
 
-    /// Like [`ConfigSection::parse`], but also accepts a shorthand such as `collect: eu`, which sets the first of the `keys`.
+    /// Like [`ConfigSection::parse`], but also accepts a shorthand such as `collect: eu`, which sets the first of the
+    /// `keys`.
     pub(crate) fn parse_with_shorthand(
         value: &ConfigValue<'c>,
         keys: &[KeySpec],
@@ -221,8 +222,8 @@ impl<'c> ConfigSection<'c> {
         self.get(key).map(reader).transpose()
     }
 
-    /// Like [`ConfigSection::read`], for a value that no other check depends on. An invalid value is treated as missing. Its
-    /// error has been recorded, so the substituted default never reaches a running node.
+    /// Like [`ConfigSection::read`], for a value that no other check depends on. An invalid value is treated as
+    /// missing. Its error has been recorded, so the substituted default never reaches a running node.
     pub(crate) fn read_if_valid<T>(
         &self,
         key: &str,

@@ -31,14 +31,16 @@ pub mod single_agent;
 mod agent_entry;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub use self::agent_entry::AgentEntry;
 use self::node::NodeFixture;
+use crate::faults::proxy::FaultProxy;
 use crate::packetboat::{PacketboatProcess, binary_path};
 use crate::scratch::ScratchDir;
-use crate::servers::broker::{topology_entry, write_passcode_file};
+use crate::servers::broker::{failover_entry, write_passcode_file};
 
 /// The ports and the directory of a set of nodes. In a struct, declare it after the processes, so that they exit first.
 #[derive(Debug)]
@@ -102,6 +104,25 @@ impl Deployment {
     /// An agent's default entry, to be adjusted and passed to [`TopologyBuilder::custom_agent`].
     pub fn agent_entry(&self, name: &str) -> AgentEntry {
         self.node(name).default_entry(&self.scratch)
+    }
+
+    /// Like [`Deployment::agent_entry`], without the STOMP and Graphite listeners.
+    pub fn http_only_entry(&self, name: &str) -> AgentEntry {
+        AgentEntry::new(name)
+            .listen("http", self.node(name).http_address())
+            .spool_dir(&self.path(name))
+    }
+
+    /// Writes a topology that contains only this agent, starts the agent, and waits until it is ready.
+    pub fn start_sole_agent(&self, name: &str, settings: &[&str]) -> PacketboatProcess {
+        let topology = self.topology().agent(name, settings).write();
+        self.start_agent(name, &topology)
+    }
+
+    /// Starts an agent without waiting for it. A `wrapper` works as in [`PacketboatProcess::spawn`].
+    pub fn spawn_agent(&self, name: &str, topology: &Path, wrapper: &[&str]) -> PacketboatProcess {
+        let http = self.node(name).http_address();
+        PacketboatProcess::spawn(&["agent", name], topology, http, &self.scratch, wrapper)
     }
 
     /// Starts an agent, and waits until it is ready.
@@ -177,15 +198,20 @@ impl TopologyBuilder<'_> {
     }
 
     /// Adds a broker that accepts the harness's login.
-    pub fn broker(mut self, name: &str, address: SocketAddr, settings: &[&str]) -> Self {
-        self.brokers += &topology_entry(name, address, &write_passcode_file(self.deployment.scratch()));
+    pub fn broker(self, name: &str, address: SocketAddr, settings: &[&str]) -> Self {
+        self.failover_broker(name, &[address], settings)
+    }
+
+    /// Like [`TopologyBuilder::broker`], with several addresses in failover order.
+    pub fn failover_broker(mut self, name: &str, addresses: &[SocketAddr], settings: &[&str]) -> Self {
+        self.brokers += &failover_entry(name, addresses, &write_passcode_file(self.deployment.scratch()));
         for setting in settings {
             self.brokers += &format!("    {setting}\n");
         }
         self
     }
 
-    /// Adds complete broker entries, such as the result of [`topology_entry`].
+    /// Adds complete broker entries, such as the result of [`failover_entry`].
     pub fn custom_brokers(mut self, entries: &str) -> Self {
         self.brokers += entries;
         self
@@ -238,6 +264,15 @@ impl TopologyBuilder<'_> {
     pub fn write_as(&self, file_name: &str) -> PathBuf {
         self.deployment.scratch().write(file_name, &self.to_yaml())
     }
+
+    /// Like [`TopologyBuilder::write_as`], for a node that reaches `target` through `proxy`. The node that listens at
+    /// `target` needs a file without the proxy.
+    pub fn write_with_proxy(&self, file_name: &str, target: SocketAddr, proxy: &FaultProxy) -> PathBuf {
+        let yaml = self
+            .to_yaml()
+            .replace(&target.to_string(), &proxy.address().to_string());
+        self.deployment.scratch().write(file_name, &yaml)
+    }
 }
 
 /// The agent setting for a link named `link` to the Graphite at `address`.
@@ -248,4 +283,9 @@ pub fn forward_to_graphite(link: &str, address: SocketAddr) -> String {
 /// The consumer setting for writing to the Graphite at `address`.
 pub fn graphite_output(address: SocketAddr) -> String {
     format!("graphite: ['{address}']")
+}
+
+/// The consumer setting for remote write to the database at `address`, which may be followed by a path.
+pub fn prometheus_output(address: impl Display) -> String {
+    format!("to: 'prometheus+http://{address}'")
 }

@@ -8,7 +8,7 @@
 //! - [`manual`]: the pages of the manual, whose examples the tests run.
 //!
 //! Except for the Mimir stand-in, the harness shares no code with the product. Waits block, and panic with the last
-//! observed state on timeout. Instead of fixed sleeps, the harness polls with [`wait::until`].
+//! observed state on timeout. Instead of fixed sleeps, the harness polls with [`wait::poll_until`].
 
 #![expect(
     clippy::disallowed_methods,

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::process::ChildProcess;
 use crate::scratch::ScratchDir;
-use crate::wait::poll_until;
+use crate::wait::{ok_if, poll_until};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,6 +68,13 @@ pub fn run_with_stdin(arguments: &[&str], input: &[u8]) -> Output {
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap()
+}
+
+/// Hashes a passcode with `packetboat passcode`, for use as a user's `passcode_hash`.
+pub fn hash_passcode(passcode: &str) -> String {
+    let output = run_with_stdin(&["passcode"], passcode.as_bytes());
+    assert!(output.status.success(), "{output:?}");
+    lossy_text(&output.stdout).trim().to_owned()
 }
 
 /// Sends one metric with `packetboat emit` and the extra `flags`.
@@ -142,18 +149,18 @@ impl PacketboatProcess {
         wrapper: &[&str],
     ) -> Self {
         let mut arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        let log = scratch.path().join(format!("{}.log", arguments[..2].join("-")));
+        let log_path = scratch.path().join(format!("{}.log", arguments[..2].join("-")));
         arguments.extend(["-t".to_owned(), topology.display().to_string()]);
 
         let wrapper: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
-        let process = spawn_process(binary, &wrapper, &arguments, &log);
+        let process = spawn_process(binary, &wrapper, &arguments, &log_path);
         Self {
             process,
             binary: binary.to_owned(),
             arguments,
             wrapper,
             http,
-            log_path: log,
+            log_path,
         }
     }
 
@@ -198,6 +205,26 @@ impl PacketboatProcess {
     /// Waits up to `timeout` for the process to exit.
     pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
         self.process.wait_for_exit(timeout)
+    }
+
+    /// Sends SIGHUP, and waits up to `timeout` until the node has reloaded its topology.
+    #[track_caller]
+    pub fn reload(&mut self, timeout: Duration) {
+        self.reload_and_wait_for_log("topology reloaded", timeout);
+    }
+
+    /// Sends SIGHUP, and waits up to `timeout` for a new log line that contains `expected`.
+    #[track_caller]
+    pub fn reload_and_wait_for_log(&mut self, expected: &str, timeout: Duration) {
+        let count_matches = |log: &str| log.lines().filter(|line| line.contains(expected)).count();
+        let previous_matches = count_matches(&self.log());
+
+        self.signal(Signal::HUP);
+        poll_until(timeout, expected, || {
+            assert!(self.is_running(), "SIGHUP ended the process");
+            let log = self.log();
+            ok_if(count_matches(&log) > previous_matches, log)
+        });
     }
 
     /// Sends any other signal.

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const NEWEST_AGE_SECONDS: i64 = 10;
 const BULKY_SUFFIX_BYTES: usize = 950;
 
-/// `count` distinct (name, timestamp) pairs over at most `names` names, one point per second and name,
+/// `count` distinct (name, timestamp) pairs over at most `name_count` names, one point per second and name,
 /// all of them recent. Point number `i` has the value `i`.
 #[derive(Debug, Clone)]
 pub struct TestPoints {
@@ -32,12 +32,12 @@ pub struct TestPoint {
 
 impl TestPoints {
     /// All names begin with `prefix`, so that the points of different tests differ.
-    pub fn new(prefix: &str, names: usize, count: usize) -> Self {
-        let seconds = i64::try_from(count.div_ceil(names)).expect("fewer points than that");
+    pub fn new(prefix: &str, name_count: usize, count: usize) -> Self {
+        let seconds = i64::try_from(count.div_ceil(name_count)).expect("fewer points than that");
         let first_timestamp = now_seconds() - NEWEST_AGE_SECONDS - seconds;
         Self {
             prefix: prefix.to_owned(),
-            name_count: names,
+            name_count,
             count,
             first_timestamp,
             name_suffixes: Vec::new(),

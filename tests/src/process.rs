@@ -12,6 +12,19 @@ use crate::wait::poll_until;
 
 const LOG_TAIL_LINES: usize = 60;
 
+/// Runs a command that needs root, such as `mount` or `ip netns`, and asserts that it succeeds.
+pub(crate) fn run_privileged(program: &str, arguments: &[&str]) {
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success(),
+        "{program} {arguments:?}: {stderr}\nThis test needs root. Disk tests also need loop devices, and network \
+         tests need iproute2 and nftables; `tests/run --without privileged` skips such tests"
+    );
+}
+
 /// A running child process, killed on drop. The kernel also kills it when the spawning thread exits, so it must be
 /// started from the test's own thread.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 
 pub mod broker;
 pub mod carbon;
+pub mod exporter;
 pub mod munin;
 pub mod prometheus;
 pub mod remote_write;

@@ -101,8 +101,8 @@ impl AgentUnderTest {
         let topology = scratch.write("topology.yaml", &topology);
 
         let agent = node.start(&topology, &scratch);
-        let folder = scratch.path().join(name);
-        Self { agent, node, topology, spool_dir: folder, _scratch: scratch }
+        let spool_dir = scratch.path().join(name);
+        Self { agent, node, topology, spool_dir, _scratch: scratch }
     }
 
     /// Its STOMP address.

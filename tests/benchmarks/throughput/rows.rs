@@ -43,8 +43,8 @@ impl BenchScenario {
         Self { name, max_runs: usize::MAX, measure }
     }
 
-    const fn with_max_runs(self, runs_max: usize) -> Self {
-        Self { max_runs: runs_max, ..self }
+    const fn with_max_runs(self, max_runs: usize) -> Self {
+        Self { max_runs, ..self }
     }
 }
 

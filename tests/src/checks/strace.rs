@@ -150,13 +150,19 @@ fn split_hex_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 mod tests {
     use super::*;
 
-    fn call(name: &str, target: &str, bytes: &[u8], began: usize, ended: Option<(usize, i64)>) -> Syscall {
+    fn call(
+        name: &str,
+        target: &str,
+        bytes: &[u8],
+        entry_line: usize,
+        exit: Option<(usize, i64)>,
+    ) -> Syscall {
         Syscall {
             name: name.to_owned(),
             target: target.to_owned(),
             bytes: bytes.to_vec(),
-            entry_line: began,
-            exit: ended,
+            entry_line,
+            exit,
         }
     }
 

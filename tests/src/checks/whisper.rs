@@ -11,8 +11,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::points::TestPoints;
+use crate::wait::{ok_if, poll_until};
 
 const HEADER_BYTES: u64 = 16;
 const POINT_BYTES: u64 = 12;
@@ -55,6 +57,15 @@ impl WhisperDir {
             stored_value.is_none_or(|value| value.to_string() != point.value)
         };
         numbers.filter(is_missing).collect()
+    }
+
+    /// Waits up to `timeout` until all these points are stored with their correct values.
+    #[track_caller]
+    pub fn wait_for_points(&self, points: &TestPoints, numbers: Range<usize>, timeout: Duration) {
+        poll_until(timeout, "every value in whisper", || {
+            let missing = self.missing_points(points, numbers.clone());
+            ok_if(missing.is_empty(), format!("{} missing", missing.len()))
+        });
     }
 
     /// The timestamps and values in each file's highest-resolution archive, keyed by relative path. Skips files that
@@ -112,8 +123,8 @@ impl WhisperArchive {
         let file = File::open(path)?;
         let offset = read_u32(&file, HEADER_BYTES)?.into();
         let seconds_per_point = read_u32(&file, HEADER_BYTES + 4)?.into();
-        let points = read_u32(&file, HEADER_BYTES + 8)?.into();
-        Ok(Self { file, offset, seconds_per_point, slot_count: points })
+        let slot_count = read_u32(&file, HEADER_BYTES + 8)?.into();
+        Ok(Self { file, offset, seconds_per_point, slot_count })
     }
 
     fn read_all(&self) -> io::Result<BTreeMap<u32, f64>> {

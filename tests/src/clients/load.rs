@@ -153,11 +153,11 @@ impl StompLoadGenerator {
                 process_receipt(&mut session, &mut in_flight, progress, outcome)?;
             }
 
-            let id = format!("{}-{}", chunk.start, chunk.end);
+            let receipt_id = format!("{}-{}", chunk.start, chunk.end);
             let destination = ("destination", self.destination.as_str());
-            let headers = [destination, ANYCAST_HEADER, ("persistent", "true"), ("receipt", &id)];
+            let headers = [destination, ANYCAST_HEADER, ("persistent", "true"), ("receipt", &receipt_id)];
             session.write_frame("SEND", &headers, points.lines(chunk.clone()).as_bytes())?;
-            in_flight.push_back(PendingSend { receipt_id: id, numbers: chunk });
+            in_flight.push_back(PendingSend { receipt_id, numbers: chunk });
         }
 
         while !in_flight.is_empty() {

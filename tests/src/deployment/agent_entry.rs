@@ -22,9 +22,20 @@ impl AgentEntry {
         }
     }
 
+    /// Changes the name, and keeps the listeners and the spool.
+    pub fn renamed(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.name);
+        self
+    }
+
     /// Adds a listener.
-    pub fn listen(mut self, protocol: &str, address: impl Display) -> Self {
-        self.listeners.push(format!("{protocol}: \"{address}\""));
+    pub fn listen(self, protocol: &str, address: impl Display) -> Self {
+        self.listen_setting(&format!("{protocol}: \"{address}\""))
+    }
+
+    /// Adds any other key under `listen`, such as `udp: false`.
+    pub fn listen_setting(mut self, setting: &str) -> Self {
+        self.listeners.push(setting.to_owned());
         self
     }
 

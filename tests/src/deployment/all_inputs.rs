@@ -22,11 +22,11 @@ impl AllInputsAgent {
     /// Starts it in `scratch`. `settings` holds further keys of the agent.
     pub fn start(scratch: ScratchDir, settings: &[&str]) -> Self {
         let deployment = Deployment::with_scratch(scratch, &["edge"]);
-        let post = TestPort::reserve();
+        let post_port = TestPort::reserve();
 
         let entry = deployment
             .agent_entry("edge")
-            .listen("post", post.address())
+            .listen("post", post_port.address())
             .listen("unix", deployment.path("edge.sock").display());
         let topology = deployment
             .topology()
@@ -35,7 +35,7 @@ impl AllInputsAgent {
             .write();
 
         let process = deployment.start_agent("edge", &topology);
-        Self { process, post_port: post, deployment }
+        Self { process, post_port, deployment }
     }
 
     /// Its ports for STOMP, Graphite and HTTP.

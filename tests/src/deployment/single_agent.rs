@@ -87,13 +87,7 @@ impl AgentFixture {
 
     /// Starts the agent without waiting for it. A `wrapper` works as in [`PacketboatProcess::spawn`].
     pub fn spawn_agent(&self, topology: &Path, wrapper: &[&str]) -> PacketboatProcess {
-        PacketboatProcess::spawn(
-            &["agent", "edge"],
-            topology,
-            self.http_address(),
-            self.deployment.scratch(),
-            wrapper,
-        )
+        self.deployment.spawn_agent("edge", topology, wrapper)
     }
 
     /// Waits until the agent's backlog is empty.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::faults::small_disk::{path_to_str, run_checked, scratch_for_mount};
+use crate::faults::small_disk::{path_to_str, scratch_for_mount};
 use crate::packetboat::helper_path;
-use crate::process::ChildProcess;
+use crate::process::{ChildProcess, run_privileged};
 use crate::scratch::ScratchDir;
 use crate::wait::{ok_if, poll_until};
 
@@ -191,7 +191,7 @@ impl FaultyDisk {
             FileSystem::Xfs => ("mkfs.xfs", &["-q"][..]),
             FileSystem::Btrfs => ("mkfs.btrfs", &["-q"][..]),
         };
-        run_checked(program, &[options, &[path_to_str(image.path())]].concat());
+        run_privileged(program, &[options, &[path_to_str(image.path())]].concat());
 
         let disk = Self {
             image,
@@ -231,7 +231,10 @@ impl FaultyDisk {
 
     fn mount(&self) {
         std::fs::create_dir(&self.mount_point).expect("a folder can be made in the temporary folder");
-        run_checked("mount", &["-o", "loop", path_to_str(self.image.path()), path_to_str(&self.mount_point)]);
+        run_privileged(
+            "mount",
+            &["-o", "loop", path_to_str(self.image.path()), path_to_str(&self.mount_point)],
+        );
     }
 
     fn has_loop_device(&self) -> bool {

@@ -5,9 +5,11 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::process::run_privileged;
 
 const NAMESPACE_DIR: &str = "/run/netns";
 
@@ -186,7 +188,7 @@ impl VirtualHost {
         let interface = format!("host{}", self.number);
         let add_link = ["link", "add", "eth0", "netns", &host.name, "type", "veth"];
         let peer = ["peer", "name", &interface, "netns", &router.name];
-        run_checked("ip", &[&add_link[..], &peer].concat());
+        run_privileged("ip", &[&add_link[..], &peer].concat());
 
         let gateway = format!("10.77.{}.1", self.number);
         router.run("ip", &["address", "add", &format!("{gateway}/24"), "dev", &interface]);
@@ -211,12 +213,12 @@ impl NetworkNamespace {
         // The name contains the test run ID, so `tests/run` can delete namespaces left by killed tests.
         let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
         let name = format!("packetboat-{run}-{}-{suffix}", std::process::id());
-        run_checked("ip", &["netns", "add", &name]);
+        run_privileged("ip", &["netns", "add", &name]);
         Self { name }
     }
 
     fn run(&self, program: &str, arguments: &[&str]) {
-        run_checked("ip", &[&["netns", "exec", &self.name, program], arguments].concat());
+        run_privileged("ip", &[&["netns", "exec", &self.name, program], arguments].concat());
     }
 
     fn apply_nft_rules(&self, rules: &str) {
@@ -229,16 +231,4 @@ impl Drop for NetworkNamespace {
         // `tests/run` reports leftover namespaces.
         Command::new("ip").args(["netns", "delete", &self.name]).status().ok();
     }
-}
-
-fn run_checked(program: &str, arguments: &[&str]) {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
-
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "{program} {arguments:?}: {stderr}\nThis test makes network namespaces and a firewall, which needs root, iproute2 \
-         and nftables; `tests/run --without privileged` skips such tests"
-    );
 }

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::process::run_privileged;
 use crate::scratch::ScratchDir;
 
 const MIB: u64 = 1024 * 1024;
@@ -26,21 +27,21 @@ impl SmallDisk {
     /// If this machine does not permit it. The message lists the requirements.
     pub fn with_size_mib(mib: u64) -> Self {
         let scratch = scratch_for_mount();
-        let mount = scratch.path().join("mount");
-        std::fs::create_dir(&mount).expect("a folder can be made in the temporary folder");
+        let mount_point = scratch.path().join("mount");
+        std::fs::create_dir(&mount_point).expect("a folder can be made in the temporary folder");
 
         let image = scratch.path().join("image");
         let file = File::create(&image).expect("a file can be made in the temporary folder");
         file.set_len(mib * MIB).expect("a sparse file can be made");
         // `-m 0` reserves no blocks for root, because the tests run as root.
-        run_checked("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK_BYTES.to_string(), path_to_str(&image)]);
+        run_privileged("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK_BYTES.to_string(), path_to_str(&image)]);
 
         let disk = Self {
-            filler: mount.join("filler"),
-            mount_point: mount,
+            filler: mount_point.join("filler"),
+            mount_point,
             _scratch: scratch,
         };
-        run_checked("mount", &["-o", "loop", path_to_str(&image), path_to_str(&disk.mount_point)]);
+        run_privileged("mount", &["-o", "loop", path_to_str(&image), path_to_str(&disk.mount_point)]);
         disk
     }
 
@@ -108,12 +109,12 @@ impl SmallDisk {
     /// Remounts the disk read-only without unmounting it. Another test's mount namespace may hold a copy of the mount,
     /// and the kernel would then reject a new mount with a different mode.
     pub fn make_read_only(&self) {
-        run_checked("mount", &["-o", "remount,ro", path_to_str(&self.mount_point)]);
+        run_privileged("mount", &["-o", "remount,ro", path_to_str(&self.mount_point)]);
     }
 
     /// Makes it writable again.
     pub fn make_writable(&self) {
-        run_checked("mount", &["-o", "remount,rw", path_to_str(&self.mount_point)]);
+        run_privileged("mount", &["-o", "remount,rw", path_to_str(&self.mount_point)]);
     }
 }
 
@@ -133,18 +134,6 @@ impl Drop for SmallDisk {
 pub(crate) fn scratch_for_mount() -> ScratchDir {
     let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
     ScratchDir::new(&format!("disk-{run}"))
-}
-
-pub(crate) fn run_checked(program: &str, arguments: &[&str]) {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
-
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "{program} {arguments:?}: {stderr}\nThis test mounts a small disk, which needs root and loop devices; \
-         `tests/run --without privileged` skips such tests"
-    );
 }
 
 pub(crate) fn path_to_str(path: &Path) -> &str {

@@ -106,13 +106,13 @@ impl CarbonCache {
 
     fn new_stopped() -> Self {
         let scratch = ScratchDir::new("carbon");
-        let whisper = scratch.path().join("whisper");
+        let whisper_dir = scratch.path().join("whisper");
         Self {
             process: None,
             line_port: TestPort::reserve(),
             pickle_port: TestPort::reserve(),
             query_port: TestPort::reserve(),
-            whisper_dir: whisper,
+            whisper_dir,
             scratch,
         }
     }

@@ -99,10 +99,9 @@ fn wait_until_partly_written(carbon: &CarbonCache, ledger: &PointLedger, points:
         ok_if(confirmed >= min_confirmed, confirmed)
     });
 
-    poll_until(WAIT_TIMEOUT, "carbon's writer", || {
-        let missing = carbon.whisper().missing_points(points, 0..SERIES_COUNT).len();
-        ok_if(missing == 0, missing)
-    });
+    carbon
+        .whisper()
+        .wait_for_points(points, 0..SERIES_COUNT, WAIT_TIMEOUT);
 }
 
 /// Waits until all connections to the dead carbon have closed, so that the ledger contains its last receipts.

@@ -45,10 +45,7 @@ fn the_idle_timeout_of_a_paused_carbon_confirms_nothing() {
         let backlog = edge.agent.metrics().sum("packetboat_backlog_metrics");
         ok_if(backlog == Some(0.0), format!("{backlog:?}"))
     });
-    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-        let missing = carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 }
 
 /// The kernel still accepts lines, so the connection stays open, but carbon does not read them. A restart of
@@ -92,10 +89,7 @@ fn a_frozen_carbon_is_shown_as_stalled() {
     carbon.thaw();
     edge.wait_for_empty_backlog();
     poll_until(WAIT_TIMEOUT, "the link to be up", || ok_if(link(&edge)["state"] == "up", link(&edge)));
-    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-        let missing = carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 }
 
 /// Carbon pauses for 12 s each time its cache is full: it then writes a twentieth of it, one point at a time.

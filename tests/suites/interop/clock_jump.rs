@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,20 +39,13 @@ fn wait_for_ages(agent: &PacketboatProcess, pointers: &[&str], min_seconds: i64)
 
 #[test]
 fn ages_go_on_when_the_clock_is_stepped() {
-    let scratch = ScratchDir::new("stepped-clock");
-    let ports: [TestPort; 3] = std::array::from_fn(|_| TestPort::reserve());
-    let [graphite, http, dead_upstream] = ports.each_ref().map(TestPort::address);
-    let text = format!(
-        "mesh: test
-self_metrics: off
-agents:
-  edge:
-    listen: {{ graphite: '{graphite}', http: '{http}' }}
-    spool: {{ dir: {}/edge }}
-    forward: {{ name: graphite, to: 'graphite://{dead_upstream}' }}
-",
-        scratch.path().display()
-    );
+    let deployment = Deployment::new("stepped-clock", &["edge"]);
+    let scratch = deployment.scratch();
+    let graphite = deployment.node("edge").graphite_address();
+    let dead_upstream = TestPort::reserve();
+    let entry = deployment.http_only_entry("edge").listen("graphite", graphite);
+    let forward = forward_to_graphite("graphite", dead_upstream.address());
+    let topology = deployment.topology().custom_agent(&entry, &[&forward]).write();
 
     let clock = scratch.path().join("clock");
     let set_clock = |offset| std::fs::rename(scratch.write("next", offset), &clock).unwrap();
@@ -65,8 +58,7 @@ agents:
     ];
 
     set_clock("+2h");
-    let topology = scratch.write("topology.yaml", &text);
-    let mut agent = PacketboatProcess::spawn(&["agent", "edge"], &topology, http, &scratch, &wrapper);
+    let mut agent = deployment.spawn_agent("edge", &topology, &wrapper);
     agent.wait_until_ready();
     send_plaintext(graphite, &TestPoints::new("a", 1, 1), 0..1).unwrap();
     wait_for_ages(&agent, &TIMESTAMP_POINTERS, 5);

@@ -1,18 +1,15 @@
 //! Authentication between two agents, with valid and invalid certificates and passcodes.
 
-use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tests::certificates::CertificateAuthority;
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::packetboat::{PacketboatProcess, hash_passcode, run_packetboat};
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,55 +17,59 @@ const SUBJECT_ALT_NAMES: [&str; 2] = ["DNS:node.test", "IP:127.0.0.1"];
 
 /// `us` forwards to `eu`, which admits only its `users`.
 struct AuthenticatedAgentPair {
-    scratch: ScratchDir,
-    ports: [TestPort; 4],
+    deployment: Deployment,
     sink: MockGraphite,
 }
 
 impl AuthenticatedAgentPair {
     fn new(name: &str) -> Self {
         let sink = MockGraphite::standalone();
-        Self {
-            scratch: ScratchDir::new(name),
-            ports: std::array::from_fn(|_| TestPort::reserve()),
-            sink,
-        }
+        Self { deployment: Deployment::new(name, &["us", "eu"]), sink }
     }
 
     fn dir(&self) -> &Path {
-        self.scratch.path()
+        self.deployment.scratch().path()
     }
 
     fn us_graphite_address(&self) -> std::net::SocketAddr {
-        self.ports[0].address()
+        self.deployment.node("us").graphite_address()
     }
 
     fn eu_stomp_address(&self) -> std::net::SocketAddr {
-        self.ports[2].address()
+        self.deployment.node("eu").stomp_address()
     }
 
-    /// Starts both agents. `eu` has these `users`, and one listener of type `listen`.
-    fn start(&self, us_settings: &str, listen: &str, users: &str) -> (PacketboatProcess, PacketboatProcess) {
-        let over_tls = listen == "stomp+tls";
-        let [graphite, us_http, stomp, eu_http] = self.ports.each_ref().map(TestPort::address);
+    /// Starts both agents. `eu` has one `user`, and one listener for `protocol`.
+    fn start(
+        &self,
+        us_settings: &[&str],
+        protocol: &str,
+        user: &str,
+    ) -> (PacketboatProcess, PacketboatProcess) {
+        let deployment = &self.deployment;
+        let us_entry = deployment
+            .http_only_entry("us")
+            .listen("graphite", self.us_graphite_address());
+        let eu_entry = deployment
+            .http_only_entry("eu")
+            .listen(protocol, self.eu_stomp_address());
+
         let dir = self.dir().display();
-        let tls = if over_tls {
-            format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key, client_ca: {dir}/ours.pem }}\n    ")
+        let tls = if protocol == "stomp+tls" {
+            format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key, client_ca: {dir}/ours.pem }}")
         } else {
             String::new()
         };
+        let users = format!("users: {{ {user} }}");
+        let forward = forward_to_graphite("sink", self.sink.address());
+        let topology = deployment
+            .topology()
+            .custom_agent(&us_entry, us_settings)
+            .custom_agent(&eu_entry, &[&tls, &users, &forward])
+            .write();
 
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n  us:\n    listen: {{ graphite: \"{graphite}\", http: \"{us_http}\" }}\n    \
-             spool: {{ dir: {dir}/us }}\n{us_settings}  eu:\n    listen: {{ {listen}: \"{stomp}\", http: \"{eu_http}\" }}\n    \
-             {tls}users:\n{users}    \
-             spool: {{ dir: {dir}/eu }}\n    forward: {{ name: sink, to: \"graphite://{}\" }}\n",
-            self.sink.address()
-        );
-        let topology = self.scratch.write("topology.yaml", &text);
-
-        let eu = PacketboatProcess::start_agent("eu", &topology, eu_http, &self.scratch);
-        let us = PacketboatProcess::start_agent("us", &topology, us_http, &self.scratch);
+        let eu = deployment.start_agent("eu", &topology);
+        let us = deployment.start_agent("us", &topology);
         (us, eu)
     }
 
@@ -95,7 +96,7 @@ fn last_link_error(us: &PacketboatProcess) -> String {
 }
 
 const CERTIFICATE_USER_ENTRY: &str =
-    "      node: { certificate: node.test, role: node, node: us, send: /queue/graphite }\n";
+    "node: { certificate: node.test, role: node, node: us, send: /queue/graphite }";
 
 #[test]
 fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
@@ -104,12 +105,11 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
     let our_ca = CertificateAuthority::new(pair.dir(), "ours");
     our_ca.issue("us", &SUBJECT_ALT_NAMES, 10);
     our_ca.issue("eu", &SUBJECT_ALT_NAMES, 10);
-    let us_settings = format!(
-        "    tls: {{ ca: {dir}/ours.pem, cert: {dir}/us.pem, key: {dir}/us.key }}\n    forward: {{ to: eu, tls: {{ ca: {dir}/ours.pem, cert: {dir}/us.pem, key: {dir}/us.key }} }}\n"
-    );
+    let tls = format!("tls: {{ ca: {dir}/ours.pem, cert: {dir}/us.pem, key: {dir}/us.key }}");
+    let forward = format!("forward: {{ to: eu, {tls} }}");
 
     pair.sink.proxy().go_offline();
-    let (us, eu) = pair.start(&us_settings, "stomp+tls", CERTIFICATE_USER_ENTRY);
+    let (us, eu) = pair.start(&[&tls, &forward], "stomp+tls", CERTIFICATE_USER_ENTRY);
     let points = TestPoints::new("doors.a", 100, 5_000);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
     poll_until(WAIT_TIMEOUT, "all lines at `eu`", || {
@@ -160,10 +160,9 @@ fn a_wrong_ca_file_is_named_and_can_be_replaced_while_the_agent_runs() {
     our_ca.issue("eu", &SUBJECT_ALT_NAMES, 10);
     std::fs::copy(other_ca.cert_path(), format!("{dir}/believed.pem")).unwrap();
 
-    let us_settings = format!(
-        "    forward: {{ to: eu, tls: {{ ca: {dir}/believed.pem, cert: {dir}/us.pem, key: {dir}/us.key }} }}\n"
-    );
-    let (us, _eu) = pair.start(&us_settings, "stomp+tls", CERTIFICATE_USER_ENTRY);
+    let tls = format!("tls: {{ ca: {dir}/believed.pem, cert: {dir}/us.pem, key: {dir}/us.key }}");
+    let forward = format!("forward: {{ to: eu, {tls} }}");
+    let (us, _eu) = pair.start(&[&forward], "stomp+tls", CERTIFICATE_USER_ENTRY);
 
     let points = TestPoints::new("doors.c", 10, 100);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
@@ -181,13 +180,12 @@ fn a_wrong_ca_file_is_named_and_can_be_replaced_while_the_agent_runs() {
 fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
     let pair = AuthenticatedAgentPair::new("doors-passcode");
     let dir = pair.dir().display().to_string();
-    let hash = hash_passcode("correct horse");
-    let us_settings = format!("    forward: {{ to: eu, login: us, passcode_file: {dir}/passcode }}\n");
+    let hash = hash_passcode("correct horse\n");
+    let forward = format!("forward: {{ to: eu, login: us, passcode_file: {dir}/passcode }}");
     std::fs::write(format!("{dir}/passcode"), "battery staple\n").unwrap();
-    let users = format!(
-        "      us: {{ passcode_hash: \"{hash}\", role: node, send: /queue/graphite, prefixes: doors. }}\n"
-    );
-    let (us, eu) = pair.start(&us_settings, "stomp", &users);
+    let user =
+        format!("us: {{ passcode_hash: \"{hash}\", role: node, send: /queue/graphite, prefixes: doors. }}");
+    let (us, eu) = pair.start(&[&forward], "stomp", &user);
 
     let points = TestPoints::new("doors.d", 10, 100);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
@@ -220,24 +218,4 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
             "{log}"
         );
     }
-}
-
-fn hash_passcode(passcode: &str) -> String {
-    let mut child = Command::new(tests::packetboat::binary_path())
-        .arg("passcode")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-
-    child
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(format!("{passcode}\n").as_bytes())
-        .unwrap();
-    String::from_utf8(child.wait_with_output().unwrap().stdout)
-        .unwrap()
-        .trim()
-        .to_owned()
 }

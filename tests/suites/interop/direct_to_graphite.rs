@@ -64,10 +64,7 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
         .expect("the agent takes lines before carbon reads them");
     edge.wait_for_empty_backlog();
 
-    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-        let missing = carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
     let comparison = sink.ledger().compare(&points, points.all());
     assert_eq!(comparison.duplicates, 0, "nothing was in flight when carbon went away");
 

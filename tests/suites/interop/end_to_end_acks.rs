@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::Clock;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tests::clients::load::send_plaintext;
 use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
@@ -112,7 +111,7 @@ impl AckedMesh {
     fn reload_sites(&mut self, settings: &[&str]) {
         self.write_topology("topology.yaml", settings);
         for site in &mut self.sites {
-            reload_topology(site);
+            site.reload(WAIT_TIMEOUT);
         }
     }
 
@@ -190,7 +189,7 @@ impl AckedMesh {
             .write("topology.yaml", &text.replace(old, new));
 
         for site in &mut self.sites {
-            reload_topology(site);
+            site.reload(WAIT_TIMEOUT);
         }
     }
 
@@ -259,14 +258,6 @@ impl AckedMesh {
             assert_eq!([&status["losses"], &status["unverified"]], [&json!([]); 2], "{}", status["name"]);
         }
     }
-}
-
-fn reload_topology(node: &mut PacketboatProcess) {
-    let reloads = |node: &PacketboatProcess| node.log().matches("topology reloaded").count();
-    let previous_reloads = reloads(node);
-
-    node.signal(Signal::HUP);
-    poll_until(WAIT_TIMEOUT, "the reload", || ok_if(reloads(node) > previous_reloads, node.log()));
 }
 
 fn check_problem_reported(node: &PacketboatProcess, expected_text: &str) -> Result<(), String> {
@@ -393,9 +384,9 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 
     for settings in [&[END_TO_END_ACKS_SETTING][..], &[]] {
         mesh.reload_sites(settings);
-        reload_topology(&mut mesh.consumers[0]);
+        mesh.consumers[0].reload(WAIT_TIMEOUT);
         mesh.wait_for_watermarks();
-        reload_topology(&mut mesh.consumers[1]);
+        mesh.consumers[1].reload(WAIT_TIMEOUT);
     }
     assert_eq!((mesh.resent_count(), mesh.duplicate_count()), (0.0, 0));
 

@@ -113,7 +113,7 @@ impl AgentPipeline {
         let receiver_ports = deployment.node("receiver");
         let sink = MockGraphite::standalone();
         let broker = BrokerServer::shared(kind);
-        let upstream = FaultProxy::new(broker.address());
+        let upstream_proxy = FaultProxy::new(broker.address());
         let queue = unique_queue("once");
 
         let write_topology = |file_name: &str, sender_stomp: SocketAddr, receiver_stomp: SocketAddr| {
@@ -139,7 +139,7 @@ impl AgentPipeline {
             };
             topology
                 .queue(&queue)
-                .broker("eu", upstream.address(), &[])
+                .broker("eu", upstream_proxy.address(), &[])
                 .broker("eu-inside", broker.address(), &[])
                 .consumer("graphite", "eu-inside", &[&graphite_output(sink.address())])
                 .write_as(file_name)
@@ -149,20 +149,20 @@ impl AgentPipeline {
         let mut sender_topology =
             write_topology("direct.yaml", sender_ports.stomp_address(), receiver_ports.stomp_address());
         let mut receiver_topology = sender_topology.clone();
-        let link;
-        let senders_link;
+        let link_proxy;
+        let sender_link_name;
         match transfer {
             TransferMode::Collected => {
-                link = FaultProxy::new(sender_ports.stomp_address());
-                senders_link = format!("subscribers:{queue}");
+                link_proxy = FaultProxy::new(sender_ports.stomp_address());
+                sender_link_name = format!("subscribers:{queue}");
                 receiver_topology =
-                    write_topology("proxied.yaml", link.address(), receiver_ports.stomp_address());
+                    write_topology("proxied.yaml", link_proxy.address(), receiver_ports.stomp_address());
             }
             TransferMode::Forwarded => {
-                link = FaultProxy::new(receiver_ports.stomp_address());
-                senders_link = "receiver".to_owned();
+                link_proxy = FaultProxy::new(receiver_ports.stomp_address());
+                sender_link_name = "receiver".to_owned();
                 sender_topology =
-                    write_topology("proxied.yaml", sender_ports.stomp_address(), link.address());
+                    write_topology("proxied.yaml", sender_ports.stomp_address(), link_proxy.address());
             }
         }
 
@@ -173,11 +173,11 @@ impl AgentPipeline {
         Self {
             transfer,
             sender,
-            sender_link_name: senders_link,
+            sender_link_name,
             receiver,
             _consumer: consumer,
-            link_proxy: link,
-            upstream_proxy: upstream,
+            link_proxy,
+            upstream_proxy,
             sink,
             receiver_spool_dir: deployment.path("receiver"),
             _broker: broker,

@@ -1,36 +1,20 @@
 //! Scrapes a real node_exporter that requires a login, and a real blackbox exporter.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::time::Duration;
 
 use tests::deployment::all_inputs::AllInputsAgent;
 use tests::packetboat::run_packetboat;
 use tests::ports::TestPort;
-use tests::process::ChildProcess;
 use tests::scratch::ScratchDir;
+use tests::servers::exporter::{start_exporter, start_node_exporter};
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bcrypt hash of `sea-mail`.
 const PASSCODE_HASH: &str = "$2b$04$abcdefghijklmnopqrstuubNPBn677OSXEHNRUKq8b6q7.//wJQDq";
-
-fn start_exporter(
-    program: &str,
-    arguments: &[&str],
-    address: SocketAddr,
-    scratch: &ScratchDir,
-) -> ChildProcess {
-    let mut exporter = ChildProcess::command(program);
-    exporter
-        .args(arguments)
-        .arg(format!("--web.listen-address={address}"));
-    let exporter = ChildProcess::spawn(program, &mut exporter, &scratch.path().join("exporter.log"));
-
-    poll_until(WAIT_TIMEOUT, "the exporter to listen", || TcpStream::connect(address));
-    exporter
-}
 
 fn wait_for_stored_line(agent: &AllInputsAgent, line: &str) {
     poll_until(WAIT_TIMEOUT, line, || {
@@ -47,7 +31,7 @@ fn an_exporter_may_require_a_login() {
     let users = scratch.write("web.yaml", &format!("basic_auth_users: {{ web: '{PASSCODE_HASH}' }}"));
     let arguments =
         ["--collector.disable-defaults", "--collector.time", "--web.config.file", users.to_str().unwrap()];
-    let _exporter = start_exporter("prometheus-node-exporter", &arguments, address, &scratch);
+    let _exporter = start_node_exporter(&arguments, address, &scratch);
 
     let poll = format!(
         "poll: [{{ prometheus: '{address}', login: web, passcode_file: {} }}, {{ prometheus: '{address}/metrics?anonymous' }}]",

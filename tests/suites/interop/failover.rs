@@ -7,16 +7,14 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use tests::clients::load::{StompLoadGenerator, send_plaintext, send_plaintext_across_fault};
-use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::single_agent::AgentFixture;
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::mocks::upstream::{MockStompUpstream, ScriptedAction};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, failover_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -45,39 +43,32 @@ fn assert_all_delivered(sink: &MockGraphite, points: &TestPoints, max_duplicates
     assert_eq!(sink.ledger().malformed_lines(), [""; 0]);
 }
 
-fn forward_setting(sink: &MockGraphite) -> String {
-    format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address())
-}
-
 /// Agents `a` and `b` in front of one sink. The sink is down at first so that only the failover causes duplicates: a
 /// killed agent would also resend the lines that Graphite has not confirmed.
 struct FailoverAgentPair {
     a: PacketboatProcess,
     b: PacketboatProcess,
     topology: PathBuf,
-    fixtures: [NodeFixture; 2],
     sink: MockGraphite,
-    scratch: ScratchDir,
+    deployment: Deployment,
 }
 
 impl FailoverAgentPair {
-    /// `extra_agents` contains additional agents for the topology.
-    fn new(scratch: ScratchDir, extra_agents: &str) -> Self {
+    /// With `us_link`, the topology also has an agent `us` with this `forward` setting. That agent is not started.
+    fn start(test_name: &str, us_link: Option<&str>) -> Self {
+        let deployment = Deployment::new(test_name, &["a", "b", "us"]);
         let sink = MockGraphite::standalone();
-        let fixtures = ["a", "b"].map(NodeFixture::new);
         sink.proxy().go_offline();
 
-        let entries: String = fixtures
-            .iter()
-            .map(|fixture| fixture.topology_entry(&scratch, &[&forward_setting(&sink)]))
-            .collect();
-        let topology = scratch.write(
-            "topology.yaml",
-            &format!("mesh: test\nself_metrics: off\nagents:\n{entries}{extra_agents}"),
-        );
+        let forward = forward_to_graphite("sink", sink.address());
+        let mut builder = deployment.topology().agent("a", &[&forward]).agent("b", &[&forward]);
+        if let Some(link) = us_link {
+            builder = builder.agent("us", &[link]);
+        }
+        let topology = builder.write();
 
-        let [a, b] = fixtures.each_ref().map(|fixture| fixture.start(&topology, &scratch));
-        Self { a, b, topology, fixtures, sink, scratch }
+        let [a, b] = ["a", "b"].map(|name| deployment.start_agent(name, &topology));
+        Self { a, b, topology, sink, deployment }
     }
 
     /// Brings the sink back, and waits until both agents are drained.
@@ -102,12 +93,12 @@ fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
         lines_per_send: 20,
         window: 50,
     };
-    let mut pair = FailoverAgentPair::new(ScratchDir::new("producers"), "");
+    let mut pair = FailoverAgentPair::start("producers", None);
     let count = short_or_full(40_000, 400_000);
     let points: Vec<TestPoints> = (0..PRODUCERS)
         .map(|number| TestPoints::new(&format!("pair.p{number}"), SERIES_COUNT, count))
         .collect();
-    let [a, b] = pair.fixtures.each_ref().map(NodeFixture::stomp_address);
+    let [a, b] = ["a", "b"].map(|name| pair.deployment.node(name).stomp_address());
 
     let mut failovers = [0; PRODUCERS];
     for (victim, addresses, first) in [(&mut pair.a, [a, b], 0), (&mut pair.b, [b, a], count / 2)] {
@@ -160,17 +151,13 @@ fn an_agent_returns_to_the_first_of_two_upstream_agents_where_that_is_preferred(
 fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     const LATER_POINT_COUNT: usize = 1_000;
 
-    let scratch = ScratchDir::new("upstreams");
-    let fixture = NodeFixture::new("us");
-    let entry = fixture.topology_entry(
-        &scratch,
-        &[&format!("forward: {{ name: pair, to: [a, b], prefer_first: {prefer_first} }}")],
-    );
-    let mut pair = FailoverAgentPair::new(scratch, &entry);
-    let mut us = fixture.start(&pair.topology, &pair.scratch);
+    let link = format!("forward: {{ name: pair, to: [a, b], prefer_first: {prefer_first} }}");
+    let mut pair = FailoverAgentPair::start("upstreams", Some(&link));
+    let mut us = pair.deployment.start_agent("us", &pair.topology);
+    let us_input = pair.deployment.node("us").graphite_address();
 
     let points = TestPoints::bulky("upstreams", SERIES_COUNT, short_or_full(20_000, 100_000));
-    send_plaintext_across_fault(fixture.graphite_address(), &points, || {
+    send_plaintext_across_fault(us_input, &points, || {
         wait_for_accepted(&pair.a, points.count() / 5);
         pair.a.kill();
     })
@@ -190,7 +177,7 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     }
 
     let later_points = TestPoints::new("later", SERIES_COUNT, LATER_POINT_COUNT);
-    send_plaintext(fixture.graphite_address(), &later_points, later_points.all()).unwrap();
+    send_plaintext(us_input, &later_points, later_points.all()).unwrap();
     wait_for_empty_backlog(&us, "pair");
     assert_eq!(accepted_count(&pair.a), if prefer_first { LATER_POINT_COUNT as f64 } else { 0.0 });
 
@@ -233,9 +220,9 @@ fn one_of_two_brokers_is_lost(kinds: [BrokerKind; 2]) {
         .queue(&unique_queue("pair"))
         .broker("first", first, &[])
         .broker("second", second, &[])
-        .custom_brokers(&failover_entry("pair", &[first, second], &write_passcode_file(deployment.scratch())))
+        .failover_broker("pair", &[first, second], &[])
         .agent("us", &["forward: { to: pair }"])
-        .agent("eu", &["collect: [first, second]", &forward_setting(&sink)])
+        .agent("eu", &["collect: [first, second]", &forward_to_graphite("sink", sink.address())])
         .write();
 
     let mut eu = deployment.start_agent("eu", &topology);
@@ -341,24 +328,17 @@ fn acknowledgements_fail_over_after(failure: ScriptedAction) {
         ScriptedAction::Accept
     });
 
-    let scratch = ScratchDir::new("reply-failover");
+    let deployment = Deployment::new("reply-failover", &["us", "c"]);
     let sink = MockGraphite::standalone();
-    let http = TestPort::reserve();
-    let text = format!(
-        "mesh: test\nbrokers:\n  eu: {{ urls: ['stomp://{}', 'stomp://{}'], acks: end-to-end }}\nagents:\n{}\
-         consumers:\n  c: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
-        first.address(),
-        second.address(),
-        NodeFixture::new("us").topology_entry(&scratch, &["forward: { to: eu }"]),
-        sink.address(),
-        http.address(),
-    );
-    let _consumer = PacketboatProcess::start_consumer(
-        "c",
-        &scratch.write("topology.yaml", &text),
-        http.address(),
-        &scratch,
-    );
+    let urls = format!("['stomp://{}', 'stomp://{}']", first.address(), second.address());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .custom_brokers(&format!("  eu: {{ urls: {urls}, acks: end-to-end }}\n"))
+        .agent("us", &["forward: { to: eu }"])
+        .consumer("c", "eu", &[&graphite_output(sink.address())])
+        .write();
+    let _consumer = deployment.start_consumer("c", &topology);
 
     assert_eq!(destinations.recv_timeout(WAIT_TIMEOUT).unwrap(), "/queue/packetboat.acks.test.us");
 }

@@ -15,7 +15,8 @@ use tests::checks::durability::{self, DurabilityViolation};
 use tests::checks::strace;
 use tests::clients::load::StompLoadGenerator;
 use tests::clients::stomp::StompConnection;
-use tests::packetboat::{PacketboatProcess, helper_path};
+use tests::deployment::Deployment;
+use tests::packetboat::helper_path;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
 use tests::process::ChildProcess;
@@ -29,23 +30,19 @@ const SESSION_COUNT: usize = 4;
 
 #[test]
 fn every_receipt_of_an_agent_leaves_after_its_lines_were_synced() {
-    let scratch = ScratchDir::new("fsync");
-    let stomp = TestPort::reserve();
-    let http = TestPort::reserve();
-    let topology = format!(
-        "mesh: test\nself_metrics: off\nqueue: {QUEUE}\nagents:\n  edge:\n    listen: {{ stomp: \"{}\", http: \"{}\" }}\n    \
-         spool: {{ dir: {} }}\n",
-        stomp.address(),
-        http.address(),
-        scratch.path().join("spool").display(),
-    );
-    let topology = scratch.write("topology.yaml", &topology);
+    let deployment = Deployment::new("fsync", &["edge"]);
+    let scratch = deployment.scratch();
+    let address = deployment.node("edge").stomp_address();
+    let entry = deployment
+        .http_only_entry("edge")
+        .listen("stomp", address)
+        .spool_dir(&deployment.path("spool"));
+    let topology = deployment.topology().queue(QUEUE).custom_agent(&entry, &[]).write();
 
     let trace = scratch.path().join("trace");
     let wrapper = strace::command_prefix(&trace, durability::TRACED_SYSCALLS);
     let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
-    let mut agent =
-        PacketboatProcess::spawn(&["agent", "edge"], &topology, http.address(), &scratch, &wrapper);
+    let mut agent = deployment.spawn_agent("edge", &topology, &wrapper);
     agent.wait_until_ready();
 
     let sends_per_session = short_or_full(300, 5_000);
@@ -53,7 +50,6 @@ fn every_receipt_of_an_agent_leaves_after_its_lines_were_synced() {
     std::thread::scope(|scope| {
         for session in 0..SESSION_COUNT {
             let points = &points;
-            let address = stomp.address();
             scope.spawn(move || {
                 send_all(address, points, session * sends_per_session..(session + 1) * sends_per_session);
             });

@@ -53,10 +53,9 @@ fn every_point_arrives(kind: BrokerKind) {
     );
     assert_window_not_exceeded(&mesh);
     assert_healthy_self_metrics(&mesh);
-    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-        let missing = mesh.carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    mesh.carbon
+        .whisper()
+        .wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 }
 
 /// Sends half of the points while the link breaks, and a quarter while it is down. The producers are unaffected.
@@ -210,10 +209,9 @@ fn compressed_bodies_reach_carbon_over_each_broker() {
         let points = TestPoints::new(&format!("zstd.{kind}"), 500, 20_000);
 
         send_plaintext(mesh.graphite_address(), &points, points.all()).unwrap();
-        poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-            let missing = mesh.carbon.whisper().missing_points(&points, points.all());
-            ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-        });
+        mesh.carbon
+            .whisper()
+            .wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 
         let comparison = mesh.ledger.compare(&points, points.all());
         assert_eq!(comparison.duplicates, 0, "nothing broke, so nothing comes twice");

@@ -6,12 +6,9 @@
 use std::time::Duration;
 
 use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
-use tests::packetboat::PacketboatProcess;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::points::now_seconds;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::servers::carbon::CarbonCache;
 use tests::servers::carbon::relay::{CarbonRelayProcess, MockShards, send_and_wait_for_close};
 use tests::short_or_full;
@@ -231,30 +228,25 @@ fn a_cache_that_was_down_gets_the_files_of_a_cluster_without_the_outage() {
         "",
     );
 
-    let scratch = ScratchDir::new("cluster");
-    let edge = NodeFixture::new("edge");
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("cluster", &["edge", "writer"]);
+    let edge = deployment.node("edge");
     let [link_ring, consumer_ring] = clusters.each_ref().map(|caches| {
         format!(
             "graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}",
             ring_members(caches).join(", ")
         )
     });
-    let text = format!(
-        "mesh: m\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
-         writer: {{ from: mq, {consumer_ring}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
-        unique_queue("cluster"),
-        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
-        edge.topology_entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {link_ring} }}]")]),
-        http.address(),
-        scratch.path().join("writer").display(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let consumer_spool = format!("spool: {{ dir: {} }}", deployment.path("writer-spool").display());
+    let topology = deployment
+        .topology()
+        .mesh("m")
+        .queue(&unique_queue("cluster"))
+        .broker("mq", broker.address(), &[])
+        .agent("edge", &[&format!("forward: [{{ to: mq }}, {{ {link_ring} }}]")])
+        .consumer("writer", "mq", &[&consumer_ring, &consumer_spool])
+        .write();
 
-    let nodes = [
-        edge.start(&topology, &scratch),
-        PacketboatProcess::start_consumer("writer", &topology, http.address(), &scratch),
-    ];
+    let nodes = [deployment.start_agent("edge", &topology), deployment.start_consumer("writer", &topology)];
     let links = clusters
         .each_ref()
         .map(|caches| format!("graphite:{}", ring_members(caches)[FAILING_CACHE_INDEX]));

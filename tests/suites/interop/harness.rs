@@ -12,7 +12,6 @@ use tests::faults::proxy::FaultProxy;
 use tests::points::TestPoints;
 use tests::servers::broker::{BrokerKind, BrokerServer, LOGIN, unique_queue};
 use tests::servers::carbon::CarbonCache;
-use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -139,10 +138,7 @@ fn carbon_writes_and_whisper_reads_back() {
     let mut carbon = CarbonCache::start();
     let points = TestPoints::new("instruments.carbon", 200, 20_000);
     send_plaintext(carbon.address(), &points, 0..19_000).unwrap();
-    poll_until(WAIT_TIMEOUT, "carbon to write", || {
-        let missing = carbon.whisper().missing_points(&points, 0..19_000);
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, 0..19_000, WAIT_TIMEOUT);
     assert_eq!(
         carbon.whisper().missing_points(&points, points.all()).len(),
         1_000,
@@ -152,10 +148,7 @@ fn carbon_writes_and_whisper_reads_back() {
     carbon.kill();
     carbon.restart();
     send_plaintext(carbon.address(), &points, 19_000..20_000).unwrap();
-    poll_until(WAIT_TIMEOUT, "carbon to write after a restart", || {
-        let missing = carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 
     carbon.stop();
     assert!(TcpStream::connect(carbon.address()).is_err(), "carbon listens after its stop");
@@ -166,10 +159,7 @@ fn the_whisper_reader_agrees_with_whisper_fetch() {
     let mut carbon = CarbonCache::start();
     let points = TestPoints::new("instruments.fetch", 1, 60);
     send_plaintext(carbon.address(), &points, points.all()).unwrap();
-    poll_until(WAIT_TIMEOUT, "carbon to write", || {
-        let missing = carbon.whisper().missing_points(&points, points.all());
-        ok_if(missing.is_empty(), format!("{} missing", missing.len()))
-    });
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
     carbon.stop();
 
     let first = points.point(0);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::packetboat::{PacketboatProcess, hash_passcode, run_packetboat};
 use tests::ports::TestPort;
 use tests::wait::{ok_if, poll_until};
 
@@ -29,9 +29,9 @@ impl HttpPostAgent {
     fn start(extra_settings: &[&str]) -> Self {
         let deployment = Deployment::new("post", &["edge"]);
         let sink = MockGraphite::standalone();
-        let post = TestPort::reserve();
+        let post_port = TestPort::reserve();
 
-        let entry = deployment.agent_entry("edge").listen("post", post.address());
+        let entry = deployment.agent_entry("edge").listen("post", post_port.address());
         let forward = forward_to_graphite("graphite", sink.address());
         let settings = [&[forward.as_str()], extra_settings].concat();
         let topology = deployment
@@ -42,7 +42,7 @@ impl HttpPostAgent {
 
         Self {
             edge: deployment.start_agent("edge", &topology),
-            post_port: post,
+            post_port,
             sink,
             deployment,
         }
@@ -230,16 +230,7 @@ fn a_client_with_a_large_body_learns_why_it_is_rejected() {
 
 #[test]
 fn users_need_their_passcode_and_may_send_only_their_metrics() {
-    let mut hasher = Command::new(tests::packetboat::binary_path())
-        .arg("passcode")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    hasher.stdin.take().unwrap().write_all(PASSCODE.as_bytes()).unwrap();
-    let hash = String::from_utf8(hasher.wait_with_output().unwrap().stdout).unwrap();
-    let hash = hash.trim();
-
+    let hash = hash_passcode(PASSCODE);
     let users =
         format!("users: {{ web: {{ passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web. }} }}");
     let fixture = HttpPostAgent::start(&[&users]);

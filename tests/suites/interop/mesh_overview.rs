@@ -6,33 +6,34 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::certificates::CertificateAuthority;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::packetboat::run_packetboat;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(200);
 
 #[test]
 fn mesh_problems_are_reported_and_end_with_their_causes() {
-    let scratch = ScratchDir::new("true-picture");
+    let deployment = Deployment::new("true-picture", &["dmz", "eu"]);
+    let scratch = deployment.scratch();
+    let dmz = deployment.node("dmz");
     let graphite = TestPort::reserve();
     CertificateAuthority::new(scratch.path(), "ca").issue("dmz", &["IP:127.0.0.1"], 1);
-    let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
 
     let tls = format!("tls: {{ cert: {0}/dmz.pem, key: {0}/dmz.key }}", scratch.path().display());
-    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", graphite.address());
-    let text = format!(
-        "mesh: test\nagents:\n{}{}",
-        dmz.topology_entry(&scratch, &[&tls]),
-        eu.topology_entry(&scratch, &["collect: dmz", &forward])
-    );
+    let forward = forward_to_graphite("g", graphite.address());
+    let text = deployment
+        .topology()
+        .with_self_metrics()
+        .agent("dmz", &[&tls])
+        .agent("eu", &["collect: dmz", &forward])
+        .to_yaml();
     let dmz_topology = scratch.write("dmz.yaml", &text);
     let eu_topology = scratch.write("eu.yaml", &text);
-    let mut dmz_agent = dmz.start(&dmz_topology, &scratch);
-    let hub = eu.start(&eu_topology, &scratch);
+    let mut dmz_agent = deployment.start_agent("dmz", &dmz_topology);
+    let hub = deployment.start_agent("eu", &eu_topology);
 
     scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
     // With this file, the command cannot query `dmz`.

@@ -10,16 +10,13 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tests::certificates::CertificateAuthority;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::{AgentEntry, Deployment, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::node_js::run_browser_script;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{
-    BrokerKind, BrokerServer, MONITORING_LOGIN, topology_entry, write_passcode_file,
-};
+use tests::servers::broker::{BrokerKind, BrokerServer, MONITORING_LOGIN, write_passcode_file};
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,45 +50,31 @@ fn query_mesh_status(topology: &Path) -> String {
     String::from_utf8(run_packetboat(&["status", "-t", topology.to_str().unwrap()]).stdout).unwrap()
 }
 
-/// The topology section for both consumers.
-fn consumers_section(from: &str, sink: &MockGraphite, ports: &[TestPort; 2]) -> String {
-    let graphite = sink.address();
-    let mut section = "consumers:\n".to_owned();
-    for (name, port) in CONSUMERS.iter().zip(ports) {
-        let http = port.address();
-        section += &format!(
-            "  {name}: {{ from: {from}, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n"
-        );
-    }
-    section
-}
-
-fn start_consumers(topology: &Path, ports: &[TestPort; 2], scratch: &ScratchDir) -> [PacketboatProcess; 2] {
-    [0, 1].map(|index| {
-        PacketboatProcess::start_consumer(CONSUMERS[index], topology, ports[index].address(), scratch)
-    })
-}
-
 #[test]
 fn the_page_shows_dead_consumers_first_and_reports_when_it_is_out_of_date() {
-    let scratch = ScratchDir::new("mesh-page");
+    let deployment = Deployment::new("mesh-page", &["us", "eu", "one", "two"]);
+    let eu = deployment.node("eu");
     let sink = MockGraphite::standalone();
-    let [us, eu] = ["us", "eu"].map(NodeFixture::new);
-    let ports = [TestPort::reserve(), TestPort::reserve()];
     let post = TestPort::reserve();
-    let socket = scratch.path().join("eu.sock");
+    let socket = deployment.path("eu.sock");
 
-    let inputs = format!("listen: {{ post: '{}', unix: {},", post.address(), socket.display());
-    let text = format!(
-        "mesh: test\nagents:\n{}{}{}",
-        us.topology_entry(&scratch, &["region: <b>west</b>", "forward: { to: eu }"]),
-        eu.topology_entry(&scratch, &[]).replace("listen: {", &inputs),
-        consumers_section("eu", &sink, &ports)
-    );
-    let topology = scratch.write("topology.yaml", &text);
-    let hub = eu.start(&topology, &scratch);
-    let _edge = us.start(&topology, &scratch);
-    let consumers = start_consumers(&topology, &ports, &scratch);
+    let eu_entry = deployment
+        .agent_entry("eu")
+        .listen("post", post.address())
+        .listen("unix", socket.display());
+    let output = graphite_output(sink.address());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .agent("us", &["region: <b>west</b>", "forward: { to: eu }"])
+        .custom_agent(&eu_entry, &[])
+        .consumer("one", "eu", &[&output])
+        .consumer("two", "eu", &[&output])
+        .write();
+
+    let hub = deployment.start_agent("eu", &topology);
+    let _edge = deployment.start_agent("us", &topology);
+    let consumers = CONSUMERS.map(|name| deployment.start_consumer(name, &topology));
 
     ureq::post(format!("http://{}/", post.address()))
         .send("a.b 1 1797490920\n")
@@ -120,31 +103,34 @@ fn rabbitmq_4_reports_its_queue_and_its_alarms() {
 
 fn check_queue_and_alarm_reports(kind: BrokerKind) {
     let (mut broker, api) = BrokerServer::start_with_management_api(kind);
-    let scratch = ScratchDir::new("managed");
+    let deployment = Deployment::new("managed", &["us", "one", "two"]);
+    let scratch = deployment.scratch();
+    let us = deployment.node("us");
     let sink = MockGraphite::standalone();
-    let us = NodeFixture::new("us");
-    let ports = [TestPort::reserve(), TestPort::reserve()];
     let closed_port = TestPort::reserve();
     let watcher = scratch.write("watcher.passcode", "wrong\n");
 
-    let text = format!(
-        "mesh: test\nself_metrics: off\nbrokers:\n{}    management: {{ urls: ['http://{}', 'http://{api}'], login: {MONITORING_LOGIN}, \
-         passcode_file: {} }}\nagents:\n{}{}",
-        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
-        closed_port.address(),
-        watcher.display(),
-        us.topology_entry(&scratch, &["forward: { to: mq }"]),
-        consumers_section("mq", &sink, &ports)
+    let urls = format!("['http://{}', 'http://{api}']", closed_port.address());
+    let management = format!(
+        "management: {{ urls: {urls}, login: {MONITORING_LOGIN}, passcode_file: {} }}",
+        watcher.display()
     );
-    let topology = scratch.write("topology.yaml", &text);
+    let output = graphite_output(sink.address());
+    let topology = deployment
+        .topology()
+        .broker("mq", broker.address(), &[&management])
+        .agent("us", &["forward: { to: mq }"])
+        .consumer("one", "mq", &[&output])
+        .consumer("two", "mq", &[&output])
+        .write();
 
-    let agent = us.start(&topology, &scratch);
-    let mut consumers = start_consumers(&topology, &ports, &scratch);
+    let agent = deployment.start_agent("us", &topology);
+    let mut consumers = CONSUMERS.map(|name| deployment.start_consumer(name, &topology));
     wait_for_mesh(&agent, "the wrong passcode", |mesh| {
         worst_problem_contains(mesh, "rejected the `management` login")
     });
 
-    std::fs::copy(write_passcode_file(&scratch), watcher).unwrap();
+    std::fs::copy(write_passcode_file(scratch), watcher).unwrap();
     wait_for_mesh(&agent, "two consumers", |mesh| {
         find_node(mesh, "mq")["queues"][0]["consumers"] == 2 && mesh["problem_count"] == 0
     });
@@ -195,35 +181,29 @@ fn check_queue_and_alarm_reports(kind: BrokerKind) {
 
 #[test]
 fn a_node_queries_peers_over_tls_and_follows_its_reloads() {
-    let scratch = ScratchDir::new("mesh-tls");
-    let ca = CertificateAuthority::new(scratch.path(), "ca");
+    let deployment = Deployment::new("mesh-tls", &["eu", "us"]);
+    let ca = CertificateAuthority::new(deployment.scratch().path(), "ca");
     let certificate = ca.issue("node", &["IP:127.0.0.1"], 30);
     let ca = ca.cert_path();
     let cert = certificate.cert.display();
     let key = certificate.key.display();
-    let eu = NodeFixture::new("eu");
-    let [stomp, https] = [TestPort::reserve(), TestPort::reserve()];
 
     let files = format!("cert: {cert}, key: {key}");
-    let initial_text = format!(
-        "mesh: test\nagents:\n{}",
-        eu.topology_entry(&scratch, &[&format!("tls: {{ ca: {}, {files} }}", ca.display())])
-    );
-    let topology = scratch.write("topology.yaml", &initial_text);
+    let eu_tls = format!("tls: {{ ca: {}, {files} }}", ca.display());
+    let builder = deployment.topology().with_self_metrics().agent("eu", &[&eu_tls]);
+    let topology = builder.write();
 
-    let mut observer = eu.start(&topology, &scratch);
+    let mut observer = deployment.start_agent("eu", &topology);
     wait_for_mesh(&observer, "one node", |mesh| mesh["nodes"].as_array().unwrap().len() == 1);
 
-    let tls_entry = format!(
-        "  us:\n    listen: {{ stomp: '{}', https: '{}' }}\n    tls: {{ {files}, client_ca: {} }}\n    spool: {{ dir: {} }}\n",
-        stomp.address(),
-        https.address(),
-        ca.display(),
-        scratch.path().join("us").display()
-    );
-    scratch.write("topology.yaml", &(initial_text + &tls_entry));
+    let us_entry = AgentEntry::new("us")
+        .listen("stomp", deployment.node("us").stomp_address())
+        .listen("https", deployment.node("us").http_address())
+        .spool_dir(&deployment.path("us"));
+    let us_tls = format!("tls: {{ {files}, client_ca: {} }}", ca.display());
+    builder.custom_agent(&us_entry, &[&us_tls]).write();
     observer.signal(Signal::HUP);
-    let mut us = PacketboatProcess::spawn(&["agent", "us"], &topology, https.address(), &scratch, &[]);
+    let mut us = deployment.spawn_agent("us", &topology, &[]);
     wait_for_mesh(&observer, "the new node", |mesh| find_node(mesh, "us")["answers"] == true);
 
     us.signal(Signal::STOP);

@@ -2,31 +2,29 @@
 //! until someone else has created it.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::checks::ledger::PointLedger;
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{
-    BrokerKind, BrokerServer, LOGIN, PASSCODE, RabbitMqCluster, failover_entry, unique_queue,
-    write_passcode_file,
-};
+use tests::servers::broker::{BrokerKind, BrokerServer, LOGIN, PASSCODE, RabbitMqCluster, unique_queue};
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A topology with a broker at these addresses, and the agent `us` that sends to it.
-fn write_topology(broker: &[SocketAddr], queue: &str, us: &NodeFixture, scratch: &ScratchDir) -> PathBuf {
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}agents:\n{}",
-        failover_entry("hub", broker, &write_passcode_file(scratch)),
-        us.topology_entry(scratch, &["forward: { to: hub }"]),
-    );
-    scratch.write("topology.yaml", &text)
+/// Starts the agent `us`, which sends to a broker at these addresses.
+fn start_agent(deployment: &Deployment, broker: &[SocketAddr], queue: &str) -> PacketboatProcess {
+    let topology = deployment
+        .topology()
+        .queue(queue)
+        .failover_broker("hub", broker, &[])
+        .agent("us", &["forward: { to: hub }"])
+        .write();
+    deployment.start_agent("us", &topology)
 }
 
 /// Consumes messages from `queue` until all points have arrived.
@@ -48,9 +46,9 @@ fn every_broker_keeps_metrics_until_a_consumer_comes() {
     for kind in BrokerKind::all() {
         let broker = BrokerServer::shared(kind);
         let queue = unique_queue("kept");
-        let us = NodeFixture::new("us");
-        let scratch = ScratchDir::new("kept");
-        let agent = us.start(&write_topology(&[broker.address()], &queue, &us, &scratch), &scratch);
+        let deployment = Deployment::new("kept", &["us"]);
+        let us = deployment.node("us");
+        let agent = start_agent(&deployment, &[broker.address()], &queue);
 
         let points = TestPoints::new("kept", 100, 1_000);
         send_plaintext(us.graphite_address(), &points, points.all()).unwrap();
@@ -62,10 +60,10 @@ fn every_broker_keeps_metrics_until_a_consumer_comes() {
 #[test]
 fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
     let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
-    let us = NodeFixture::new("us");
-    let scratch = ScratchDir::new("deleted");
+    let deployment = Deployment::new("deleted", &["us"]);
+    let us = deployment.node("us");
     let queue = unique_queue("deleted");
-    let agent = us.start(&write_topology(&[broker.address()], &queue, &us, &scratch), &scratch);
+    let agent = start_agent(&deployment, &[broker.address()], &queue);
 
     let [before, after] = ["before", "after"].map(|name| TestPoints::new(name, 100, 1_000));
     send_plaintext(us.graphite_address(), &before, before.all()).unwrap();
@@ -87,10 +85,10 @@ fn metrics_wait_until_somebody_makes_a_queue_that_rabbitmq_never_makes() {
     {
         let broker = BrokerServer::shared(kind);
         let queue = unique_queue("ready-made");
-        let us = NodeFixture::new("us");
-        let scratch = ScratchDir::new("ready-made");
+        let deployment = Deployment::new("ready-made", &["us"]);
+        let us = deployment.node("us");
         let ready_made = format!("/amq{queue}");
-        let agent = us.start(&write_topology(&[broker.address()], &ready_made, &us, &scratch), &scratch);
+        let agent = start_agent(&deployment, &[broker.address()], &ready_made);
 
         let points = TestPoints::new("waits", 100, 1_000);
         send_plaintext(us.graphite_address(), &points, points.all()).unwrap();
@@ -116,13 +114,13 @@ fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
     };
     let connect =
         |address| StompConnection::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)]).unwrap();
-    let us = NodeFixture::new("us");
-    let scratch = ScratchDir::new("classic");
+    let deployment = Deployment::new("classic", &["us"]);
+    let us = deployment.node("us");
     let queue = unique_queue("classic");
 
     // The queue lives on the node that creates it.
     connect(home).send(&queue, b"").unwrap();
-    let agent = us.start(&write_topology(&[other, home], &queue, &us, &scratch), &scratch);
+    let agent = start_agent(&deployment, &[other, home], &queue);
 
     let [before, after] = ["before", "after"].map(|name| TestPoints::new(name, 100, 1_000));
     send_plaintext(us.graphite_address(), &before, before.all()).unwrap();

@@ -1,14 +1,15 @@
 //! An agent ingests OTLP from the real SDKs, and translates it into the same series as Prometheus 3.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::certificates::CertificateAuthority;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
-use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, forward_to_graphite};
+use tests::packetboat::{PacketboatProcess, hash_passcode, run_packetboat};
 use tests::ports::TestPort;
 use tests::process::ChildProcess;
 use tests::python::python_path;
@@ -25,36 +26,35 @@ const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/clients
 struct OtlpSite {
     edge: PacketboatProcess,
     ports: [TestPort; 2],
-    fixtures: [NodeFixture; 2],
-    scratch: ScratchDir,
+    topology: PathBuf,
+    deployment: Deployment,
 }
 
 impl OtlpSite {
     /// `edge` and `hub` contain extra topology keys for the agents.
     fn start(listener: &str, edge: &[&str], hub: &[&str]) -> Self {
-        let scratch = ScratchDir::new("otlp");
+        let deployment = Deployment::new("otlp", &["edge", "hub"]);
         let ports = [TestPort::reserve(), TestPort::reserve()];
-        let fixtures = ["edge", "hub"].map(NodeFixture::new);
 
-        let listen = format!("listen: {{ {listener}: ['{}', '{}'],", ports[0].address(), ports[1].address());
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueues: {{ /queue/small: {{ max_size: 16MiB }} }}\nagents:\n{}{}",
-            fixtures[0]
-                .topology_entry(&scratch, &[edge, &["forward: hub"]].concat())
-                .replace("listen: {", &listen),
-            fixtures[1].topology_entry(&scratch, hub)
-        );
+        let listen = format!("{listener}: ['{}', '{}']", ports[0].address(), ports[1].address());
+        let edge_entry = deployment.agent_entry("edge").listen_setting(&listen);
+        let topology = deployment
+            .topology()
+            .setting("queues: { /queue/small: { max_size: 16MiB } }")
+            .custom_agent(&edge_entry, &[edge, &["forward: hub"]].concat())
+            .agent("hub", hub)
+            .write();
 
         Self {
-            edge: fixtures[0].start(&scratch.write("topology.yaml", &text), &scratch),
+            edge: deployment.start_agent("edge", &topology),
             ports,
-            fixtures,
-            scratch,
+            topology,
+            deployment,
         }
     }
 
     fn start_hub(&self) -> PacketboatProcess {
-        self.fixtures[1].start(&self.scratch.path().join("topology.yaml"), &self.scratch)
+        self.deployment.start_agent("hub", &self.topology)
     }
 
     /// Starts a program that is configured with only the endpoint and its `name`. It exits after `seconds`.
@@ -69,7 +69,7 @@ impl OtlpSite {
             .arg(seconds.to_string())
             .env("OTEL_SERVICE_NAME", name);
         program.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://localhost:{port}"));
-        ChildProcess::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
+        ChildProcess::spawn(name, program, &self.deployment.path(&format!("{name}.log")))
     }
 
     /// Returns the response's status, `Retry-After` header and body.
@@ -96,7 +96,7 @@ impl OtlpSite {
     }
 
     fn run_command(&self, words: &[&str]) -> String {
-        let dir = self.scratch.path().join("edge").display().to_string();
+        let dir = self.deployment.path("edge").display().to_string();
         String::from_utf8(run_packetboat(&[words, &["--dir", &dir]].concat()).stdout).unwrap()
     }
 }
@@ -213,14 +213,14 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
     let mut compiler = ChildProcess::command("javac");
     compiler
         .arg("-d")
-        .arg(site.scratch.path())
+        .arg(site.deployment.scratch().path())
         .arg(format!("{FIXTURE_DIR}/Program.java"));
     assert!(compiler.status().unwrap().success());
 
     let mut java = ChildProcess::command("java");
     java.arg(format!("-javaagent:{}", agent.display()))
         .arg("-cp")
-        .arg(site.scratch.path())
+        .arg(site.deployment.scratch().path())
         .arg("Program");
     // The Java agent stops measuring the JVM before its last export.
     java.envs(short_or_full(Some(("OTEL_METRIC_EXPORT_INTERVAL", "1000")), None));
@@ -278,29 +278,16 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     let authority = CertificateAuthority::new(scratch.path(), "ca");
     let certificate = authority.issue("edge", &["DNS:localhost"], 30);
 
-    let mut hash = Command::new(binary_path())
-        .arg("passcode")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
-    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
-
+    let hash = hash_passcode("correct horse");
     let edge: [&str; 4] = [
         &format!("tls: {{ cert: {}, key: {} }}", certificate.cert.display(), certificate.key.display()),
         &format!(
-            "users: {{ web: {{ passcode_hash: '{}', send: /queue/graphite, prefixes: [grpc., http.] }} }}",
-            hash.trim()
+            "users: {{ web: {{ passcode_hash: '{hash}', send: /queue/graphite, prefixes: [grpc., http.] }} }}"
         ),
         "otlp_names: '{service.name}.{host.name}.{name}'",
         "rules: [{ rename: 'http.**', to: 'web.$1' }]",
     ];
-    let site = OtlpSite::start(
-        "otlp+tls",
-        &edge,
-        &[&format!("forward: {{ name: g, to: 'graphite://{}' }}", carbon.address())],
-    );
+    let site = OtlpSite::start("otlp+tls", &edge, &[&forward_to_graphite("g", carbon.address())]);
     let _hub = site.start_hub();
 
     let run = |name, protocol, headers| {

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tests::certificates::CertificateAuthority;
 use tests::clients::load::send_plaintext;
 use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::{AgentEntry, Deployment, TopologyBuilder, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
@@ -191,19 +192,19 @@ fn spawn_proxy(kind: ProxyProgram, port: &TestPort, dir: &Path) -> ChildProcess 
     process
 }
 
-fn write_topology(scratch: &ScratchDir, file: &str, nodes: &str) -> PathBuf {
-    scratch.write(file, &format!("mesh: test\nself_metrics: off\n{nodes}"))
-}
-
-/// An agent as other hosts see it.
-fn remote_agent_entry(name: &str, listener: &str, port: u16, extra_keys: &str) -> String {
-    format!(
-        "  {name}: {{ host: {REMOTE_HOST}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {extra_keys} }}\n"
-    )
-}
-
-fn forward_to_sink(sink: &MockGraphite) -> String {
-    format!("forward: {{ name: graphite, to: 'graphite://{}' }}", sink.address())
+/// Begins a topology with an agent on [`REMOTE_HOST`], as other hosts see it.
+fn topology_with_remote_agent<'a>(
+    deployment: &'a Deployment,
+    name: &str,
+    protocol: &str,
+    port: u16,
+    setting: &str,
+) -> TopologyBuilder<'a> {
+    let entry = AgentEntry::new(name).listen(protocol, format!("0.0.0.0:{port}"));
+    let host = format!("host: {REMOTE_HOST}");
+    deployment
+        .topology()
+        .custom_agent(&entry, &[&host, "open: true", setting])
 }
 
 fn wait_for_points(sink: &MockGraphite, points: &TestPoints) {
@@ -234,34 +235,34 @@ fn check_upstream(file: &Path) -> String {
 #[test]
 fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
     for kind in PROXY_PROGRAMS {
-        let scratch = ScratchDir::new("through");
+        let deployment = Deployment::new("through", &["edge", "hub"]);
+        let edge = deployment.node("edge");
         let sink = MockGraphite::standalone();
         let tls_port = TestPort::reserve();
-        let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
         let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
 
-        let authority = CertificateAuthority::new(scratch.path(), "ca");
+        let authority = CertificateAuthority::new(deployment.scratch().path(), "ca");
         let certificate = authority.issue("hub", &[&format!("DNS:{REMOTE_HOST}")], 30);
         let tls =
             format!("tls: {{ cert: {}, key: {} }}", certificate.cert.display(), certificate.key.display());
-        let entry = hub.topology_entry(&scratch, &[&tls, &forward_to_sink(&sink)]);
-        let entry = entry.replace("listen: {", &format!("listen: {{ stomp+tls: '{}',", tls_port.address()));
-        let _hub = hub.start(&write_topology(&scratch, "hub.yaml", &format!("agents:\n{entry}")), &scratch);
+        let hub_entry = deployment.agent_entry("hub").listen("stomp+tls", tls_port.address());
+        let hub_file = deployment
+            .topology()
+            .custom_agent(&hub_entry, &[&tls, &forward_to_graphite("graphite", sink.address())])
+            .write_as("hub.yaml");
+        let _hub = deployment.start_agent("hub", &hub_file);
 
         let link = format!(
             "forward: {{ to: hub, tls: {{ ca: {} }}, {} }}",
             authority.cert_path().display(),
             proxy.topology_key()
         );
-        let remote_hub = remote_agent_entry("hub", "stomp+tls", tls_port.number(), &tls);
-        let file = write_topology(
-            &scratch,
-            "edge.yaml",
-            &format!("agents:\n{remote_hub}{}", edge.topology_entry(&scratch, &[&link])),
-        );
+        let file = topology_with_remote_agent(&deployment, "hub", "stomp+tls", tls_port.number(), &tls)
+            .agent("edge", &[&link])
+            .write_as("edge.yaml");
 
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
-        let agent = edge.start(&file, &scratch);
+        let agent = deployment.start_agent("edge", &file);
         let points = TestPoints::new("through", 100, 20_000);
         send_plaintext(edge.graphite_address(), &points, 0..10_000).unwrap();
         wait_for_link_error(
@@ -306,20 +307,20 @@ fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
             "returned SOCKS code 5",
         ),
     ] {
-        let scratch = ScratchDir::new("halves");
-        let edge = NodeFixture::new("edge");
+        let deployment = Deployment::new("halves", &["edge"]);
         let allowed = TestPort::reserve();
         let other = TestPort::reserve();
         let proxy = RealProxy::start(kind, &[allowed.number()]);
 
         let check = |key: &str, port: &TestPort, half: &str, response: &str, remedy: &str| {
-            let entry = edge.topology_entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
-            let nodes = format!(
-                "brokers: {{ mq: {{ urls: ['stomp://{REMOTE_HOST}:{}'] }} }}\nagents:\n{entry}",
-                port.number()
-            );
+            let broker = format!("  mq: {{ urls: ['stomp://{REMOTE_HOST}:{}'] }}\n", port.number());
+            let file = deployment
+                .topology()
+                .custom_brokers(&broker)
+                .agent("edge", &[&format!("forward: {{ to: mq, {key} }}")])
+                .write();
 
-            let report = check_upstream(&write_topology(&scratch, "edge.yaml", &nodes));
+            let report = check_upstream(&file);
             let parts = [
                 "FAULT",
                 &format!("the connection {half} the proxy {}", proxy.url()),
@@ -352,45 +353,38 @@ fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
 /// The path is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
 #[test]
 fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
-    let scratch = ScratchDir::new("kinds");
-    let http = TestPort::reserve();
-    let [dmz, edge] = ["dmz", "edge"].map(NodeFixture::new);
+    let deployment = Deployment::new("kinds", &["dmz", "edge", "c"]);
+    let dmz = deployment.node("dmz");
     let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
     let broker = BrokerServer::shared(broker::BrokerKind::RabbitMq);
     let ports = [dmz.stomp_address(), broker.address(), database.address()].map(|address| address.port());
     let [tinyproxy, squid, dante] = PROXY_PROGRAMS.map(|kind| RealProxy::start(kind, &ports));
 
-    let queue = format!("queue: {}\n", unique_queue("proxies"));
-    let file = write_topology(
-        &scratch,
-        "dmz.yaml",
-        &format!("{queue}agents:\n{}", dmz.topology_entry(&scratch, &["serve: true"])),
-    );
-    let _dmz = dmz.start(&file, &scratch);
+    let queue = unique_queue("proxies");
+    let dmz_file = deployment
+        .topology()
+        .queue(&queue)
+        .agent("dmz", &["serve: true"])
+        .write_as("dmz.yaml");
+    let _dmz = deployment.start_agent("dmz", &dmz_file);
 
+    let passcode_file = broker::write_passcode_file(deployment.scratch());
+    let remote_broker =
+        broker::topology_entry("mq", broker.address(), &passcode_file).replace("127.0.0.1", REMOTE_HOST);
     let collect = format!("collect: {{ from: dmz, {} }}", tinyproxy.topology_key());
-    let nodes = format!(
-        "{queue}brokers:\n{}agents:\n{}{}consumers:\n  c:\n    from: mq\n    {}\n    listen: {{ http: '{}' }}
-    to: {{ url: 'prometheus+http://{REMOTE_HOST}:{}', {} }}\n",
-        broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch))
-            .replace("127.0.0.1", REMOTE_HOST),
-        remote_agent_entry("dmz", "stomp", ports[0], "serve: true"),
-        edge.topology_entry(
-            &scratch,
-            &[&collect, &format!("forward: {{ to: mq, {} }}", squid.topology_key())]
-        ),
-        dante.topology_key(),
-        http.address(),
-        ports[2],
-        squid.topology_key(),
-    );
-    let file = write_topology(&scratch, "mesh.yaml", &nodes);
-    let _nodes = (
-        edge.start(&file, &scratch),
-        PacketboatProcess::start_consumer("c", &file, http.address(), &scratch),
-    );
+    let forward = format!("forward: {{ to: mq, {} }}", squid.topology_key());
+    let output =
+        format!("to: {{ url: 'prometheus+http://{REMOTE_HOST}:{}', {} }}", ports[2], squid.topology_key());
+    let file = topology_with_remote_agent(&deployment, "dmz", "stomp", ports[0], "serve: true")
+        .queue(&queue)
+        .custom_brokers(&remote_broker)
+        .agent("edge", &[&collect, &forward])
+        .consumer("c", "mq", &[&dante.topology_key(), &output])
+        .write();
+    let _edge = deployment.start_agent("edge", &file);
+    let _consumer = deployment.start_consumer("c", &file);
 
-    send_samples(&dmz, 0..100);
+    send_samples(dmz, 0..100);
     wait_for_series(&database, 100);
 }
 
@@ -417,8 +411,8 @@ fn wait_for_series(database: &DatabaseServer, series: usize) {
 /// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
 #[test]
 fn a_rejection_by_the_proxy_is_not_blamed_on_a_batch() {
-    let scratch = ScratchDir::new("refusal");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("refusal", &["edge"]);
+    let edge = deployment.node("edge");
     let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
     let port = database.address().port();
     let mut proxy = RealProxy::start(ProxyProgram::Tinyproxy, &[port]);
@@ -427,21 +421,16 @@ fn a_rejection_by_the_proxy_is_not_blamed_on_a_batch() {
         "forward: {{ name: db, to: 'prometheus+http://{REMOTE_HOST}:{port}', {} }}",
         proxy.topology_key()
     );
-    let file = write_topology(
-        &scratch,
-        "edge.yaml",
-        &format!("agents:\n{}", edge.topology_entry(&scratch, &[&link])),
-    );
-    let agent = edge.start(&file, &scratch);
+    let agent = deployment.start_sole_agent("edge", &[&link]);
 
-    send_samples(&edge, 0..10);
+    send_samples(edge, 0..10);
     wait_for_series(&database, 10);
     wait_for_empty_backlog(&agent, "db");
 
     proxy.scratch.write("proxy.passcode", "wrong-sesame");
     proxy.process.kill();
     proxy.start_again();
-    send_samples(&edge, 10..20);
+    send_samples(edge, 10..20);
     wait_for_link_error(&agent, "the proxy returned 401");
 
     let link = agent.link_status("db");
@@ -457,20 +446,19 @@ fn a_rejection_by_the_proxy_is_not_blamed_on_a_batch() {
 
 #[test]
 fn the_environment_names_no_proxy() {
-    let scratch = ScratchDir::new("environment");
+    let deployment = Deployment::new("environment", &["edge", "hub"]);
+    let edge = deployment.node("edge");
     let sink = MockGraphite::standalone();
     let unused = TestPort::reserve();
-    let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
     let database = DatabaseServer::start(remote_write::DatabaseProduct::Prometheus);
 
     let links =
         format!("forward: [{{ to: hub }}, {{ name: db, to: 'prometheus+http://{}' }}]", database.address());
-    let nodes = format!(
-        "agents:\n{}{}",
-        hub.topology_entry(&scratch, &[&forward_to_sink(&sink)]),
-        edge.topology_entry(&scratch, &[&links])
-    );
-    let file = write_topology(&scratch, "mesh.yaml", &nodes);
+    let file = deployment
+        .topology()
+        .agent("hub", &[&forward_to_graphite("graphite", sink.address())])
+        .agent("edge", &[&links])
+        .write();
     let listener = unused.listen();
 
     let names = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "https_proxy", "http_proxy", "all_proxy"];
@@ -480,12 +468,11 @@ fn the_environment_names_no_proxy() {
         .chain(variables.iter().map(String::as_str))
         .collect();
 
-    let _hub = hub.start(&file, &scratch);
-    let mut agent =
-        PacketboatProcess::spawn(&["agent", "edge"], &file, edge.http_address(), &scratch, &wrapper);
+    let _hub = deployment.start_agent("hub", &file);
+    let mut agent = deployment.spawn_agent("edge", &file, &wrapper);
     agent.wait_until_ready();
 
-    send_samples(&edge, 0..10);
+    send_samples(edge, 0..10);
     wait_for_series(&database, 10);
     poll_until(WAIT_TIMEOUT, "the metrics at the hub", || {
         ok_if(sink.ledger().line_count() >= 10, sink.ledger().line_count())

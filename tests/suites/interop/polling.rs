@@ -4,15 +4,12 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use tests::deployment::node::NodeFixture;
-use tests::deployment::{Deployment, forward_to_graphite};
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::faults::proxy::FaultProxy;
-use tests::packetboat::PacketboatProcess;
 use tests::ports::TestPort;
-use tests::process::ChildProcess;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{self, BrokerKind, BrokerServer, unique_queue};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::servers::carbon::CarbonCache;
+use tests::servers::exporter::start_node_exporter;
 use tests::servers::munin::MuninNodeServer;
 use tests::wait::{ok_if, poll_until};
 
@@ -61,28 +58,21 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
     let addresses = nodes.iter().map(MuninNodeServer::address).chain([hung, garbage]);
     let addresses: Vec<String> = addresses.map(|address| format!("\"{address}\"")).collect();
 
-    let scratch = ScratchDir::new("munin-way");
+    let deployment = Deployment::new("munin-way", &["edge", "graphite"]);
     let carbon = CarbonCache::start();
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let agent = NodeFixture::new("edge");
-    let consumer_port = TestPort::reserve();
 
-    let passcode = broker::write_passcode_file(&scratch);
     let poll = format!("poll: {{ munin: [{}], every: 1h }}", addresses.join(", "));
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  graphite:\n    from: mq\n    \
-         graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-        unique_queue("munin"),
-        broker::topology_entry("mq", broker.address(), &passcode),
-        agent.topology_entry(&scratch, &["forward: { to: mq }", &poll]),
-        carbon.address(),
-        consumer_port.address(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let topology = deployment
+        .topology()
+        .queue(&unique_queue("munin"))
+        .broker("mq", broker.address(), &[])
+        .agent("edge", &["forward: { to: mq }", &poll])
+        .consumer("graphite", "mq", &[&graphite_output(carbon.address())])
+        .write();
 
-    let _consumer =
-        PacketboatProcess::start_consumer("graphite", &topology, consumer_port.address(), &scratch);
-    let edge = agent.start(&topology, &scratch);
+    let _consumer = deployment.start_consumer("graphite", &topology);
+    let edge = deployment.start_agent("edge", &topology);
 
     poll_until(WAIT_TIMEOUT, "every value in whisper", || {
         let mut missing = Vec::new();
@@ -156,27 +146,19 @@ fn the_history_of_munin_async_leaves_no_gap() {
 /// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
 #[test]
 fn the_metrics_of_an_exporter_wait_for_graphite() {
-    let scratch = ScratchDir::new("exporter");
+    let deployment = Deployment::new("exporter", &["edge"]);
     let carbon = CarbonCache::start();
-    let agent = NodeFixture::new("edge");
     let port = TestPort::reserve();
     let proxy = FaultProxy::new(carbon.address());
 
-    let mut exporter = ChildProcess::command("prometheus-node-exporter");
-    exporter.args(["--collector.disable-defaults", "--collector.time", "--collector.uname"]);
-    exporter.arg(format!("--web.listen-address={}", port.address()));
-    let _exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
-    poll_until(WAIT_TIMEOUT, "node_exporter to listen", || std::net::TcpStream::connect(port.address()));
+    let collectors = ["--collector.disable-defaults", "--collector.time", "--collector.uname"];
+    let _exporter = start_node_exporter(&collectors, port.address(), deployment.scratch());
 
     proxy.disconnect();
-    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", proxy.address());
+    let forward = forward_to_graphite("graphite", proxy.address());
     let name = "x.{metric}.{sysname}.{host}.{labels}";
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, name: \"{name}\" }}", port.address());
-    let text = format!(
-        "mesh: test\nself_metrics: off\nagents:\n{}",
-        agent.topology_entry(&scratch, &[&forward, &poll])
-    );
-    let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
+    let edge = deployment.start_sole_agent("edge", &[&forward, &poll]);
 
     let accepted_count = || {
         edge.metrics()

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext_across_fault;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{RabbitMqCluster, failover_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{RabbitMqCluster, unique_queue};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -23,26 +23,21 @@ const MAX_WINDOW_LINES: u64 = 4_500;
 #[test]
 fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
     let mut cluster = RabbitMqCluster::start(NODES);
-    let scratch = ScratchDir::new("quorum");
+    let deployment = Deployment::new("quorum", &["us", "eu"]);
     let sink = MockGraphite::standalone();
-    let us_fixture = NodeFixture::new("us");
-    let eu_fixture = NodeFixture::new("eu");
     let queue = unique_queue("quorum");
 
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, subscribe: {{ x-queue-type: \
-         quorum }} }}\nagents:\n{}{}",
-        failover_entry("hub", &cluster.addresses(), &write_passcode_file(&scratch)),
-        us_fixture.topology_entry(&scratch, &["forward: { to: hub }"]),
-        eu_fixture.topology_entry(
-            &scratch,
-            &["collect: [hub]", &format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address())]
-        ),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let headers = "headers: { send: { x-queue-type: quorum }, subscribe: { x-queue-type: quorum } }";
+    let topology = deployment
+        .topology()
+        .queue(&queue)
+        .failover_broker("hub", &cluster.addresses(), &[headers])
+        .agent("us", &["forward: { to: hub }"])
+        .agent("eu", &["collect: [hub]", &forward_to_graphite("sink", sink.address())])
+        .write();
 
-    let mut us = us_fixture.start(&topology, &scratch);
-    let mut eu = eu_fixture.start(&topology, &scratch);
+    let mut us = deployment.start_agent("us", &topology);
+    let mut eu = deployment.start_agent("eu", &topology);
 
     // Each round kills the node that serves, so the agents move down the list. The full form goes through it
     // twice.
@@ -50,7 +45,7 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
         let points = TestPoints::bulky(&format!("quorum.r{round}"), 200, POINTS);
         let failed_node = round % NODES;
         let accepted_before = accepted_metrics(&eu);
-        send_plaintext_across_fault(us_fixture.graphite_address(), &points, || {
+        send_plaintext_across_fault(deployment.node("us").graphite_address(), &points, || {
             poll_until(WAIT_TIMEOUT, "some lines on the other side", || {
                 let new_lines = accepted_metrics(&eu) - accepted_before;
                 ok_if(new_lines >= f64::from(2_000), new_lines)

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::Deployment;
+use tests::manual::{ManualPage, parse_shell_script};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{binary_path, run_packetboat};
 use tests::points::TestPoints;
 use tests::process::ChildProcess;
-use tests::scratch::ScratchDir;
 use tests::servers::broker::{self, BrokerKind, BrokerServer};
 use tests::wait::{ok_if, poll_until};
-
-use tests::manual::{ManualPage, parse_shell_script};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,25 +39,27 @@ fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
 }
 
 fn assert_delivers_a_metric(broker: &BrokerServer) {
-    let scratch = ScratchDir::new("recipe");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("recipe", &["edge"]);
+    let edge = deployment.node("edge");
     let sink = MockGraphite::standalone();
 
-    let mq = broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch));
-    let agent = edge.topology_entry(&scratch, &["forward: mq"]);
+    // Unlike the builder's consumers, this one has no `listen` setting.
     let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());
-    scratch.write(
-        "topology.yaml",
-        &format!("mesh: test\nbrokers:\n{mq}    acks: end-to-end\nagents:\n{agent}{consumer}\n"),
-    );
+    deployment
+        .topology()
+        .with_self_metrics()
+        .broker("mq", broker.address(), &["acks: end-to-end"])
+        .agent("edge", &["forward: mq"])
+        .setting(&consumer)
+        .write();
 
     let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
         let mut command = ChildProcess::command(binary_path());
         command
             .args(node.split(' '))
             .args(["-t", "topology.yaml"])
-            .current_dir(scratch.path());
-        ChildProcess::spawn(node, &mut command, &scratch.path().join("nodes.log"))
+            .current_dir(deployment.scratch().path());
+        ChildProcess::spawn(node, &mut command, &deployment.path("nodes.log"))
     });
 
     let points = TestPoints::new("recipe", 1, 1);
@@ -68,6 +68,6 @@ fn assert_delivers_a_metric(broker: &BrokerServer) {
     poll_until(WAIT_TIMEOUT, "the metric behind the broker", || ok_if(missing() == 0, "it is missing"));
 
     // A drain succeeds only after the consumer's acknowledgement.
-    let drain = run_packetboat(&["drain", "--dir", &scratch.path().join("edge").display().to_string()]);
+    let drain = run_packetboat(&["drain", "--dir", &deployment.path("edge").display().to_string()]);
     assert!(drain.status.success(), "{drain:?}");
 }

@@ -5,14 +5,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rustix::process::Signal;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, prometheus_output};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::servers::remote_write::{self, DatabaseServer};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
@@ -99,7 +97,7 @@ fn check_queue_deletion_under_load(chain: &mut BrokerPipeline) {
     std::thread::scope(|scope| {
         let deletion = scope.spawn(|| chain.broker.delete_queue(&chain.queue));
         while !deletion.is_finished() {
-            send_plaintext(chain.agent.graphite_address(), &load, load.all()).unwrap();
+            send_plaintext(chain.deployment.node("edge").graphite_address(), &load, load.all()).unwrap();
         }
     });
 
@@ -155,50 +153,36 @@ fn check_database_failure(chain: &mut BrokerPipeline) {
 struct BrokerPipeline {
     consumers: [PacketboatProcess; 2],
     edge: PacketboatProcess,
-    agent: NodeFixture,
     database: DatabaseServer,
     broker: BrokerServer,
     queue: String,
     points: TestPoints,
     sent_count: usize,
     topology: PathBuf,
-    _ports: [TestPort; 2],
-    _scratch: ScratchDir,
+    deployment: Deployment,
 }
 
 impl BrokerPipeline {
     /// The consumers are not running yet.
     fn start(kind: BrokerKind) -> Self {
-        let scratch = ScratchDir::new(&format!("receipts-{kind}"));
+        let deployment = Deployment::new(&format!("receipts-{kind}"), &["edge", "drain-0", "drain-1"]);
         let broker = BrokerServer::start(kind);
         let database = DatabaseServer::start(remote_write::DatabaseProduct::VictoriaMetrics);
-        let agent = NodeFixture::new("edge");
-        let ports = [TestPort::reserve(), TestPort::reserve()];
         let queue = unique_queue("receipts");
 
-        let consumer = |(number, port): (usize, &TestPort)| {
-            format!(
-                "  drain-{number}: {{ from: mq, to: \"prometheus+http://{}\", listen: {{ http: \"{}\" }} }}\n",
-                database.address(),
-                port.address()
-            )
-        };
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}agents:\n{}consumers:\n{}",
-            topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
-            agent.topology_entry(&scratch, &["forward: { to: mq }"]),
-            ports.iter().enumerate().map(consumer).collect::<String>(),
-        );
-        let topology = scratch.write("topology.yaml", &text);
+        let output = prometheus_output(database.address());
+        let topology = deployment
+            .topology()
+            .queue(&queue)
+            .broker("mq", broker.address(), &[])
+            .agent("edge", &["forward: { to: mq }"])
+            .consumer("drain-0", "mq", &[&output])
+            .consumer("drain-1", "mq", &[&output])
+            .write();
 
-        let edge = agent.start(&topology, &scratch);
-        let consumers = [0, 1].map(|number| {
-            let mut consumer = PacketboatProcess::start_consumer(
-                &format!("drain-{number}"),
-                &topology,
-                ports[number].address(),
-                &scratch,
-            );
+        let edge = deployment.start_agent("edge", &topology);
+        let consumers = ["drain-0", "drain-1"].map(|name| {
+            let mut consumer = deployment.start_consumer(name, &topology);
             assert!(consumer.terminate(WAIT_TIMEOUT).success());
             consumer
         });
@@ -207,22 +191,20 @@ impl BrokerPipeline {
         Self {
             consumers,
             edge,
-            agent,
             database,
             broker,
             queue,
             points,
             sent_count: 0,
             topology,
-            _ports: ports,
-            _scratch: scratch,
+            deployment,
         }
     }
 
     /// Sends the metrics of one step to the agent, and waits for their receipt.
     fn send_step(&mut self) {
         let step: Range<usize> = self.sent_count..self.sent_count + METRICS_PER_STEP;
-        send_plaintext(self.agent.graphite_address(), &self.points, step.clone()).unwrap();
+        send_plaintext(self.deployment.node("edge").graphite_address(), &self.points, step.clone()).unwrap();
         self.sent_count = step.end;
     }
 
@@ -238,10 +220,7 @@ impl BrokerPipeline {
             format!("    headers: {{ send: {{ {arguments} }}, subscribe: {{ {arguments} }} }}\nagents:\n");
         std::fs::write(&self.topology, text.replacen("agents:\n", &setting, 1)).unwrap();
 
-        self.edge.signal(Signal::HUP);
-        poll_until(WAIT_TIMEOUT, "a reload", || {
-            ok_if(self.edge.log().contains("topology reloaded"), "not yet")
-        });
+        self.edge.reload(WAIT_TIMEOUT);
     }
 
     fn stop_consumers(&mut self) {

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::{Deployment, graphite_output};
 use tests::faults::proxy::FaultProxy;
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, failover_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -20,45 +18,42 @@ const FRESH_POINTS: usize = 20;
 const MAX_RATE: usize = 2_000;
 const BACKLOG_POINTS: usize = 2 * MAX_RATE;
 /// The broker passes on fresh metrics first if its queue has priorities.
-const PRIORITY_HEADERS: &str =
-    "    headers: { send: { x-max-priority: 5 }, subscribe: { x-max-priority: 5 } }\n";
+const PRIORITY_HEADERS: &str = "headers: { send: { x-max-priority: 5 }, subscribe: { x-max-priority: 5 } }";
 
 #[test]
 fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
-    let names = (0..short_or_full(10, 50)).map(|number| &*format!("agent-{number}").leak());
-    let agents: Vec<NodeFixture> = names.map(NodeFixture::new).collect();
+    let agents: Vec<String> = (0..short_or_full(10, 50))
+        .map(|number| format!("agent-{number}"))
+        .collect();
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let sink = MockGraphite::standalone();
-    let scratch = ScratchDir::new("fleet");
+    let mut deployment = Deployment::new("fleet", &["graphite"]);
+    for agent in &agents {
+        deployment.add_node(agent);
+    }
     let proxy = FaultProxy::new(broker.address());
-    let http = TestPort::reserve();
 
-    let passcode = write_passcode_file(&scratch);
-    let mut text = format!("mesh: test\nqueue: {}\nbrokers:\n", unique_queue("fleet"));
-    text += &(failover_entry("eu", &[proxy.address()], &passcode) + PRIORITY_HEADERS);
-    text += &(failover_entry("eu-inside", &[broker.address()], &passcode) + PRIORITY_HEADERS);
-    text += "agents:\n";
-    text.extend(
-        agents
-            .iter()
-            .map(|agent| agent.topology_entry(&scratch, &["forward: { to: eu }"])),
-    );
-    text += &format!(
-        "consumers:\n  graphite:\n    from: eu-inside\n    graphite: [\"{}\"]\n    max_rate: {MAX_RATE}/s\n    \
-         listen: {{ http: \"{}\" }}\n",
-        sink.address(),
-        http.address()
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let max_rate = format!("max_rate: {MAX_RATE}/s");
+    let mut builder = deployment
+        .topology()
+        .with_self_metrics()
+        .queue(&unique_queue("fleet"))
+        .broker("eu", proxy.address(), &[PRIORITY_HEADERS])
+        .broker("eu-inside", broker.address(), &[PRIORITY_HEADERS])
+        .consumer("graphite", "eu-inside", &[&graphite_output(sink.address()), &max_rate]);
+    for agent in &agents {
+        builder = builder.agent(agent, &["forward: { to: eu }"]);
+    }
+    let topology = builder.write();
 
     proxy.disconnect();
     let points_per_agent = BACKLOG_POINTS + FRESH_POINTS;
     let points = TestPoints::new("fleet", 100, agents.len() * points_per_agent);
     let mut fleet: Vec<PacketboatProcess> = Vec::new();
     for (number, agent) in agents.iter().enumerate() {
-        fleet.push(agent.start(&topology, &scratch));
+        fleet.push(deployment.start_agent(agent, &topology));
         send_plaintext(
-            agent.graphite_address(),
+            deployment.node(agent).graphite_address(),
             &points,
             number * points_per_agent..number * points_per_agent + BACKLOG_POINTS,
         )
@@ -83,7 +78,7 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
         });
     }
 
-    let _consumer = PacketboatProcess::start_consumer("graphite", &topology, http.address(), &scratch);
+    let _consumer = deployment.start_consumer("graphite", &topology);
     poll_until(WAIT_TIMEOUT, "the first metrics at the sink", || {
         let lines = sink.ledger().distinct_count();
         ok_if(lines > 0, lines)
@@ -91,7 +86,7 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
 
     for (number, agent) in agents.iter().enumerate() {
         send_plaintext(
-            agent.graphite_address(),
+            deployment.node(agent).graphite_address(),
             &points,
             number * points_per_agent + BACKLOG_POINTS..(number + 1) * points_per_agent,
         )

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tests::clients::load::send_lines;
-use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, prometheus_output};
 use tests::faults::proxy::{FaultProxy, TrafficDirection};
 use tests::packetboat::PacketboatProcess;
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::process::ChildProcess;
-use tests::scratch::ScratchDir;
 use tests::servers::broker::{self, BrokerServer, unique_queue};
+use tests::servers::exporter::start_node_exporter;
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, SamplesBySeries, wait_for_samples};
 use tests::wait::{ok_if, poll_until};
 use tests::{seeded_rng, short_or_full};
@@ -47,12 +46,6 @@ fn start_all_databases() -> (Vec<DatabaseServer>, Vec<FaultProxy>, String) {
     (databases, proxies, forward)
 }
 
-fn write_topology(scratch: &ScratchDir, agent: &NodeFixture, extra_keys: &[&str]) -> std::path::PathBuf {
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.topology_entry(scratch, extra_keys));
-    scratch.write("topology.yaml", &text)
-}
-
 /// The number of samples that a database rejected for `reason`.
 fn rejected_samples(node: &PacketboatProcess, reason: &str) -> f64 {
     let series = format!("packetboat_rejected_metrics_total{{input=\"link\",reason=\"{reason}\"}}");
@@ -70,11 +63,10 @@ fn wait_for_one_rejection(node: &PacketboatProcess, reason: &str) {
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_reaches_each_database_through_cuts_and_restarts() {
     let mut random = seeded_rng();
-    let scratch = ScratchDir::new("remote-write");
-    let agent = NodeFixture::new("edge");
+    let deployment = Deployment::new("remote-write", &["edge"]);
+    let agent = deployment.node("edge");
     let (mut databases, proxies, forward) = start_all_databases();
-    let file = write_topology(&scratch, &agent, &[&forward]);
-    let mut edge = agent.start(&file, &scratch);
+    let mut edge = deployment.start_sole_agent("edge", &[&forward]);
 
     let assert_none_rejected = |edge: &PacketboatProcess| {
         assert_eq!(rejected_samples(edge, "out_of_order"), 0.0, "a sample that was sent twice is not lost");
@@ -134,15 +126,11 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
 /// Prometheus rejects a whole request because of one sample.
 #[test]
 fn only_the_rejected_samples_are_set_aside() {
-    let scratch = ScratchDir::new("refused");
-    let agent = NodeFixture::new("edge");
+    let deployment = Deployment::new("refused", &["edge"]);
+    let agent = deployment.node("edge");
     let database = DatabaseServer::start(DatabaseProduct::Prometheus);
-    let file = write_topology(
-        &scratch,
-        &agent,
-        &[&forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())])],
-    );
-    let edge = agent.start(&file, &scratch);
+    let forward = forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]);
+    let edge = deployment.start_sole_agent("edge", &[&forward]);
 
     let time = now_seconds();
     let single_sample = |name: &str, time: i64| (name.to_owned(), BTreeMap::from([(time * 1000, 1.0)]));
@@ -178,21 +166,16 @@ fn only_the_rejected_samples_are_set_aside() {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn scrapes_during_an_outage_reach_the_databases() {
-    let scratch = ScratchDir::new("dmz");
-    let agent = NodeFixture::new("dmz");
+    let deployment = Deployment::new("dmz", &["dmz"]);
     let port = TestPort::reserve();
     let (databases, proxies, forward) = start_all_databases();
-
-    let mut exporter = ChildProcess::command("prometheus-node-exporter");
-    exporter.arg(format!("--web.listen-address={}", port.address()));
-    let _exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
-    poll_until(WAIT_TIMEOUT, "node_exporter to listen", || TcpStream::connect(port.address()));
+    let _exporter = start_node_exporter(&[], port.address(), deployment.scratch());
 
     for proxy in &proxies {
         proxy.disconnect();
     }
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s }}", port.address());
-    let edge = agent.start(&write_topology(&scratch, &agent, &[&forward, &poll]), &scratch);
+    let edge = deployment.start_sole_agent("dmz", &[&forward, &poll]);
 
     let scrapes: u32 = short_or_full(3, 60);
     let up = format!("up;instance={}", port.address());
@@ -257,24 +240,22 @@ fn a_collected_backlog_keeps_its_order() {
 /// A consumer reads metrics from a broker, and extracts labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {
-    let scratch = ScratchDir::new("consumer");
-    let agent = NodeFixture::new("edge");
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("consumer", &["edge", "p"]);
+    let agent = deployment.node("edge");
     let database = DatabaseServer::start(DatabaseProduct::Prometheus);
     let broker = BrokerServer::shared(broker::BrokerKind::RabbitMq);
 
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  p:\n    from: mq\n    to: {{ url: \
-         \"prometheus+http://{}\", labels: \"servers.{{host}}.{{name}}\" }}\n    listen: {{ http: \"{}\" }}\n",
-        unique_queue("remote-write"),
-        broker::topology_entry("mq", broker.address(), &broker::write_passcode_file(&scratch)),
-        agent.topology_entry(&scratch, &["forward: { to: mq }"]),
-        database.address(),
-        http.address(),
-    );
-    let file = scratch.write("topology.yaml", &text);
-    let consumer = PacketboatProcess::start_consumer("p", &file, http.address(), &scratch);
-    let _edge = agent.start(&file, &scratch);
+    let labels = "servers.{host}.{name}";
+    let output = format!("to: {{ url: 'prometheus+http://{}', labels: '{labels}' }}", database.address());
+    let file = deployment
+        .topology()
+        .queue(&unique_queue("remote-write"))
+        .broker("mq", broker.address(), &[])
+        .agent("edge", &["forward: { to: mq }"])
+        .consumer("p", "mq", &[&output])
+        .write();
+    let consumer = deployment.start_consumer("p", &file);
+    let _edge = deployment.start_agent("edge", &file);
 
     let time = now_seconds();
     send_lines(agent.graphite_address(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
@@ -289,13 +270,11 @@ fn a_consumer_writes_into_prometheus() {
 #[cfg_attr(without = "testing", ignore)]
 fn a_bad_sample_holds_up_no_other_in_any_database() {
     for kind in DatabaseProduct::all() {
-        let scratch = ScratchDir::new("bad");
-        let agent = NodeFixture::new("edge");
+        let deployment = Deployment::new("bad", &["edge"]);
+        let agent = deployment.node("edge");
         let database = DatabaseServer::start(kind);
-        let edge = agent.start(
-            &write_topology(&scratch, &agent, &[&forward_to_databases(&[(kind, database.address())])]),
-            &scratch,
-        );
+        let forward = forward_to_databases(&[(kind, database.address())]);
+        let edge = deployment.start_sole_agent("edge", &[&forward]);
 
         let time = now_seconds();
         let mut expected = SamplesBySeries::new();
@@ -320,8 +299,8 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
 /// Permissions and rules apply to the name before the first `;`.
 #[test]
 fn no_tag_decides_the_name_of_a_series() {
-    let scratch = ScratchDir::new("tags");
-    let agent = NodeFixture::new("edge");
+    let deployment = Deployment::new("tags", &["edge"]);
+    let agent = deployment.node("edge");
     let databases =
         [DatabaseProduct::Prometheus, DatabaseProduct::VictoriaMetrics].map(DatabaseServer::start);
     let write = databases[0].address();
@@ -329,7 +308,7 @@ fn no_tag_decides_the_name_of_a_series() {
     let forward = format!(
         "forward: [{{ name: a, to: \"prometheus+http://{write}\" }}, {{ name: b, to: \"graphite://{lines}\" }}]"
     );
-    let _edge = agent.start(&write_topology(&scratch, &agent, &[&forward]), &scratch);
+    let _edge = deployment.start_sole_agent("edge", &[&forward]);
 
     let time = now_seconds() - 60;
     send_lines(
@@ -350,24 +329,14 @@ fn no_tag_decides_the_name_of_a_series() {
 
 #[test]
 fn the_series_of_a_job_end_with_its_exporter() {
-    let scratch = ScratchDir::new("job");
-    let agent = NodeFixture::new("edge");
+    let deployment = Deployment::new("job", &["edge"]);
     let port = TestPort::reserve();
     let database = DatabaseServer::start(DatabaseProduct::Prometheus);
-
-    let mut exporter = ChildProcess::command("prometheus-node-exporter");
-    exporter.arg(format!("--web.listen-address={}", port.address()));
-    let exporter = ChildProcess::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    let exporter = start_node_exporter(&[], port.address(), deployment.scratch());
 
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, job: node }}", port.address());
-    let _edge = agent.start(
-        &write_topology(
-            &scratch,
-            &agent,
-            &[&forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]), &poll],
-        ),
-        &scratch,
-    );
+    let forward = forward_to_databases(&[(DatabaseProduct::Prometheus, database.address())]);
+    let _edge = deployment.start_sole_agent("edge", &[&forward, &poll]);
 
     let wait_for_result = |query: &str| {
         poll_until(WAIT_TIMEOUT, query, || {
@@ -387,27 +356,23 @@ fn the_series_of_a_job_end_with_its_exporter() {
 /// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
 #[test]
 fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
-    let scratch = ScratchDir::new("repeats");
-    let site = NodeFixture::new("site");
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("repeats", &["site", "db"]);
+    let site = deployment.node("site");
     let broker = BrokerServer::start(broker::BrokerKind::RabbitMq);
     let database = DatabaseServer::start(DatabaseProduct::Prometheus);
     let [wan, lan] = [(); 2].map(|()| FaultProxy::new(broker.address()));
 
     let topology = |name: &str, link: &FaultProxy| {
-        let text = format!(
-            "mesh: test\nself_metrics: off\nbrokers:\n{}agents:\n{}consumers:\n  \
-             db: {{ from: eu, to: 'prometheus+http://{}', listen: {{ http: '{}' }} }}\n",
-            broker::topology_entry("eu", link.address(), &broker::write_passcode_file(&scratch)),
-            site.topology_entry(&scratch, &["forward: eu"]),
-            database.address(),
-            http.address()
-        );
-        scratch.write(name, &text)
+        deployment
+            .topology()
+            .broker("eu", link.address(), &[])
+            .agent("site", &["forward: eu"])
+            .consumer("db", "eu", &[&prometheus_output(database.address())])
+            .write_as(name)
     };
 
     wan.reject_new_connections();
-    let agent = site.start(&topology("site.yaml", &wan), &scratch);
+    let agent = deployment.start_agent("site", &topology("site.yaml", &wan));
     let start_time = now_seconds() - 1000;
     let mut expected = SamplesBySeries::new();
     for time in start_time..start_time + 200 {
@@ -440,8 +405,7 @@ fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
     wait_for_empty_backlog(&agent, "eu");
 
     lan.reject_new_connections();
-    let mut consumer =
-        PacketboatProcess::start_consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
+    let mut consumer = deployment.start_consumer("db", &topology("db.yaml", &lan));
     // These cuts lose ACKs.
     for _ in 0..2 {
         cut(&lan, TrafficDirection::Up, 700);

@@ -11,24 +11,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::deployment::node::NodeFixture;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// The entry of an agent that listens for remote write at `port`.
-fn remote_write_agent_entry(
-    agent: &NodeFixture,
-    port: &TestPort,
-    scratch: &ScratchDir,
-    extra_keys: &[&str],
-) -> String {
-    let listen = format!("listen: {{ remote_write: \"{}\",", port.address());
-    agent
-        .topology_entry(scratch, extra_keys)
-        .replace("listen: {", &listen)
-}
 
 /// The series that a database returns for a query at a time.
 fn query_database(database: SocketAddr, query: &str, time_ms: i64) -> Vec<Value> {

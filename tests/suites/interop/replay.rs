@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
 use tests::deployment::Deployment;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::running_agent::{RunningAgent, SUBSCRIBER_LINK};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
@@ -39,7 +39,7 @@ fn deliver_points(
     held: i64,
 ) {
     send_plaintext(edge.graphite_address(), points, numbers.clone()).unwrap();
-    wait_for_whisper(carbon, points, numbers);
+    carbon.whisper().wait_for_points(points, numbers, WAIT_TIMEOUT);
     wait_for_link_counter(&edge.agent, "graphite", "held", held);
 }
 
@@ -48,13 +48,6 @@ fn wait_for_link_counter(agent: &PacketboatProcess, link: &str, account: &str, l
     poll_until(WAIT_TIMEOUT, &format!("{lines} lines in {account} of {link}"), || {
         let actual = agent.link_status(link)[account]["lines"].as_i64().unwrap();
         ok_if(actual == lines, actual)
-    });
-}
-
-fn wait_for_whisper(carbon: &CarbonCache, points: &TestPoints, numbers: Range<usize>) {
-    poll_until(WAIT_TIMEOUT, "every value in whisper", || {
-        let missing = carbon.whisper().missing_points(points, numbers.clone()).len();
-        ok_if(missing == 0, missing)
     });
 }
 
@@ -112,7 +105,7 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
     edge.agent.kill();
     edge.agent.restart();
     edge.agent.wait_until_ready();
-    wait_for_whisper(&carbon, &points, points.all());
+    carbon.whisper().wait_for_points(&points, points.all(), WAIT_TIMEOUT);
     edge.wait_for_empty_backlog();
 
     let (is_done, output) = run_spool_command(&edge.spool_dir(), &replay);
@@ -213,20 +206,17 @@ fn an_agent_accepts_replayed_batches_again_and_no_other_misses_any() {
 /// The spool has space for the held metrics, but not for their copies as well.
 #[test]
 fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
-    let scratch = ScratchDir::new("replay-space");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("replay-space", &["edge"]);
+    let edge = deployment.node("edge");
     let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
 
     let link = |name, sink: &MockGraphite| {
         format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
     };
     let forward = format!("forward: [{}, {}]", link("a", &sinks[0]), link("b", &sinks[1]));
-    let entry = edge
-        .topology_entry(&scratch, &[&forward])
-        .replace("spool: {", "spool: { max_size: 16MiB,");
-    let topology =
-        scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
-    let agent = edge.start(&topology, &scratch);
+    let entry = deployment.agent_entry("edge").spool_limits("max_size: 16MiB");
+    let topology = deployment.topology().custom_agent(&entry, &[&forward]).write();
+    let agent = deployment.start_agent("edge", &topology);
 
     let points = TestPoints::bulky("replay", 1000, 2_000_000);
     let mut count = 0;
@@ -242,7 +232,7 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
         sink.ledger().clear_points();
     }
     sinks[0].proxy().throttle(4 << 20);
-    let (is_done, output) = run_spool_command(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
+    let (is_done, output) = run_spool_command(&deployment.path("edge"), &["replay", "--from", "1h"]);
     assert!(is_done, "{output}");
 
     for link in ["a", "b"] {

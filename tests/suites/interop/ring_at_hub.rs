@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::faults::proxy::{FaultProxy, TrafficDirection};
 use tests::packetboat::run_packetboat;
 use tests::points::now_seconds;
-use tests::scratch::ScratchDir;
 use tests::servers::carbon::relay::{MockShards, send_and_wait_for_close};
 use tests::wait::{ok_if, poll_until};
 
@@ -18,9 +18,9 @@ const ROUNDS: usize = 30;
 
 #[test]
 fn batches_that_come_twice_reach_their_shards_once() {
-    let scratch = ScratchDir::new("ring-at-hub");
-    let edge = NodeFixture::new("edge");
-    let hub = NodeFixture::new("hub");
+    let deployment = Deployment::new("ring-at-hub", &["edge", "hub"]);
+    let edge = deployment.node("edge");
+    let hub = deployment.node("hub");
     let shards = MockShards::start(&[1, 2, 3, 4]);
     let proxy = FaultProxy::new(hub.stomp_address());
 
@@ -31,12 +31,15 @@ fn batches_that_come_twice_reach_their_shards_once() {
         .collect::<Vec<_>>()
         .join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");
-    let entries = edge.topology_entry(&scratch, &["forward: hub"]) + &hub.topology_entry(&scratch, &[&ring]);
-    let topology = format!("mesh: m\nself_metrics: off\nagents:\n{entries}");
-    let edge_topology = topology.replace(&hub.stomp_address().to_string(), &proxy.address().to_string());
-    let file = scratch.write("topology.yaml", &topology);
-    let hub_agent = hub.start(&file, &scratch);
-    let edge_agent = edge.start(&scratch.write("edge.yaml", &edge_topology), &scratch);
+    let builder = deployment
+        .topology()
+        .mesh("m")
+        .agent("edge", &["forward: hub"])
+        .agent("hub", &[&ring]);
+    let file = builder.write();
+    let edge_file = builder.write_with_proxy("edge.yaml", hub.stomp_address(), &proxy);
+    let hub_agent = deployment.start_agent("hub", &file);
+    let edge_agent = deployment.start_agent("edge", &edge_file);
 
     let send_round = || {
         let mut lines = String::new();

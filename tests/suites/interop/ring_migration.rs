@@ -4,11 +4,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::Deployment;
 use tests::packetboat::run_packetboat;
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::servers::carbon::relay::{MockShards, send_and_wait_for_close};
 use tests::wait::{ok_if, poll_until};
 
@@ -40,17 +39,22 @@ fn random_lines(random: &mut fastrand::Rng) -> String {
 /// The old link and the ring have the same name, and the backlog exceeds the new limit of the spool.
 #[test]
 fn the_advised_command_moves_a_full_spool_into_a_ring() {
-    let scratch = ScratchDir::new("ring-move");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("ring-move", &["edge"]);
+    let edge = deployment.node("edge");
     let closed_port = TestPort::reserve();
     let topology = |size: &str, link: String| {
-        let entry = edge.topology_entry(&scratch, &[&format!("forward: {{ {link} }}")]);
-        let entry = entry.replace("spool: { ", &format!("spool: {{ max_size: {size}, "));
-        scratch.write("topology.yaml", &format!("mesh: m\nself_metrics: off\nagents:\n{entry}"))
+        let entry = deployment
+            .agent_entry("edge")
+            .spool_limits(&format!("max_size: {size}"));
+        deployment
+            .topology()
+            .mesh("m")
+            .custom_agent(&entry, &[&format!("forward: {{ {link} }}")])
+            .write()
     };
 
     let file = topology("64MiB", format!("name: graphite, to: 'graphite://{}'", closed_port.address()));
-    let mut agent = edge.start(&file, &scratch);
+    let mut agent = deployment.start_agent("edge", &file);
     let mut random = fastrand::Rng::with_seed(1);
     send_and_wait_for_close(
         edge.graphite_address(),
@@ -101,6 +105,6 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
         let problems = agent.status()["problems"].to_string();
         ok_if(!problems.contains("spool move"), problems)
     });
-    run_successfully(&["spool", "verify", "--dir", scratch.path().join("edge").to_str().unwrap()]);
+    run_successfully(&["spool", "verify", "--dir", deployment.path("edge").to_str().unwrap()]);
     run_successfully(&["audit", "-t", file.to_str().unwrap()]);
 }

@@ -7,14 +7,11 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
-use tests::deployment::node::NodeFixture;
-use tests::deployment::{Deployment, forward_to_graphite};
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::{TestPoints, now_seconds};
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::servers::carbon::CarbonCache;
 use tests::wait::{ok_if, poll_until};
 
@@ -41,27 +38,20 @@ fn wait_for_status_and_log(
 
 #[test]
 fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
-    let scratch = ScratchDir::new("clocks");
+    let deployment = Deployment::new("clocks", &["hub", "us", "dmz", "asia", "eu"]);
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let sink = MockGraphite::standalone();
-    let http = TestPort::reserve();
-    let fixtures = ["hub", "us", "dmz", "asia"].map(NodeFixture::new);
-
-    let keys: [&[&str]; 4] =
-        [&["collect: dmz", "forward: { to: mq }"], &["forward: { to: hub }"], &[], &["forward: { to: mq }"]];
-    let agents: String = fixtures
-        .iter()
-        .zip(keys)
-        .map(|(fixture, keys)| fixture.topology_entry(&scratch, keys))
-        .collect();
-    let text = format!(
-        "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{agents}consumers:\n  eu: {{ from: mq, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
-        unique_queue("clocks"),
-        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
-        sink.address(),
-        http.address(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .queue(&unique_queue("clocks"))
+        .broker("mq", broker.address(), &[])
+        .agent("hub", &["collect: dmz", "forward: { to: mq }"])
+        .agent("us", &["forward: { to: hub }"])
+        .agent("dmz", &[])
+        .agent("asia", &["forward: { to: mq }"])
+        .consumer("eu", "mq", &[&graphite_output(sink.address())])
+        .write();
 
     let slow_clock = [
         "env",
@@ -69,35 +59,26 @@ fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
         "FAKETIME_DONT_FAKE_MONOTONIC=1",
         "FAKETIME=-2h",
     ];
-    let mut hub = PacketboatProcess::spawn(
-        &["agent", "hub"],
-        &topology,
-        fixtures[0].http_address(),
-        &scratch,
-        &slow_clock,
-    );
+    let mut hub = deployment.spawn_agent("hub", &topology, &slow_clock);
     hub.wait_until_ready();
-    let _others: Vec<_> = fixtures[1..]
-        .iter()
-        .map(|fixture| fixture.start(&topology, &scratch))
-        .collect();
-    let consumer = PacketboatProcess::start_consumer("eu", &topology, http.address(), &scratch);
+    let _others = ["us", "dmz", "asia"].map(|name| deployment.start_agent(name, &topology));
+    let consumer = deployment.start_consumer("eu", &topology);
 
     let points = TestPoints::new("clocks", 1, 1);
     let send = || {
-        for fixture in &fixtures {
-            send_plaintext(fixture.graphite_address(), &points, 0..1).unwrap();
+        for name in ["hub", "us", "dmz", "asia"] {
+            send_plaintext(deployment.node(name).graphite_address(), &points, 0..1).unwrap();
         }
     };
     wait_for_status_and_log(
         &consumer,
-        http.address(),
+        deployment.node("eu").http_address(),
         &["node hub: its clock is 2h behind this host's", "On its host, run"],
         send,
     );
     poll_until(WAIT_TIMEOUT, "the hub blames itself", || {
         send();
-        let status = query_status(fixtures[0].http_address());
+        let status = query_status(deployment.node("hub").http_address());
         ok_if(status.contains("clock: this host is 2h behind dmz, us"), status)
     });
 
@@ -110,15 +91,10 @@ fn clock_skew_is_reported_by_the_next_agent_and_behind_a_broker() {
 
 #[test]
 fn a_rejected_reload_shows_until_the_file_is_fixed() {
-    let scratch = ScratchDir::new("refused-reload");
-    let fixture = NodeFixture::new("a");
-    let write = |keys: &[&str]| {
-        scratch.write(
-            "topology.yaml",
-            &format!("mesh: test\nagents:\n{}", fixture.topology_entry(&scratch, keys)),
-        )
-    };
-    let mut agent = fixture.start(&write(&[]), &scratch);
+    let deployment = Deployment::new("refused-reload", &["a"]);
+    let fixture = deployment.node("a");
+    let write = |keys: &[&str]| deployment.topology().with_self_metrics().agent("a", keys).write();
+    let mut agent = deployment.start_agent("a", &write(&[]));
 
     write(&["forward: { to: nobody }"]);
     agent.signal(Signal::HUP);
@@ -138,18 +114,19 @@ fn a_rejected_reload_shows_until_the_file_is_fixed() {
 
 #[test]
 fn a_missing_hash_file_is_not_blamed_on_the_client() {
-    let scratch = ScratchDir::new("hash-file");
-    let stomp_port = TestPort::reserve();
-    let http = TestPort::reserve();
-    let dir = scratch.path().display();
-    let stomp = stomp_port.address();
-    let http = http.address();
+    let deployment = Deployment::new("hash-file", &["a"]);
+    let stomp = deployment.node("a").stomp_address();
+    let http = deployment.node("a").http_address();
 
-    let text = format!(
-        "mesh: test\nagents:\n  a:\n    listen: {{ stomp: '{stomp}', http: '{http}' }}\n    spool: {{ dir: {dir}/a }}\n    \
-         users: {{ web: {{ passcode_hash_file: {dir}/web.hash }} }}\n"
-    );
-    let agent = PacketboatProcess::start_agent("a", &scratch.write("topology.yaml", &text), http, &scratch);
+    let entry = deployment.http_only_entry("a").listen("stomp", stomp);
+    let hash_file = deployment.path("web.hash");
+    let users = format!("users: {{ web: {{ passcode_hash_file: {} }} }}", hash_file.display());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .custom_agent(&entry, &[&users])
+        .write();
+    let agent = deployment.start_agent("a", &topology);
     wait_for_status_and_log(&agent, http, &["user web: cannot log in", "web.hash cannot be read"], || {});
 
     assert!(StompConnection::connect(stomp, &[("login", "web"), ("passcode", "right")]).is_err());
@@ -164,8 +141,7 @@ fn names_that_carbon_cannot_store_are_named() {
     let fixture = deployment.node("a");
     let carbon = CarbonCache::start();
     let forward = forward_to_graphite("graphite", carbon.address());
-    let topology = deployment.topology().agent("a", &[&forward]).write();
-    let agent = deployment.start_agent("a", &topology);
+    let agent = deployment.start_sole_agent("a", &[&forward]);
 
     let part = |bytes| "x".repeat(bytes);
     let too_long_names = [format!("a.{}.b", part(256)), format!("b.{}", part(252))];
@@ -212,11 +188,10 @@ fn names_that_carbon_cannot_store_are_named() {
 
 #[test]
 fn the_largest_producer_comes_first() {
-    let scratch = ScratchDir::new("producers");
-    let fixture = NodeFixture::new("a");
-    let topology = scratch
-        .write("topology.yaml", &format!("mesh: test\nagents:\n{}", fixture.topology_entry(&scratch, &[])));
-    let _agent = fixture.start(&topology, &scratch);
+    let deployment = Deployment::new("producers", &["a"]);
+    let fixture = deployment.node("a");
+    let topology = deployment.topology().with_self_metrics().agent("a", &[]).write();
+    let _agent = deployment.start_agent("a", &topology);
 
     StompConnection::connect(fixture.stomp_address(), &[])
         .unwrap()

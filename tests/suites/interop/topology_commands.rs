@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tests::certificates::CertificateAuthority;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::Deployment;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
 use tests::ports::TestPort;
@@ -148,20 +148,16 @@ fn parse_number_after(words: &str, plan: &str) -> f64 {
 #[test]
 fn a_plan_reports_how_much_a_smaller_limit_drops() {
     const LINES: usize = 40_000;
-    let scratch = ScratchDir::new("plan");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("plan", &["edge"]);
+    let edge = deployment.node("edge");
+    let scratch = deployment.scratch();
     let closed_port = TestPort::reserve();
 
     let text = |spool: &str, link: &str| {
         let to = format!("to: 'graphite://{}'", closed_port.address());
-        let entry = edge.topology_entry(
-            &scratch,
-            &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")],
-        );
-        format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}",
-            entry.replace("spool: {", &format!("spool: {{ {spool}"))
-        )
+        let forward = format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]");
+        let entry = deployment.agent_entry("edge").spool_limits(spool);
+        deployment.topology().custom_agent(&entry, &[&forward]).to_yaml()
     };
     let file = scratch.write("topology.yaml", &text("", ""));
     let plan = |new: &str| {
@@ -170,16 +166,16 @@ fn a_plan_reports_how_much_a_smaller_limit_drops() {
     };
 
     let with_link_limit = text("", "max_size: 16MiB");
-    let with_spool_limit = text("max_size: 16MiB, when_full: drop_oldest,", "");
+    let with_spool_limit = text("max_size: 16MiB, when_full: drop_oldest", "");
     assert!(plan(&with_link_limit).contains("run this on the node's host to see metric counts"));
 
-    let mut agent = edge.start(&file, &scratch);
+    let mut agent = deployment.start_agent("edge", &file);
     let points = TestPoints::incompressible("plan", LINES);
     send_plaintext(edge.graphite_address(), &points, points.all()).unwrap();
 
     let stdout = plan(&text("", "max_age: 1h"));
     assert!(stdout.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{stdout}");
-    let stdout = plan(&text("max_size: 16MiB,", ""));
+    let stdout = plan(&text("max_size: 16MiB", ""));
     assert!(stdout.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{stdout}");
     let planned_backlog = [&with_link_limit, &with_spool_limit]
         .map(|new| LINES as f64 - parse_number_after("currently about ", &plan(new)));
@@ -190,7 +186,7 @@ fn a_plan_reports_how_much_a_smaller_limit_drops() {
         [(&with_link_limit, "b", planned_backlog[0]), (&with_spool_limit, "a", planned_backlog[1])]
     {
         agent.terminate(WAIT_TIMEOUT);
-        agent = edge.start(&scratch.write("topology.yaml", new), &scratch);
+        agent = deployment.start_agent("edge", &scratch.write("topology.yaml", new));
         send_plaintext(edge.graphite_address(), &points, 0..LINES * 3 / 5).unwrap();
         poll_until(WAIT_TIMEOUT, "the backlog that the plan has left", || {
             let backlog = agent.backlog(link) as f64;

@@ -8,14 +8,13 @@ use forwarder::Clock;
 use rustix::process::Signal;
 use serde_json::Value;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::faults::proxy::FaultProxy;
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::packetboat::run_packetboat;
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -111,33 +110,28 @@ impl<'a> WatermarkChecker<'a> {
 
 #[test]
 fn the_watermark_holds_through_rabbitmq_and_two_consumers() {
-    let scratch = ScratchDir::new("complete");
+    let deployment = Deployment::new("complete", &["site", "c1", "c2"]);
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let sinks = [MockGraphite::standalone()];
     let link = FaultProxy::new(broker.address());
-    let fixture = NodeFixture::new("site");
-    let ports = [TestPort::reserve(), TestPort::reserve()];
 
-    let consumer = |(name, port): (&str, &TestPort)| {
-        format!(
-            "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
-            sinks[0].address(),
-            port.address()
-        )
-    };
-    let text = format!(
-        "mesh: test\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n{}",
-        unique_queue("complete"),
-        topology_entry("eu", link.address(), &write_passcode_file(&scratch)),
-        fixture.topology_entry(&scratch, &["forward: { to: eu }"]),
-        ["c1", "c2"].into_iter().zip(&ports).map(consumer).collect::<String>(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let output = graphite_output(sinks[0].address());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .queue(&unique_queue("complete"))
+        .broker("eu", link.address(), &[])
+        .agent("site", &["forward: { to: eu }"])
+        .consumer("c1", "eu", &[&output])
+        .consumer("c2", "eu", &[&output])
+        .write();
 
-    let start =
-        |name, port: &TestPort| PacketboatProcess::start_consumer(name, &topology, port.address(), &scratch);
-    let mut nodes = [start("c1", &ports[0]), start("c2", &ports[1]), fixture.start(&topology, &scratch)];
-    let mut site = WatermarkChecker::new(fixture.graphite_address(), &topology, &sinks);
+    let mut nodes = [
+        deployment.start_consumer("c1", &topology),
+        deployment.start_consumer("c2", &topology),
+        deployment.start_agent("site", &topology),
+    ];
+    let mut site = WatermarkChecker::new(deployment.node("site").graphite_address(), &topology, &sinks);
     site.wait_for_catch_up();
 
     let mut rng = fastrand::Rng::with_seed(38);
@@ -197,73 +191,69 @@ fn the_watermark_holds_through_rabbitmq_and_two_consumers() {
 /// `site` is in a DMZ. `edge` collects from it and has two hubs, which write to one ring.
 #[test]
 fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
-    let scratch = ScratchDir::new("complete-ring");
+    let deployment = Deployment::new("complete-ring", &["site", "edge", "first", "second"]);
     let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
-    let fixtures = ["site", "edge", "first", "second"].map(NodeFixture::new);
 
     let ring = format!(
         "forward: {{ name: g, graphite: {{ ring: ['{}:a', '{}:b'] }} }}",
         sinks[0].address(),
         sinks[1].address()
     );
-    let edge = ["collect: site", "forward: { name: hubs, to: [first, second] }"];
-    let keys: [&[&str]; 4] = [&[], &edge, &[&ring], &[&ring]];
-    let entries = fixtures
-        .iter()
-        .zip(keys)
-        .map(|(fixture, keys)| fixture.topology_entry(&scratch, keys));
-    let topology = scratch.write(
-        "topology.yaml",
-        &format!("mesh: test\nself_metrics: off\nagents:\n{}", entries.collect::<String>()),
-    );
+    let topology = deployment
+        .topology()
+        .agent("site", &[])
+        .agent("edge", &["collect: site", "forward: { name: hubs, to: [first, second] }"])
+        .agent("first", &[&ring])
+        .agent("second", &[&ring])
+        .write();
 
-    let mut nodes: Vec<_> = fixtures
-        .iter()
-        .rev()
-        .map(|fixture| fixture.start(&topology, &scratch))
-        .collect();
-    let mut site = WatermarkChecker::new(fixtures[0].graphite_address(), &topology, &sinks);
+    let mut second_hub = deployment.start_agent("second", &topology);
+    let mut first_hub = deployment.start_agent("first", &topology);
+    let _edge = deployment.start_agent("edge", &topology);
+    let mut site_agent = deployment.start_agent("site", &topology);
+    let mut site = WatermarkChecker::new(deployment.node("site").graphite_address(), &topology, &sinks);
     site.wait_for_catch_up();
 
     // The first hub dies with a backlog for one shard. The second hub takes over with no backlog.
     sinks[1].proxy().reject_new_connections();
     site.run_for(2);
     let hub_killed_ms = now_ms();
-    nodes[1].kill();
+    first_hub.kill();
     sinks[1].proxy().restore();
 
     poll_until(WAIT_TIMEOUT, "the second hub to be complete", || {
         site.send_step();
         assert!(site.check_watermark() < Some(hub_killed_ms));
-        let times = nodes[0].status()["complete"].clone();
+        let times = second_hub.status()["complete"].clone();
         let is_later = |watermark: &Value| {
             watermark["origin"] == "site" && watermark["until_ms"].as_i64() > Some(hub_killed_ms)
         };
         ok_if(times.as_array().unwrap().iter().any(is_later), times)
     });
 
-    nodes[1].restart();
-    nodes[1].wait_until_ready();
+    first_hub.restart();
+    first_hub.wait_until_ready();
     site.wait_for_catch_up();
 
     // The site goes down. Its watermark stops, even across a hub restart, while the watermark of `edge` advances.
-    nodes[3].kill();
+    site_agent.kill();
     let site_killed_ms = now_ms();
-    assert!(nodes[0].terminate(WAIT_TIMEOUT).success());
-    nodes[0].restart();
-    nodes[0].wait_until_ready();
+    assert!(second_hub.terminate(WAIT_TIMEOUT).success());
+    second_hub.restart();
+    second_hub.wait_until_ready();
 
     let gap = poll_until(WAIT_TIMEOUT, "a hole", || {
         assert!(site.check_watermark() < Some(site_killed_ms));
-        let gaps = nodes[0].status()["holes"].clone();
+        let gaps = second_hub.status()["holes"].clone();
         gaps.get(0).cloned().ok_or(gaps)
     });
     assert!(gap["origin"] == "site" && gap["first_ms"].as_i64() > Some(hub_killed_ms), "{gap}");
-    assert_eq!(nodes[0].status()["holes"].as_array().map(Vec::len), Some(1));
+    assert_eq!(second_hub.status()["holes"].as_array().map(Vec::len), Some(1));
 
-    nodes[3].restart();
+    site_agent.restart();
     poll_until(WAIT_TIMEOUT, "the filled hole", || {
-        let outages = run_packetboat(&["outages", "--url", &fixtures[3].http_address().to_string()]);
+        let url = deployment.node("second").http_address().to_string();
+        let outages = run_packetboat(&["outages", "--url", &url]);
         let outages = String::from_utf8(outages.stdout).unwrap();
         ok_if(
             outages
@@ -276,18 +266,15 @@ fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
 
 #[test]
 fn the_watermarks_of_a_site_count_once_its_hub_has_reloaded() {
-    let scratch = ScratchDir::new("complete-late-hub");
+    let deployment = Deployment::new("complete-late-hub", &["site", "hub"]);
     let sinks = [MockGraphite::standalone()];
-    let [site, hub] = ["site", "hub"].map(NodeFixture::new);
-    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
-    let initial_text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.topology_entry(&scratch, &[&forward]));
-    let mut hub = hub.start(&scratch.write("topology.yaml", &initial_text), &scratch);
+    let forward = forward_to_graphite("g", sinks[0].address());
+    let builder = deployment.topology().agent("hub", &[&forward]);
+    let mut hub = deployment.start_agent("hub", &builder.write());
 
-    let topology =
-        scratch.write("topology.yaml", &(initial_text + &site.topology_entry(&scratch, &["forward: hub"])));
-    let agent = site.start(&topology, &scratch);
-    let mut site = WatermarkChecker::new(site.graphite_address(), &topology, &sinks);
+    let topology = builder.agent("site", &["forward: hub"]).write();
+    let agent = deployment.start_agent("site", &topology);
+    let mut site = WatermarkChecker::new(deployment.node("site").graphite_address(), &topology, &sinks);
     site.send_step();
     wait_for_empty_backlog(&agent, "hub");
 

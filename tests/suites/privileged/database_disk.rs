@@ -5,11 +5,11 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use tests::clients::load::send_lines;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::running_agent::RunningAgent;
 use tests::faults::small_disk::SmallDisk;
 use tests::points::now_seconds;
-use tests::scratch::ScratchDir;
 use tests::servers::carbon::packaged::{count_missing, format_lines, points_for_new_series};
 use tests::servers::carbon::{CarbonCache, recommended_settings};
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, SamplesBySeries, wait_for_samples};
@@ -17,30 +17,19 @@ use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-fn write_topology(
-    scratch: &ScratchDir,
-    agent: &NodeFixture,
-    database: &DatabaseServer,
-) -> std::path::PathBuf {
-    let forward =
-        format!("forward: {{ name: {}, to: 'prometheus+http://{}' }}", database.kind(), database.address());
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.topology_entry(scratch, &[&forward]));
-    scratch.write("topology.yaml", &text)
-}
-
 /// Each database receives every sample once its disk has free space, and retains them across a restart. Prometheus must
 /// be restarted first, because it would lose the samples that it accepts after a failed write.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn a_full_disk_of_a_database_loses_nothing() {
     for kind in DatabaseProduct::all() {
-        let scratch = ScratchDir::new("full");
-        let agent = NodeFixture::new("edge");
+        let deployment = Deployment::new("full", &["edge"]);
+        let agent = deployment.node("edge");
         let disk = SmallDisk::with_size_mib(300);
         let mut database = DatabaseServer::start_on_disk(kind, &disk);
         let is_prometheus = matches!(kind, DatabaseProduct::Prometheus | DatabaseProduct::Prometheus3);
-        let edge = agent.start(&write_topology(&scratch, &agent, &database), &scratch);
+        let forward = format!("forward: {{ name: {kind}, to: 'prometheus+http://{}' }}", database.address());
+        let edge = deployment.start_sole_agent("edge", &[&forward]);
 
         let start_time = now_seconds();
         let mut second = 0;
@@ -66,10 +55,9 @@ fn a_full_disk_of_a_database_loses_nothing() {
         wait_for_empty_backlog(&edge, &kind.to_string());
 
         // This writer is idle while the disk is full.
-        let idle_scratch = ScratchDir::new("full-other");
-        let idle_node = NodeFixture::new("other");
-        let idle_agent =
-            idle_node.start(&write_topology(&idle_scratch, &idle_node, &database), &idle_scratch);
+        let idle_deployment = Deployment::new("full-other", &["other"]);
+        let idle_node = idle_deployment.node("other");
+        let idle_agent = idle_deployment.start_sole_agent("other", &[&forward]);
         send_lines(idle_node.graphite_address(), "other 1\n");
         wait_for_empty_backlog(&idle_agent, &kind.to_string());
 

@@ -14,7 +14,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::{AgentFixture, LINK};
 use tests::faults::small_disk::SmallDisk;
@@ -22,7 +23,6 @@ use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
 use tests::points::TestPoints;
 use tests::process::ChildProcess;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -636,37 +636,31 @@ fn pushed_batches_keep_strict_order_although_single_commits_fail() {
 fn assert_keeps_strict_order(sender_settings: &[&str], receiver_settings: &[&str], sync_ms: u32) {
     const FULL: &str = "inject=pwrite64:error=ENOSPC:when=200..1400+300";
     let sync_delay = format!("inject=fdatasync:delay_enter={sync_ms}000");
-    let scratch = ScratchDir::new("in-order");
+    let deployment = Deployment::new("in-order", &["a", "b"]);
     let points = TestPoints::new("ordered", 1000, 200_000);
-    let [sender_node, receiver_node] = ["a", "b"].map(NodeFixture::new);
-    let entries = sender_node.topology_entry(&scratch, sender_settings)
-        + &receiver_node.topology_entry(&scratch, receiver_settings);
-    let topology =
-        scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entries}"));
+    let topology = deployment
+        .topology()
+        .agent("a", sender_settings)
+        .agent("b", receiver_settings)
+        .write();
 
-    let mut sender = sender_node.start(&topology, &scratch);
-    send_plaintext(sender_node.graphite_address(), &points, points.all()).unwrap();
+    let mut sender = deployment.start_agent("a", &topology);
+    send_plaintext(deployment.node("a").graphite_address(), &points, points.all()).unwrap();
     // After a start, all batches are in one lane.
     assert!(sender.terminate(WAIT_TIMEOUT).success());
     sender.restart();
     sender.wait_until_ready();
 
-    let trace = scratch.path().join("trace").display().to_string();
+    let trace = deployment.path("trace").display().to_string();
     let calls = "trace=pwrite64,fdatasync";
     let strace =
         ["strace", "-D", "-f", "--seccomp-bpf", "-o", &trace, "-e", calls, "-e", FULL, "-e", &sync_delay];
-    let receiver =
-        PacketboatProcess::spawn(&["agent", "b"], &topology, receiver_node.http_address(), &scratch, &strace);
+    let receiver = deployment.spawn_agent("b", &topology, &strace);
     wait_for_empty_backlog(&sender, sender.status()["spool"]["links"][0]["name"].as_str().unwrap());
 
     assert!(receiver.log().contains("disk is full"), "{}", receiver.log());
-    let export = run_packetboat(&[
-        "spool",
-        "export",
-        "--waiting",
-        "--dir",
-        scratch.path().join("b").to_str().unwrap(),
-    ]);
+    let export =
+        run_packetboat(&["spool", "export", "--waiting", "--dir", deployment.path("b").to_str().unwrap()]);
     assert!(export.stdout == points.lines(points.all()).as_bytes(), "the order has changed");
 }
 

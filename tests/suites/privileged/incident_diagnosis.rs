@@ -59,8 +59,8 @@ impl IncidentMesh {
         let carbon = CarbonCache::start();
         let broker = BrokerServer::start(BrokerKind::RabbitMq);
         let disk = SmallDisk::with_size_mib(64);
-        let broker_line = FaultProxy::new(broker.address());
-        let carbon_line = FaultProxy::new(carbon.address());
+        let broker_proxy = FaultProxy::new(broker.address());
+        let carbon_proxy = FaultProxy::new(carbon.address());
 
         let scratch = deployment.scratch();
         let edge_passcode = scratch.write("edge.passcode", broker::PASSCODE);
@@ -75,12 +75,12 @@ impl IncidentMesh {
         let builder = deployment
             .topology()
             .with_self_metrics()
-            .custom_brokers(&broker::topology_entry("far", broker_line.address(), &edge_passcode))
+            .custom_brokers(&broker::topology_entry("far", broker_proxy.address(), &edge_passcode))
             .broker("mq", broker.address(), &[])
             .agent("edge", &["forward: { to: far, max_size: 16MiB, when_full: drop_oldest }"])
             .custom_agent(&dmz_entry, &[])
             .agent("hub", &[&tls, "collect: dmz", "forward: { to: mq }"])
-            .consumer("graphite", "mq", &[&graphite_output(carbon_line.address())]);
+            .consumer("graphite", "mq", &[&graphite_output(carbon_proxy.address())]);
         let topology = builder.to_yaml();
         let file = builder.write();
 
@@ -98,8 +98,8 @@ impl IncidentMesh {
             consumer,
             prometheus,
             http,
-            broker_proxy: broker_line,
-            carbon_proxy: carbon_line,
+            broker_proxy,
+            carbon_proxy,
             broker,
             carbon,
             topology,

@@ -33,17 +33,17 @@ struct EdgeAndRemoteSites<'a> {
 }
 
 fn with_sites(test: impl FnOnce(&EdgeAndRemoteSites<'_>) + Send) {
-    let (network, [near, far]) = &VirtualNetwork::with_hosts(["near", "far"]);
+    let (network, [edge_host, remote_host]) = &VirtualNetwork::with_hosts(["near", "far"]);
     network.allow_all();
-    far.expose_loopback();
+    remote_host.expose_loopback();
 
-    far.run_inside(|| {
+    remote_host.run_inside(|| {
         let graphites = [MockGraphite::standalone(), MockGraphite::standalone()];
         let database = DatabaseServer::start(DatabaseProduct::Prometheus);
         test(&EdgeAndRemoteSites {
             network,
-            edge_host: near,
-            remote_host: far,
+            edge_host,
+            remote_host,
             graphites,
             database,
             scratch: ScratchDir::new("networks"),
@@ -230,8 +230,8 @@ fn a_narrow_path_carries_each_line_once() {
 /// In a full run, a single write by the source agent takes more than a minute.
 #[test]
 fn a_narrow_path_carries_collected_metrics_in_one_session() {
-    with_sites(|EdgeAndRemoteSites { network, edge_host: near, remote_host: far, scratch, .. }| {
-        let host = far.ip();
+    with_sites(|EdgeAndRemoteSites { network, edge_host, remote_host, scratch, .. }| {
+        let host = remote_host.ip();
         let dir = scratch.path().display();
         let text = format!(
             "mesh: test
@@ -251,20 +251,20 @@ agents:
         let points = TestPoints::bulky("collected", 1000, short_or_full(5, 700));
         send_plaintext(loopback_address(2003), &points, points.all()).unwrap();
 
-        near.limit_receive_window();
-        network.limit_bandwidth(near, 2000);
+        edge_host.limit_receive_window();
+        network.limit_bandwidth(edge_host, 2000);
         let hub = PacketboatProcess::spawn(
             &["agent", "hub"],
             &topology,
             loopback_address(9613),
             scratch,
-            &near.command_prefix(),
+            &edge_host.command_prefix(),
         );
 
         poll_until(4 * WAIT_TIMEOUT, "an empty backlog", || {
             let backlog = dmz.backlog("subscribers:/queue/graphite");
             ok_if(backlog == 0, backlog)
         });
-        assert_eq!(near.run_inside(|| hub.status())["links"][0]["last_error"].as_str(), None);
+        assert_eq!(edge_host.run_inside(|| hub.status())["links"][0]["last_error"].as_str(), None);
     });
 }

@@ -82,9 +82,12 @@ impl<'a> ScriptedSite<'a> {
             .arg(binary_path())
             .arg(hosts_file);
 
-        let keeper = ChildProcess::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
-        poll_until(WAIT_TIMEOUT, name, || ok_if(keeper.log().contains("installed"), keeper.log()));
-        Self { name, namespace_process: keeper, scratch }
+        let namespace_process =
+            ChildProcess::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
+        poll_until(WAIT_TIMEOUT, name, || {
+            ok_if(namespace_process.log().contains("installed"), namespace_process.log())
+        });
+        Self { name, namespace_process, scratch }
     }
 
     pub(crate) fn shell_command(&self, script: &str) -> Command {

@@ -5,21 +5,13 @@ use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
-use tests::deployment::{Deployment, forward_to_graphite};
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The `listen` of an agent with these ports.
-fn listen_setting(stomp: &TestPort, graphite: &TestPort, http: &TestPort) -> String {
-    let [stomp, graphite, http] = [stomp, graphite, http].map(TestPort::address);
-    format!("{{ stomp: \"{stomp}\", graphite: \"{graphite}\", http: \"{http}\" }}")
-}
 
 fn wait_for_backlog(agent: &PacketboatProcess, link: &str, expected: i64) {
     poll_until(TEST_TIMEOUT, &format!("{expected} lines for {link}"), || {
@@ -31,27 +23,23 @@ fn wait_for_backlog(agent: &PacketboatProcess, link: &str, expected: i64) {
 /// An agent without `forward` keeps its metrics. A consumer drains it like a broker.
 #[test]
 fn a_consumer_drains_an_agent() {
-    let scratch = ScratchDir::new("drained");
+    let deployment = Deployment::new("drained", &["eu", "c"]);
+    let input = deployment.node("eu").graphite_address();
     let sink = MockGraphite::standalone();
-    let [stomp, graphite, http, consumer_http] = std::array::from_fn(|_| TestPort::reserve());
-    let text = format!(
-        "mesh: test\nself_metrics: off\nagents:\n  eu:\n    listen: {}\n    spool: {{ dir: {}/eu }}\nconsumers:\n  c:\n    from: eu\n    \
-         graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-        listen_setting(&stomp, &graphite, &http),
-        scratch.path().display(),
-        sink.address(),
-        consumer_http.address(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
+    let topology = deployment
+        .topology()
+        .agent("eu", &[])
+        .consumer("c", "eu", &[&graphite_output(sink.address())])
+        .write();
 
-    let mut eu = PacketboatProcess::start_agent("eu", &topology, http.address(), &scratch);
+    let mut eu = deployment.start_agent("eu", &topology);
     let points = TestPoints::new("drained", 1_000, 50_000);
-    send_plaintext(graphite.address(), &points, 0..40_000).unwrap();
+    send_plaintext(input, &points, 0..40_000).unwrap();
     wait_for_backlog(&eu, "subscribers:/queue/graphite", 40_000);
 
-    let mut consumer = PacketboatProcess::start_consumer("c", &topology, consumer_http.address(), &scratch);
+    let mut consumer = deployment.start_consumer("c", &topology);
     wait_for_backlog(&eu, "subscribers:/queue/graphite", 0);
-    send_plaintext(graphite.address(), &points, 40_000..50_000).unwrap();
+    send_plaintext(input, &points, 40_000..50_000).unwrap();
     poll_until(TEST_TIMEOUT, "all lines at the sink", || {
         let comparison = sink.ledger().compare(&points, points.all());
         ok_if(comparison.missing.is_empty(), comparison.missing.len())
@@ -71,22 +59,18 @@ fn a_consumer_drains_an_agent() {
 /// Each queue has its own backlog, subscribers and limit. A link carries only the metrics selected by its `match`.
 #[test]
 fn queues_are_separate() {
-    let scratch = ScratchDir::new("queues");
+    let deployment = Deployment::new("queues", &["a"]);
     let sink = MockGraphite::standalone();
-    let [stomp, graphite, http] = std::array::from_fn(|_| TestPort::reserve());
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueues: {{ /queue/billing: {{ max_size: 16MiB }} }}\nagents:\n  a:\n    listen: {}\n    \
-         spool: {{ dir: {}/a }}\n    serve: true\n    forward:\n      - {{ name: dmz, to: \"graphite://{}\", match: [dmz.**] }}\n      \
-         - {{ name: rest, to: \"graphite://127.0.0.1:1\" }}\n",
-        listen_setting(&stomp, &graphite, &http),
-        scratch.path().display(),
-        sink.address(),
-    );
+    let dmz_link = format!("{{ name: dmz, to: 'graphite://{}', match: [dmz.**] }}", sink.address());
+    let rest_link = "{ name: rest, to: 'graphite://127.0.0.1:1' }";
+    let topology = deployment
+        .topology()
+        .setting("queues: { /queue/billing: { max_size: 16MiB } }")
+        .agent("a", &["serve: true", &format!("forward: [{dmz_link}, {rest_link}]")])
+        .write();
+    let agent = deployment.start_agent("a", &topology);
 
-    let topology = scratch.write("topology.yaml", &text);
-    let agent = PacketboatProcess::start_agent("a", &topology, http.address(), &scratch);
-
-    let mut client = StompConnection::connect(stomp.address(), &[]).unwrap();
+    let mut client = StompConnection::connect(deployment.node("a").stomp_address(), &[]).unwrap();
     for (queue, body) in [
         ("/queue/graphite", "dmz.a 1 1700000000\nus.a 2 1700000000\ndmz.b 3 1700000000"),
         ("/queue/billing", "bill.a 1 1700000000"),
@@ -200,34 +184,33 @@ impl RoutingLoopCase<'_> {
     /// Checks that `b` sets aside the batches that would return to `a`, and logs the reason. `b` keeps these
     /// batches and does not send them again.
     fn assert_set_aside_at_b(&self) {
-        let scratch = ScratchDir::new(self.name);
-        let ports: [TestPort; 9] = std::array::from_fn(|_| TestPort::reserve());
-        let dir = scratch.path().display();
-        let agent_entry = |name: &str, first_port: usize, settings: &str| {
-            let listen = listen_setting(&ports[first_port], &ports[first_port + 1], &ports[first_port + 2]);
-            format!("  {name}:\n    listen: {listen}\n    spool: {{ dir: {dir}/{name} }}\n{settings}")
+        let deployment = Deployment::new(self.name, &["a", "b", "absent"]);
+        let dir = deployment.scratch().path().display();
+        let a_topology = deployment
+            .topology()
+            .agent("a", &[self.a_settings])
+            .agent("b", &[])
+            .write_as("a.yaml");
+
+        let entry_with_ports = |name: &str, port_owner: &str| {
+            deployment
+                .agent_entry(port_owner)
+                .renamed(name)
+                .spool_dir(&deployment.path(name))
         };
-
-        let a_yaml = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{}",
-            agent_entry("a", 0, self.a_settings),
-            agent_entry("b", 3, "")
-        );
         let [a_settings, b_settings] = self.settings_in_b_topology;
-        let b_yaml = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
-            agent_entry("a", 6, a_settings),
-            agent_entry("b", 3, b_settings),
-            agent_entry("c", 0, "")
-        );
-        let a_topology = scratch.write("a.yaml", &a_yaml);
-        let b_topology = scratch.write("b.yaml", &b_yaml);
+        let b_topology = deployment
+            .topology()
+            .custom_agent(&entry_with_ports("a", "absent"), &[a_settings])
+            .agent("b", &[b_settings])
+            .custom_agent(&entry_with_ports("c", "a"), &[])
+            .write_as("b.yaml");
 
-        let b = PacketboatProcess::start_agent("b", &b_topology, ports[5].address(), &scratch);
-        let a = PacketboatProcess::start_agent("a", &a_topology, ports[2].address(), &scratch);
+        let b = deployment.start_agent("b", &b_topology);
+        let a = deployment.start_agent("a", &a_topology);
 
         let points = TestPoints::new(self.name, 10, 1_000);
-        send_plaintext(ports[1].address(), &points, points.all()).unwrap();
+        send_plaintext(deployment.node("a").graphite_address(), &points, points.all()).unwrap();
 
         let [a_link, b_link] = self.links;
         poll_until(TEST_TIMEOUT, "all batches set aside at `b`", || {
@@ -268,8 +251,8 @@ impl RoutingLoopCase<'_> {
 fn forwarded_batches_in_a_loop_are_set_aside() {
     let case = RoutingLoopCase {
         name: "round",
-        a_settings: "    forward: { to: b }\n",
-        settings_in_b_topology: ["    forward: { to: b }\n", "    forward: { to: c }\n"],
+        a_settings: "forward: { to: b }",
+        settings_in_b_topology: ["forward: { to: b }", "forward: { to: c }"],
         links: ["b", "c"],
         accepts_per_line: 1,
     };
@@ -280,8 +263,8 @@ fn forwarded_batches_in_a_loop_are_set_aside() {
 fn collected_batches_in_a_loop_are_set_aside_at_their_source() {
     let case = RoutingLoopCase {
         name: "collected_round",
-        a_settings: "    collect: b\n",
-        settings_in_b_topology: ["    forward: { to: c }\n", "    collect: c\n"],
+        a_settings: "collect: b",
+        settings_in_b_topology: ["forward: { to: c }", "collect: c"],
         links: ["subscribers:/queue/graphite"; 2],
         accepts_per_line: 2,
     };

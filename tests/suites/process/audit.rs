@@ -3,7 +3,7 @@
 
 #![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -12,12 +12,11 @@ use std::time::Duration;
 use fastrand::Rng;
 use rusqlite::Connection;
 use tests::clients::load::send_plaintext;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::faults::proxy::{FaultProxy, TrafficDirection};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 use tests::{seeded_rng, short_or_full};
 
@@ -31,65 +30,39 @@ struct AuditedMesh {
     agents: [PacketboatProcess; 3],
     /// From `edge` to `hub`, and from `core` to `hub`.
     links: [FaultProxy; 2],
-    /// The plaintext ports of `edge` and `hub`.
-    inputs: [TestPort; 2],
+    /// The plaintext addresses of `edge` and `hub`.
+    inputs: [SocketAddr; 2],
     topology: PathBuf,
-    scratch: ScratchDir,
+    deployment: Deployment,
     _sink: MockGraphite,
-    _ports: Vec<TestPort>,
 }
 
 impl AuditedMesh {
     fn start() -> Self {
-        let scratch = ScratchDir::new("audit");
+        let deployment = Deployment::new("audit", &["edge", "hub", "core"]);
         let sink = MockGraphite::standalone();
-        let [edge, hub, stomp, edge_http, hub_http, core_http] = std::array::from_fn(|_| TestPort::reserve());
-        let links = [FaultProxy::new(stomp.address()), FaultProxy::new(stomp.address())];
+        let inputs = ["edge", "hub"].map(|name| deployment.node(name).graphite_address());
+        let hub_address = deployment.node("hub").stomp_address();
+        let links = [FaultProxy::new(hub_address), FaultProxy::new(hub_address)];
+
+        let edge_entry = deployment.http_only_entry("edge").listen("graphite", inputs[0]);
+        let core_entry = deployment.http_only_entry("core");
+        let builder = deployment
+            .topology()
+            .with_self_metrics()
+            .custom_agent(&edge_entry, &["forward: { to: hub }"])
+            .agent("hub", &[])
+            .custom_agent(&core_entry, &["collect: hub", &forward_to_graphite("sink", sink.address())]);
 
         // Each agent reaches `hub` at a different address, so each has its own topology file.
-        let topology = |name: &str, stomp: String| {
-            let dir = scratch.path().display();
-            let text = format!(
-                "mesh: test\nagents:\n  edge:\n    listen: {{ graphite: \"{}\", http: \"{}\" }}\n    \
-                 spool: {{ dir: {dir}/edge }}\n    forward: {{ to: hub }}\n  hub:\n    \
-                 listen: {{ stomp: \"{stomp}\", graphite: \"{}\", http: \"{}\" }}\n    spool: {{ dir: {dir}/hub }}\n  \
-                 core:\n    listen: {{ http: \"{}\" }}\n    spool: {{ dir: {dir}/core }}\n    collect: hub\n    \
-                 forward: {{ name: sink, to: \"graphite://{}\" }}\n",
-                edge.address(),
-                edge_http.address(),
-                hub.address(),
-                hub_http.address(),
-                core_http.address(),
-                sink.address(),
-            );
-            scratch.write(name, &text)
-        };
-        let files = [
-            topology("edge.yaml", links[0].address().to_string()),
-            topology("hub.yaml", stomp.address().to_string()),
-            topology("core.yaml", links[1].address().to_string()),
-        ];
-
-        let start = |name: &str, file: &Path, http: &TestPort| {
-            PacketboatProcess::start_agent(name, file, http.address(), &scratch)
-        };
+        let topology = builder.write_as("hub.yaml");
         let agents = [
-            start("edge", &files[0], &edge_http),
-            start("hub", &files[1], &hub_http),
-            start("core", &files[2], &core_http),
+            deployment.start_agent("edge", &builder.write_with_proxy("edge.yaml", hub_address, &links[0])),
+            deployment.start_agent("hub", &topology),
+            deployment.start_agent("core", &builder.write_with_proxy("core.yaml", hub_address, &links[1])),
         ];
 
-        let ports = vec![stomp, edge_http, hub_http, core_http];
-        let [_, topology, _] = files;
-        Self {
-            agents,
-            links,
-            inputs: [edge, hub],
-            topology,
-            scratch,
-            _sink: sink,
-            _ports: ports,
-        }
+        Self { agents, links, inputs, topology, deployment, _sink: sink }
     }
 
     /// Kills an agent or cuts a link after a random number of bytes, then restores it.
@@ -135,13 +108,13 @@ impl AuditedMesh {
 }
 
 /// Sends points to both inputs until `stop` is set, whether or not they are accepted.
-fn send_until_stopped(inputs: &[TestPort; 2], stop: &AtomicBool, round: &AtomicUsize) {
+fn send_until_stopped(inputs: &[SocketAddr; 2], stop: &AtomicBool, round: &AtomicUsize) {
     while !stop.load(Ordering::SeqCst) {
-        for input in inputs {
+        for &input in inputs {
             let points = TestPoints::new(&format!("flow.{}", round.fetch_add(1, Ordering::SeqCst)), 50, 50);
             // If the agent is down, it has not acknowledged these points. Wait for it to return before sending more.
-            if send_plaintext(input.address(), &points, points.all()).is_err() {
-                let is_back = || stop.load(Ordering::SeqCst) || TcpStream::connect(input.address()).is_ok();
+            if send_plaintext(input, &points, points.all()).is_err() {
+                let is_back = || stop.load(Ordering::SeqCst) || TcpStream::connect(input).is_ok();
                 poll_until(TEST_TIMEOUT, "a live agent", || ok_if(is_back(), "it is dead"));
             }
         }
@@ -193,11 +166,11 @@ impl AuditedMesh {
         self.links[0].disconnect();
         for round in 0..5 {
             let points = TestPoints::new(&format!("waits.{round}"), 10, 10);
-            send_plaintext(self.inputs[0].address(), &points, points.all()).unwrap();
+            send_plaintext(self.inputs[0], &points, points.all()).unwrap();
         }
         assert!(self.agents[0].terminate(TEST_TIMEOUT).success());
 
-        let dir = self.scratch.path().join("edge");
+        let dir = self.deployment.path("edge");
         let export = run_packetboat(&["spool", "export", "--numbers", "--dir", dir.to_str().unwrap()]);
         let export = String::from_utf8(export.stdout).unwrap();
         let last_line = export.lines().next_back().unwrap();

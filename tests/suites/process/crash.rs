@@ -1,22 +1,22 @@
 //! Repeatedly kills an agent under load with `kill -9`. No acknowledged line is lost.
 //!
 //! The page cache survives a kill, so this test only verifies the order of steps within the process. The `fsync` test
-//! uses strace to verify that acknowledged lines are on disk, and `power_cut` discards the page cache.
+//! uses strace to verify that acknowledged lines are on disk, and `power_failure` discards the page cache.
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tests::clients::load::{ConfirmedPoints, StompLoadGenerator};
 use tests::clients::stomp::StompConnection;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -27,13 +27,18 @@ const POINTS_PER_ROUND: usize = 40_000;
 #[test]
 fn no_acknowledged_line_is_missing_after_kill_9() {
     let rounds = short_or_full(5, 25);
-    let scratch = ScratchDir::new("crash");
-    let stomp = TestPort::reserve();
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("crash", &["edge"]);
     let sink = MockGraphite::standalone();
-    let topology = write_topology(&scratch, &stomp, &http, &sink);
+    let stomp = deployment.node("edge").stomp_address();
+    let entry = deployment.http_only_entry("edge").listen("stomp", stomp);
+    let topology = deployment
+        .topology()
+        .queue(QUEUE)
+        .custom_agent(&entry, &[&forward_to_graphite("sink", sink.address())])
+        .write();
+
     let points = TestPoints::new("crash", 1_000, rounds * POINTS_PER_ROUND);
-    let mut agent = PacketboatProcess::start_agent("edge", &topology, http.address(), &scratch);
+    let mut agent = deployment.start_agent("edge", &topology);
 
     let mut acknowledged_points = HashSet::new();
     for round in 0..rounds {
@@ -45,7 +50,7 @@ fn no_acknowledged_line_is_missing_after_kill_9() {
         }
 
         let numbers = round * POINTS_PER_ROUND..(round + 1) * POINTS_PER_ROUND;
-        let receipts = kill_under_load(&mut agent, &stomp, &points, numbers, receipts_before_kill(round));
+        let receipts = kill_under_load(&mut agent, stomp, &points, numbers, receipts_before_kill(round));
         println!("round {round}: {} receipted, then {:?}", receipts.numbers().count(), receipts.error);
         acknowledged_points.extend(receipts.numbers());
 
@@ -58,26 +63,9 @@ fn no_acknowledged_line_is_missing_after_kill_9() {
     assert_acknowledged_points_arrived(&sink, &points, &acknowledged_points);
 
     assert!(agent.terminate(TEST_TIMEOUT).success());
-    let spool = scratch.path().join("spool").display().to_string();
+    let spool = deployment.path("edge").display().to_string();
     let verification = run_packetboat(&["spool", "verify", "--dir", &spool]);
     assert!(verification.status.success(), "{verification:?}");
-}
-
-fn write_topology(
-    scratch: &ScratchDir,
-    stomp: &TestPort,
-    http: &TestPort,
-    sink: &MockGraphite,
-) -> std::path::PathBuf {
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {QUEUE}\nagents:\n  edge:\n    listen: {{ stomp: \"{}\", http: \"{}\" }}\n    \
-         spool: {{ dir: {} }}\n    forward: {{ name: sink, to: \"graphite://{}\" }}\n",
-        stomp.address(),
-        http.address(),
-        scratch.path().join("spool").display(),
-        sink.address(),
-    );
-    scratch.write("topology.yaml", &text)
 }
 
 /// Number of points that must have a receipt before the kill. It differs from round to round.
@@ -87,7 +75,7 @@ fn receipts_before_kill(round: usize) -> usize {
 
 fn kill_under_load(
     agent: &mut PacketboatProcess,
-    stomp: &TestPort,
+    stomp: SocketAddr,
     points: &TestPoints,
     numbers: Range<usize>,
     kill_threshold: usize,
@@ -100,8 +88,8 @@ fn kill_under_load(
     };
 
     std::thread::scope(|scope| {
-        let producer = scope
-            .spawn(|| load.run(StompConnection::connect(stomp.address(), &[]), points, numbers, &progress));
+        let producer =
+            scope.spawn(|| load.run(StompConnection::connect(stomp, &[]), points, numbers, &progress));
         poll_until(TEST_TIMEOUT, "enough receipts", || {
             let acknowledged_count = progress.load(Ordering::SeqCst);
             ok_if(acknowledged_count >= kill_threshold || producer.is_finished(), acknowledged_count)

@@ -1,15 +1,14 @@
 //! Dictionary and delta encoding reduces a metric to a few bytes between Packetboat nodes. Every line still arrives
 //! unchanged and exactly once.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::clients::load::send_lines;
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::faults::proxy::{FaultProxy, TrafficDirection};
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::scratch::ScratchDir;
 use tests::seeded_rng;
 use tests::wait::{ok_if, poll_until};
 
@@ -27,8 +26,7 @@ struct ProxiedAgentPair {
     direction: TrafficDirection,
     sent_lines: String,
     first_timestamp: i64,
-    fixtures: [NodeFixture; 2],
-    scratch: ScratchDir,
+    deployment: Deployment,
 }
 
 impl ProxiedAgentPair {
@@ -43,25 +41,28 @@ impl ProxiedAgentPair {
     }
 
     fn start(settings: [&[&str]; 2], link: &'static str, direction: TrafficDirection) -> Self {
-        let scratch = ScratchDir::new("series_code");
-        let fixtures = ["edge", "hub"].map(NodeFixture::new);
-        let entries = [0, 1]
-            .map(|agent| fixtures[agent].topology_entry(&scratch, settings[agent]))
-            .concat();
-        let topology = format!("mesh: test\nself_metrics: off\nagents:\n{entries}");
+        let deployment = Deployment::new("series_code", &["edge", "hub"]);
+        let [edge_settings, hub_settings] = settings;
+        let builder = deployment
+            .topology()
+            .agent("edge", edge_settings)
+            .agent("hub", hub_settings);
 
         // `hub` is the server if `edge` forwards to it. Only the client's topology has the proxy address.
-        let server_index = if direction == TrafficDirection::Up { 1 } else { 0 };
-        let server_address = fixtures[server_index].stomp_address();
+        let server = if direction == TrafficDirection::Up {
+            "hub"
+        } else {
+            "edge"
+        };
+        let server_address = deployment.node(server).stomp_address();
         let proxy = FaultProxy::new(server_address);
-        let [edge, hub] = [0, 1].map(|agent| {
-            let address = if agent == server_index {
-                server_address
+        let [edge, hub] = ["edge", "hub"].map(|name| {
+            let topology = if name == server {
+                builder.write_as("server.yaml")
             } else {
-                proxy.address()
+                builder.write_with_proxy("client.yaml", server_address, &proxy)
             };
-            let text = topology.replace(&server_address.to_string(), &address.to_string());
-            fixtures[agent].start(&scratch.write(&format!("{agent}.yaml"), &text), &scratch)
+            deployment.start_agent(name, &topology)
         });
 
         let first_timestamp = now_seconds() - 10_000;
@@ -73,8 +74,7 @@ impl ProxiedAgentPair {
             direction,
             sent_lines: String::new(),
             first_timestamp,
-            fixtures,
-            scratch,
+            deployment,
         }
     }
 
@@ -97,11 +97,7 @@ impl ProxiedAgentPair {
         };
         let lines: String = (0..hosts * SERIES_PER_HOST).map(line).collect();
 
-        let mut stream = TcpStream::connect(self.fixtures[0].graphite_address()).unwrap();
-        stream.write_all(lines.as_bytes()).unwrap();
-        stream.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(stream.read(&mut [0]).unwrap(), 0);
-
+        send_lines(self.deployment.node("edge").graphite_address(), &lines);
         self.sent_lines += &lines;
     }
 
@@ -126,7 +122,7 @@ impl ProxiedAgentPair {
     fn assert_each_line_arrived_once(&self) {
         wait_for_empty_backlog(&self.edge, self.link);
 
-        let dir = self.scratch.path().join("hub");
+        let dir = self.deployment.path("hub");
         let run_spool_command = |action| run_packetboat(&["spool", action, "--dir", dir.to_str().unwrap()]);
         let arrived = String::from_utf8(run_spool_command("export").stdout).unwrap();
         let [sent, arrived] = [&self.sent_lines, &arrived].map(|text| {

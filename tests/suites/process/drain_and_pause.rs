@@ -32,9 +32,9 @@ impl OperatedAgents {
     fn new(settings: [&[&str]; 2]) -> Self {
         let deployment = Deployment::new("steering", &["a", "b"]);
         let sink = MockGraphite::standalone();
-        let post = TestPort::reserve();
+        let post_port = TestPort::reserve();
 
-        let entry = deployment.agent_entry("a").listen("post", post.address());
+        let entry = deployment.agent_entry("a").listen("post", post_port.address());
         let template = deployment
             .topology()
             .custom_agent(&entry, settings[0])
@@ -45,7 +45,7 @@ impl OperatedAgents {
             .scratch()
             .write("topology.yaml", &template.replace("GRAPHITE", &link));
 
-        Self { post_port: post, topology, sink, deployment }
+        Self { post_port, topology, sink, deployment }
     }
 
     fn start_agent(&self, name: &str) -> PacketboatProcess {

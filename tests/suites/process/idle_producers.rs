@@ -9,9 +9,8 @@ use std::time::Duration;
 use forwarder::tls::TlsClientCredentials;
 use futures_util::future::join_all;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use tests::deployment::Deployment;
 use tests::packetboat::PacketboatProcess;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use topology::model::TlsClientSettings;
@@ -132,17 +131,12 @@ async fn assert_idle_memory_below<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Starts an agent with these settings for `listen` and `tls_setting`.
-fn start_agent(scratch: &ScratchDir, listen: &str, http: &TestPort, tls_setting: &str) -> PacketboatProcess {
-    let topology = scratch.write(
-        "topology.yaml",
-        &format!(
-            "mesh: test\nself_metrics: off\nagents:\n  edge:\n    listen: {{ {listen}, http: \"{}\" }}\n    spool: {{ dir: {} }}\n{tls_setting}",
-            http.address(),
-            scratch.path().join("spool").display(),
-        ),
-    );
-    PacketboatProcess::start_agent("edge", &topology, http.address(), scratch)
+/// Starts the agent `edge`, whose only input is its STOMP port with this `protocol`.
+fn start_agent(deployment: &Deployment, protocol: &str, settings: &[&str]) -> PacketboatProcess {
+    let stomp = deployment.node("edge").stomp_address();
+    let entry = deployment.http_only_entry("edge").listen(protocol, stomp);
+    let topology = deployment.topology().custom_agent(&entry, settings).write();
+    deployment.start_agent("edge", &topology)
 }
 
 fn block_on(script: impl Future<Output = ()>) {
@@ -156,21 +150,20 @@ fn block_on(script: impl Future<Output = ()>) {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_use_little_memory() {
-    let scratch = ScratchDir::new("standing");
-    let stomp = TestPort::reserve();
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("standing", &["edge"]);
+    let stomp = deployment.node("edge").stomp_address();
     let sessions = raise_session_limit(PRODUCERS);
 
-    let agent = start_agent(&scratch, &format!("stomp: \"{}\"", stomp.address()), &http, "");
-    block_on(assert_idle_memory_below(&agent, sessions, 100 * MIB, async || connect(stomp.address()).await));
+    let agent = start_agent(&deployment, "stomp", &[]);
+    block_on(assert_idle_memory_below(&agent, sessions, 100 * MIB, async || connect(stomp).await));
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_over_tls_use_little_memory() {
-    let scratch = ScratchDir::new("tls_standing");
-    let stomp = TestPort::reserve();
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("tls_standing", &["edge"]);
+    let scratch = deployment.scratch();
+    let stomp = deployment.node("edge").stomp_address();
     let ca = TestCertificateAuthority::new("our ca");
     let server = ca
         .issue(CertificateSpec::for_hosts(&["127.0.0.1"]))
@@ -180,24 +173,19 @@ fn ten_thousand_idle_producers_over_tls_use_little_memory() {
         .write_files(scratch.path(), "client");
     let ca = ca.write_file(scratch.path(), "ca");
     let tls = format!(
-        "    tls: {{ cert: {}, key: {}, client_ca: {} }}\n",
+        "tls: {{ cert: {}, key: {}, client_ca: {} }}",
         server.cert.display(),
         server.key.display(),
         ca.display()
     );
     let sessions = raise_session_limit(TLS_PRODUCERS);
 
-    let agent = start_agent(&scratch, &format!("stomp+tls: \"{}\"", stomp.address()), &http, &tls);
+    let agent = start_agent(&deployment, "stomp+tls", &[&tls]);
     block_on(async {
         let files = TlsClientCredentials::load(&TlsClientSettings { ca: Some(ca), identity: Some(client) })
             .await
             .unwrap();
-        let open = async || {
-            files
-                .connect(connect(stomp.address()).await, "127.0.0.1")
-                .await
-                .unwrap()
-        };
+        let open = async || files.connect(connect(stomp).await, "127.0.0.1").await.unwrap();
         assert_idle_memory_below(&agent, sessions, 500 * MIB, open).await;
     });
 }

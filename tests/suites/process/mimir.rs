@@ -1,35 +1,27 @@
 //! An agent writes to Mimir with default settings.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::mocks::mimir::MockMimir;
 use tests::packetboat::{self, PacketboatProcess};
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts an agent with a link to `mimir`.
-fn start_agent(mimir: &MockMimir, scratch: &ScratchDir, agent: &NodeFixture) -> PacketboatProcess {
-    let forward =
-        format!("forward: {{ name: mimir, to: \"prometheus+http://{}/api/v1/push\" }}", mimir.address());
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.topology_entry(scratch, &[&forward]));
-    agent.start(&scratch.write("topology.yaml", &text), scratch)
+/// The agent setting for a link to `mimir`.
+fn forward_to_mimir(mimir: &MockMimir) -> String {
+    format!("forward: {{ name: mimir, to: 'prometheus+http://{}/api/v1/push' }}", mimir.address())
 }
 
 /// Sends the lines, and waits until they are on disk.
 fn send_lines(address: SocketAddr, lines: impl Iterator<Item = String>) {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(lines.collect::<String>().as_bytes()).unwrap();
-    stream.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    tests::clients::load::send_lines(address, &lines.collect::<String>());
 }
 
 fn rejected_metric_count(agent: &PacketboatProcess) -> f64 {
@@ -41,10 +33,10 @@ fn rejected_metric_count(agent: &PacketboatProcess) -> f64 {
 
 #[test]
 fn every_dotted_name_arrives() {
-    let scratch = ScratchDir::new("dotted");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("dotted", &["edge"]);
+    let edge = deployment.node("edge");
     let mimir = MockMimir::start(usize::MAX);
-    let agent = start_agent(&mimir, &scratch, &edge);
+    let agent = deployment.start_sole_agent("edge", &[&forward_to_mimir(&mimir)]);
 
     let time = now_seconds();
     for second in 0..3 {
@@ -65,10 +57,10 @@ fn every_dotted_name_arrives() {
 /// New series wait while existing series are delivered. All series arrive once the limit is raised.
 #[test]
 fn a_limit_of_series_holds_up_only_new_series() {
-    let scratch = ScratchDir::new("series");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("series", &["edge"]);
+    let edge = deployment.node("edge");
     let mimir = MockMimir::start(500);
-    let agent = start_agent(&mimir, &scratch, &edge);
+    let agent = deployment.start_sole_agent("edge", &[&forward_to_mimir(&mimir)]);
 
     let time = now_seconds();
     let old_lines = |second: i64| (0..500).map(move |number| format!("old{number} 1 {}\n", time + second));
@@ -85,7 +77,7 @@ fn a_limit_of_series_holds_up_only_new_series() {
     });
 
     mimir.set_max_series(usize::MAX);
-    let spool = scratch.path().join("edge");
+    let spool = deployment.path("edge");
     let spool = spool.to_str().unwrap();
     poll_until(TEST_TIMEOUT, "the new series", || {
         let retry_output = packetboat::run_packetboat(&["spool", "retry", "--dir", spool, "--link", "mimir"]);
@@ -98,10 +90,10 @@ fn a_limit_of_series_holds_up_only_new_series() {
 /// Mimir reports only the series limit, and not the out-of-order samples in the same request.
 #[test]
 fn a_rejection_that_the_response_hides_does_not_count_as_delivered() {
-    let scratch = ScratchDir::new("faults");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("faults", &["edge"]);
+    let edge = deployment.node("edge");
     let mimir = MockMimir::start(100);
-    let agent = start_agent(&mimir, &scratch, &edge);
+    let agent = deployment.start_sole_agent("edge", &[&forward_to_mimir(&mimir)]);
 
     let time = now_seconds();
     let scrape = |name: &'static str, series: usize, second: i64| {
@@ -127,17 +119,15 @@ fn a_rejection_that_the_response_hides_does_not_count_as_delivered() {
 /// OTLP is written over remote write 2.0, where Mimir reports rejected samples as written.
 #[test]
 fn rejected_samples_are_set_aside_whatever_mimir_counts() {
-    let scratch = ScratchDir::new("count");
-    let edge = NodeFixture::new("edge");
+    let deployment = Deployment::new("count", &["edge"]);
     let mimir = MockMimir::start(usize::MAX);
     let otlp = TestPort::reserve();
-    let forward =
-        format!("forward: {{ name: mimir, to: 'prometheus+http://{}/api/v1/push' }}", mimir.address());
-    let entry = edge
-        .topology_entry(&scratch, &[&forward])
-        .replace("listen: {", &format!("listen: {{ otlp: '{}',", otlp.address()));
-    let text = format!("mesh: test\nself_metrics: off\nagents:\n{entry}");
-    let agent = edge.start(&scratch.write("topology.yaml", &text), &scratch);
+    let entry = deployment.agent_entry("edge").listen("otlp", otlp.address());
+    let topology = deployment
+        .topology()
+        .custom_agent(&entry, &[&forward_to_mimir(&mimir)])
+        .write();
+    let agent = deployment.start_agent("edge", &topology);
 
     let now = now_seconds();
     for time in [now, now - 20, now - 10] {

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 /// An agent sends self-metrics once a minute.
@@ -31,21 +30,22 @@ fn wait_for_peer_backlog(agent: &PacketboatProcess, description: &str, is_expect
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
-    let scratch = ScratchDir::new("neighbours");
+    let deployment = Deployment::new("neighbours", &["dmz", "eu"]);
+    let dmz = deployment.node("dmz");
     let sink = MockGraphite::standalone();
-    let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
-    let forward = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
-    let entries = [
-        dmz.topology_entry(&scratch, &[]),
-        eu.topology_entry(&scratch, &["collect: [{ from: dmz, max_rate: 1000/s }]", &forward]),
-    ];
-    let topology = scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{}", entries.concat()));
+    let forward = forward_to_graphite("sink", sink.address());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .agent("dmz", &[])
+        .agent("eu", &["collect: [{ from: dmz, max_rate: 1000/s }]", &forward])
+        .write();
 
-    let mut dmz_agent = dmz.start(&topology, &scratch);
+    let mut dmz_agent = deployment.start_agent("dmz", &topology);
     let points = TestPoints::new("neighbours", 100, BACKLOG_POINTS);
     send_plaintext(dmz.graphite_address(), &points, points.all()).unwrap();
 
-    let mut collector = eu.start(&topology, &scratch);
+    let mut collector = deployment.start_agent("eu", &topology);
     wait_for_peer_backlog(&collector, "a backlog at the neighbour", |lines| lines > 0);
     let gauge = collector
         .metrics()

@@ -91,7 +91,7 @@ impl HubWithPeers {
         let topology = builder.write();
         let core = deployment.start_agent("core", &topology);
         let hub = deployment.start_agent("hub", &topology);
-        let real = deployment.start_agent("real", &topology);
+        let real_peer = deployment.start_agent("real", &topology);
 
         let mut simulated_peers = Vec::new();
         for name in peer_names {
@@ -101,7 +101,7 @@ impl HubWithPeers {
         }
 
         Self {
-            real_peer: real,
+            real_peer,
             hub,
             core,
             simulated_peers,

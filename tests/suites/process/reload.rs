@@ -1,44 +1,28 @@
 //! A running node reloads its topology. Producers stay connected, and nothing is lost or duplicated (I21).
 
-use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
 use tests::checks::ledger::LedgerComparison;
-use tests::clients::load::send_plaintext;
+use tests::clients::load::{send_lines, send_plaintext};
 use tests::clients::stomp::StompConnection;
 use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::AgentFixture;
+use tests::deployment::{Deployment, forward_to_graphite, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// The log line after a reload.
-const RELOAD_LOG_MESSAGE: &str = "topology reloaded";
 /// More points than the producers can send.
 const MAX_POINTS: usize = 50_000_000;
-
-/// Sends SIGHUP, and waits for a new log line that contains `expected`.
-fn reload(node: &mut PacketboatProcess, expected: &str) {
-    let count_matches =
-        |node: &PacketboatProcess| node.log().lines().filter(|line| line.contains(expected)).count();
-    let previous_matches = count_matches(node);
-
-    node.signal(Signal::HUP);
-    poll_until(TEST_TIMEOUT, expected, || {
-        assert!(node.is_running(), "SIGHUP ended the process");
-        ok_if(count_matches(node) > previous_matches, "not yet")
-    });
-}
 
 /// Polls the gauge, because it is updated after the reload is logged.
 fn wait_for_stale_gauge(node: &PacketboatProcess, is_stale: bool) {
@@ -53,9 +37,8 @@ fn wait_for_stale_gauge(node: &PacketboatProcess, is_stale: bool) {
 #[test]
 fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let (reloads, producers, threads) = short_or_full((6, 200, 10), (50, 1000, 20));
-    let edge = NodeFixture::new("edge");
-    let hub = NodeFixture::new("hub");
-    let scratch = ScratchDir::new("reload");
+    let deployment = Deployment::new("reload", &["edge", "hub"]);
+    let edge = deployment.node("edge");
     let sink = MockGraphite::standalone();
     let write_topology = |round: usize| {
         // Each round changes the links, the order and number of the queues, and the limits.
@@ -68,24 +51,23 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
         };
         let limits = format!("limits: {{ lines_per_second: {rate} }}");
         let edge_link = format!("forward: {{ to: hub, fresh_first: {is_even_round} }}");
-        let hub_link = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address());
 
-        let text = format!(
-            "mesh: test\nself_metrics: off\nqueues: {queues}\nagents:\n{}{}",
-            edge.topology_entry(&scratch, &[&limits, &edge_link]),
-            hub.topology_entry(&scratch, &[&hub_link])
-        );
-        scratch.write("topology.yaml", &text)
+        deployment
+            .topology()
+            .setting(&format!("queues: {queues}"))
+            .agent("edge", &[&limits, &edge_link])
+            .agent("hub", &[&forward_to_graphite("sink", sink.address())])
+            .write()
     };
 
     let topology = write_topology(0);
-    let mut agents = [hub.start(&topology, &scratch), edge.start(&topology, &scratch)];
+    let mut agents = [deployment.start_agent("hub", &topology), deployment.start_agent("edge", &topology)];
 
     let points = TestPoints::new("reload", 1000, MAX_POINTS);
     let sent_count = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let produce = || produce_until_stopped(&edge, producers / threads, &points, &sent_count, &stop);
+        let produce = || produce_until_stopped(edge, producers / threads, &points, &sent_count, &stop);
         let producer_threads: Vec<_> = (0..threads).map(|_| scope.spawn(produce)).collect();
         for round in 1..=reloads {
             let before = sent_count.load(Ordering::Relaxed);
@@ -98,7 +80,7 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
                 )
             });
             write_topology(round);
-            reload(&mut agents[round % 2], RELOAD_LOG_MESSAGE);
+            agents[round % 2].reload(TEST_TIMEOUT);
         }
 
         stop.store(true, Ordering::Relaxed);
@@ -113,9 +95,8 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     assert_eq!(accepted_lines, sent_points.len() as u64, "hub accepted each line once");
 
     wait_for_empty_backlog(&agents[0], "sink");
-    let LedgerComparison { missing, altered, unexpected: strangers, .. } =
-        sink.ledger().compare(&points, sent_points);
-    assert_eq!((missing, altered, strangers), (Vec::new(), Vec::new(), 0));
+    let LedgerComparison { missing, altered, unexpected, .. } = sink.ledger().compare(&points, sent_points);
+    assert_eq!((missing, altered, unexpected), (Vec::new(), Vec::new(), 0));
 
     for agent in &mut agents {
         wait_for_stale_gauge(agent, false);
@@ -127,34 +108,22 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
 /// add, change or remove a link that precedes `hub` in the list.
 #[test]
 fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
-    let [edge, hub, collector] = ["edge", "hub", "collector"].map(NodeFixture::new);
-    let scratch = ScratchDir::new("reload-alone");
+    let deployment = Deployment::new("reload-alone", &["edge", "hub", "collector"]);
+    let edge = deployment.node("edge");
     let sinks = [MockGraphite::standalone(), MockGraphite::standalone(), MockGraphite::standalone()];
-    let link_to =
-        |name: &str, sink: &MockGraphite| format!("name: {name}, to: 'graphite://{}'", sink.address());
     let write_topology = |extra_link_entry: &str| {
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
-            edge.topology_entry(
-                &scratch,
-                &[
-                    "serve: true",
-                    "rules: [{ drop: noise.** }]",
-                    &format!("forward: [{extra_link_entry}{{ to: hub }}]")
-                ]
-            ),
-            hub.topology_entry(&scratch, &[&format!("forward: {{ {} }}", link_to("sink", &sinks[0]))]),
-            collector.topology_entry(
-                &scratch,
-                &["collect: edge", &format!("forward: {{ {} }}", link_to("sink", &sinks[1]))]
-            ),
-        );
-        scratch.write("topology.yaml", &text)
+        let edge_links = format!("forward: [{extra_link_entry}{{ to: hub }}]");
+        deployment
+            .topology()
+            .agent("edge", &["serve: true", "rules: [{ drop: noise.** }]", &edge_links])
+            .agent("hub", &[&forward_to_graphite("sink", sinks[0].address())])
+            .agent("collector", &["collect: edge", &forward_to_graphite("sink", sinks[1].address())])
+            .write()
     };
 
     let topology = write_topology("");
     let [hub_agent, mut agent, collector_agent] =
-        [&hub, &edge, &collector].map(|node| node.start(&topology, &scratch));
+        ["hub", "edge", "collector"].map(|name| deployment.start_agent(name, &topology));
 
     let sessions =
         |agent: &PacketboatProcess| [session_fields(agent, "hub"), session_fields(&collector_agent, "edge")];
@@ -162,23 +131,24 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
         let links = sessions(&agent);
         ok_if(links.iter().all(|[state, ..]| state == "up"), format!("{links:?}")).map(|()| links)
     });
-    send_plaintext_lines(&edge, "noise.a 1 1700000000\n");
+    send_lines(edge.graphite_address(), "noise.a 1 1700000000\n");
 
-    let extra_link =
-        |settings: &str| format!("{{ {}, match: other.**{settings} }}, ", link_to("extra", &sinks[2]));
+    let extra_link = |settings: &str| {
+        format!("{{ name: extra, to: 'graphite://{}', match: other.**{settings} }}, ", sinks[2].address())
+    };
     let changes = ["", "", &extra_link(""), &extra_link(""), &extra_link(", max_rate: 9/s"), "", ""];
     let points = TestPoints::new("alone", 1000, MAX_POINTS);
     let sent_count = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let producer = scope.spawn(|| produce_until_stopped(&edge, 20, &points, &sent_count, &stop));
+        let producer = scope.spawn(|| produce_until_stopped(edge, 20, &points, &sent_count, &stop));
         for change in changes {
             let before = sent_count.load(Ordering::Relaxed);
             poll_until(TEST_TIMEOUT, "a load", || {
                 ok_if(sent_count.load(Ordering::Relaxed) > before + 200 || producer.is_finished(), before)
             });
             write_topology(change);
-            reload(&mut agent, RELOAD_LOG_MESSAGE);
+            agent.reload(TEST_TIMEOUT);
         }
 
         stop.store(true, Ordering::Relaxed);
@@ -215,36 +185,28 @@ fn session_fields(node: &PacketboatProcess, link_name: &str) -> [serde_json::Val
     ["state", "since_ms", "reconnects"].map(|key| link[key].clone())
 }
 
-/// Sends `lines` over the Graphite plaintext protocol, and waits for the receipt.
-fn send_plaintext_lines(node: &NodeFixture, lines: &str) {
-    let mut stream = TcpStream::connect(node.graphite_address()).unwrap();
-    stream.write_all(lines.as_bytes()).unwrap();
-    stream.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
-}
-
 /// The agent sends self-metrics once a minute. Its next hop treats them as a heartbeat.
 #[test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 fn frequent_reloads_do_not_delay_self_metrics() {
-    let edge = NodeFixture::new("edge");
-    let scratch = ScratchDir::new("reload-figures");
+    let deployment = Deployment::new("reload-figures", &["edge"]);
     let sink = MockGraphite::standalone();
     let write_topology = |rate: usize| {
-        let link = format!("forward: {{ name: sink, to: 'graphite://{}' }}", sink.address());
+        let link = forward_to_graphite("sink", sink.address());
         let limits = format!("limits: {{ lines_per_second: {rate} }}");
-        scratch.write(
-            "topology.yaml",
-            &format!("mesh: test\nagents:\n{}", edge.topology_entry(&scratch, &[&link, &limits])),
-        )
+        deployment
+            .topology()
+            .with_self_metrics()
+            .agent("edge", &[&link, &limits])
+            .write()
     };
 
     let mut rate = 1000;
-    let mut agent = edge.start(&write_topology(rate), &scratch);
+    let mut agent = deployment.start_agent("edge", &write_topology(rate));
     poll_until(TEST_TIMEOUT, "the agent's own figures", || {
         rate += 1;
         write_topology(rate);
-        reload(&mut agent, RELOAD_LOG_MESSAGE);
+        agent.reload(TEST_TIMEOUT);
         ok_if(sink.ledger().has_metric("carbon.packetboat.edge.accepted"), rate)
     });
 }
@@ -300,14 +262,14 @@ fn a_topology_that_cannot_be_used_is_rejected_and_the_old_one_stays() {
         ),
     ] {
         fixture.scratch().write("topology.yaml", &invalid_yaml);
-        reload(&mut agent, "the old one stays in use");
+        agent.reload_and_wait_for_log("the old one stays in use", TEST_TIMEOUT);
         assert!(agent.log().contains(expected), "no {expected:?} in {}", agent.log());
         wait_for_stale_gauge(&agent, true);
         producer.send(QUEUE, b"a 1 1700000000").unwrap();
     }
 
     fixture.scratch().write("topology.yaml", &valid_yaml);
-    reload(&mut agent, RELOAD_LOG_MESSAGE);
+    agent.reload(TEST_TIMEOUT);
     wait_for_stale_gauge(&agent, false);
     producer.send(QUEUE, b"a 1 1700000000").unwrap();
     fixture.wait_for_empty_backlog(&agent);
@@ -329,7 +291,7 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
         .scratch()
         .write("topology.yaml", &text.replace("name: sink", "name: renamed"));
 
-    reload(&mut agent, "some changes need a restart");
+    agent.reload_and_wait_for_log("some changes need a restart", TEST_TIMEOUT);
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
     wait_for_stale_gauge(&agent, true);
     StompConnection::connect(fixture.stomp_address(), &[])
@@ -385,7 +347,7 @@ fn a_reload_keeps_the_backlog_of_a_deleted_spool_file() {
     for file in ["spool.db", "spool.db-wal", "spool.db-shm"] {
         std::fs::remove_file(fixture.spool_dir().join(file)).unwrap();
     }
-    reload(&mut agent, RELOAD_LOG_MESSAGE);
+    agent.reload(TEST_TIMEOUT);
 
     fixture.sink.proxy().restore();
     fixture.wait_for_empty_backlog(&agent);
@@ -395,29 +357,25 @@ fn a_reload_keeps_the_backlog_of_a_deleted_spool_file() {
 
 #[test]
 fn a_consumer_goes_on_with_another_graphite() {
-    let edge = NodeFixture::new("edge");
-    let http = TestPort::reserve();
-    let scratch = ScratchDir::new("reload-consumer");
+    let deployment = Deployment::new("reload-consumer", &["edge", "eu"]);
+    let edge = deployment.node("edge");
     let sinks = [MockGraphite::standalone(), MockGraphite::standalone()];
     let write_topology = |sink: &MockGraphite| {
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}consumers:\n  eu:\n    from: edge\n    \
-             graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
-            edge.topology_entry(&scratch, &[]),
-            sink.address(),
-            http.address()
-        );
-        scratch.write("topology.yaml", &text)
+        deployment
+            .topology()
+            .agent("edge", &[])
+            .consumer("eu", "edge", &[&graphite_output(sink.address())])
+            .write()
     };
 
     let topology = write_topology(&sinks[0]);
-    let _agent = edge.start(&topology, &scratch);
-    let mut consumer = PacketboatProcess::start_consumer("eu", &topology, http.address(), &scratch);
+    let _agent = deployment.start_agent("edge", &topology);
+    let mut consumer = deployment.start_consumer("eu", &topology);
 
     for (number, sink) in sinks.iter().enumerate() {
         if number > 0 {
             write_topology(sink);
-            reload(&mut consumer, RELOAD_LOG_MESSAGE);
+            consumer.reload(TEST_TIMEOUT);
         }
         let points = TestPoints::new(&format!("reload.consumer{number}"), 10, 100);
         send_plaintext(edge.graphite_address(), &points, points.all()).unwrap();

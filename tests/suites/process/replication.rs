@@ -4,8 +4,9 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
+use tests::deployment::Deployment;
 use tests::deployment::all_inputs::AllInputsAgent;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::run_packetboat;
 use tests::points::TestPoints;
@@ -27,7 +28,7 @@ fn send_new_series(agent: &AllInputsAgent, prefix: &str) -> TestPoints {
     points
 }
 
-/// Like `send`, but returns the number of lines that each of the `sinks` of link `g` received.
+/// Like [`send_new_series`], but returns the number of lines that each of the `sinks` of link `g` received.
 fn send_and_count_per_sink<const N: usize>(
     agent: &AllInputsAgent,
     sinks: &[MockGraphite; N],
@@ -196,14 +197,17 @@ fn each_name_has_its_graphite_and_the_next_one_stands_in() {
 
 #[test]
 fn a_line_port_can_leave_udp_to_another_program() {
-    let scratch = ScratchDir::new("no-udp");
-    let ports = NodeFixture::new("edge");
+    let deployment = Deployment::new("no-udp", &["edge"]);
+    let ports = deployment.node("edge");
     let _other = UdpSocket::bind(ports.graphite_address()).unwrap();
-    let entry = ports
-        .topology_entry(&scratch, &[])
-        .replace("listen: {", "listen: { udp: false,");
-    let _agent =
-        ports.start(&scratch.write("topology.yaml", &format!("mesh: m\nagents:\n{entry}")), &scratch);
+    let entry = deployment.agent_entry("edge").listen_setting("udp: false");
+    let topology = deployment
+        .topology()
+        .mesh("m")
+        .with_self_metrics()
+        .custom_agent(&entry, &[])
+        .write();
+    let _agent = deployment.start_agent("edge", &topology);
 
     send_plaintext(ports.graphite_address(), &TestPoints::new("tcp", 1, 1), 0..1).unwrap();
 }

@@ -4,12 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::clients::stomp::StompConnection;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::{Deployment, graphite_output};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,40 +18,30 @@ struct NodeChainWithRules {
     producer: StompConnection,
     sink: MockGraphite,
     topology: PathBuf,
-    _fixtures: ([NodeFixture; 2], TestPort, ScratchDir),
+    _deployment: Deployment,
 }
 
 impl NodeChainWithRules {
     /// Starts the nodes, each with its list of rules.
     fn start([edge_rules, hub_rules, consumer_rules]: [&str; 3]) -> Self {
-        let edge = NodeFixture::new("edge");
-        let hub = NodeFixture::new("hub");
-        let scratch = ScratchDir::new("rules");
+        let deployment = Deployment::new("rules", &["edge", "hub", "drain"]);
+        let edge = deployment.node("edge");
         let sink = MockGraphite::standalone();
-        let http = TestPort::reserve();
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{}consumers:\n  drain:\n    from: hub\n    graphite: ['{}']\n    \
-             listen: {{ http: '{}' }}\n    rules: {consumer_rules}\n",
-            edge.topology_entry(&scratch, &["forward: { to: hub }", &format!("rules: {edge_rules}")]),
-            hub.topology_entry(&scratch, &["serve: true", &format!("rules: {hub_rules}")]),
-            sink.address(),
-            http.address(),
-        );
-        let topology = scratch.write("topology.yaml", &text);
+        let output = graphite_output(sink.address());
+        let topology = deployment
+            .topology()
+            .agent("edge", &["forward: { to: hub }", &format!("rules: {edge_rules}")])
+            .agent("hub", &["serve: true", &format!("rules: {hub_rules}")])
+            .consumer("drain", "hub", &[&output, &format!("rules: {consumer_rules}")])
+            .write();
 
-        let hub_agent = hub.start(&topology, &scratch);
-        let edge_agent = edge.start(&topology, &scratch);
-        let consumer = PacketboatProcess::start_consumer("drain", &topology, http.address(), &scratch);
+        let hub_agent = deployment.start_agent("hub", &topology);
+        let edge_agent = deployment.start_agent("edge", &topology);
+        let consumer = deployment.start_consumer("drain", &topology);
 
         let nodes = [edge_agent, hub_agent, consumer];
         let producer = StompConnection::connect(edge.stomp_address(), &[]).unwrap();
-        Self {
-            nodes,
-            producer,
-            sink,
-            topology,
-            _fixtures: ([edge, hub], http, scratch),
-        }
+        Self { nodes, producer, sink, topology, _deployment: deployment }
     }
 }
 

@@ -1,16 +1,16 @@
 //! Commands that modify the spool of a running or stopped agent.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
 use tests::clients::stomp::StompConnection;
+use tests::deployment::Deployment;
 use tests::deployment::running_agent::{QUEUE, RunningAgent, SUBSCRIBER_LINK};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,35 +18,35 @@ const POINT_COUNT: usize = 20_000;
 
 /// An agent whose topology changes between two starts.
 struct SpoolCommandFixture {
-    scratch: ScratchDir,
-    graphite: TestPort,
-    http: TestPort,
+    deployment: Deployment,
 }
 
 impl SpoolCommandFixture {
     fn new() -> Self {
-        Self {
-            scratch: ScratchDir::new("control"),
-            graphite: TestPort::reserve(),
-            http: TestPort::reserve(),
-        }
+        Self { deployment: Deployment::new("control", &["a"]) }
+    }
+
+    fn graphite_address(&self) -> SocketAddr {
+        self.deployment.node("a").graphite_address()
     }
 
     /// The spool directory. Its path exceeds the length limit of a Unix socket address.
     fn spool_dir(&self) -> PathBuf {
-        self.scratch.path().join("spool-".repeat(20))
+        self.deployment.path(&"spool-".repeat(20))
     }
 
     /// Starts the agent with these links.
     fn start_agent(&self, forward: &str) -> PacketboatProcess {
-        let graphite = self.graphite.address();
-        let http = self.http.address();
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n  a:\n    listen: {{ graphite: \"{graphite}\", http: \"{http}\" }}\n    \
-             spool: {{ dir: {} }}\n    forward: {forward}\n",
-            self.spool_dir().display(),
-        );
-        PacketboatProcess::start_agent("a", &self.scratch.write("topology.yaml", &text), http, &self.scratch)
+        let deployment = &self.deployment;
+        let entry = deployment
+            .http_only_entry("a")
+            .listen("graphite", self.graphite_address())
+            .spool_dir(&self.spool_dir());
+        let topology = deployment
+            .topology()
+            .custom_agent(&entry, &[&format!("forward: {forward}")])
+            .write();
+        deployment.start_agent("a", &topology)
     }
 }
 
@@ -69,7 +69,7 @@ fn an_orphaned_backlog_is_moved_by_the_command_that_the_status_names() {
     let sink = MockGraphite::standalone();
     let points = TestPoints::new("orphaned", 100, POINT_COUNT);
     let mut agent = fixture.start_agent("{ name: old, to: \"graphite://127.0.0.1:1\" }");
-    send_plaintext(fixture.graphite.address(), &points, points.all()).unwrap();
+    send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
     agent.kill();
 
     let new_link = format!("{{ name: new, to: \"graphite://{}\" }}", sink.address());
@@ -124,7 +124,7 @@ fn batches_are_discarded_whether_the_agent_runs_or_not() {
             .unwrap()
     };
 
-    send_plaintext(fixture.graphite.address(), &points, 0..POINT_COUNT / 2).unwrap();
+    send_plaintext(fixture.graphite_address(), &points, 0..POINT_COUNT / 2).unwrap();
     assert_eq!(
         run_spool_command(&fixture.spool_dir(), "export --link down --waiting")
             .lines()
@@ -140,7 +140,7 @@ fn batches_are_discarded_whether_the_agent_runs_or_not() {
     run_spool_command(&fixture.spool_dir(), "discard --waiting");
     assert_eq!(discarded_lines(&agent), 10_000);
 
-    send_plaintext(fixture.graphite.address(), &points, POINT_COUNT / 2..POINT_COUNT).unwrap();
+    send_plaintext(fixture.graphite_address(), &points, POINT_COUNT / 2..POINT_COUNT).unwrap();
     agent.kill();
 
     run_spool_command(&fixture.spool_dir(), "discard --waiting --link down");
@@ -186,7 +186,7 @@ fn no_expired_batch_leaves_after_a_start() {
     let sink = MockGraphite::standalone();
     let points = TestPoints::new("expired", 100, 1_000_000);
     let mut agent = fixture.start_agent("{ name: out, to: \"graphite://127.0.0.1:1\" }");
-    send_plaintext(fixture.graphite.address(), &points, points.all()).unwrap();
+    send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
     assert!(agent.terminate(TEST_TIMEOUT).success());
 
     let backdate_sql =

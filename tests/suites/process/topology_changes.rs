@@ -1,94 +1,50 @@
 //! Nodes with different versions of the topology, after an agent is renamed or added. The backlog arrives exactly once
 //! despite a link outage, and nothing is set aside.
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::checks::ledger::LedgerComparison;
 use tests::clients::load::send_plaintext;
+use tests::deployment::{Deployment, TopologyBuilder, forward_to_graphite};
 use tests::faults::proxy::FaultProxy;
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::wait::{ok_if, poll_until};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_COUNT: usize = 10_000;
 /// Fewer bytes than the backlog needs on the link.
 const CUT_AFTER_BYTES: u64 = 3_000;
-/// The hub's index in [`AgentChain::ports`].
-const HUB_INDEX: usize = 2;
-
-/// The ports of an agent.
-struct AgentPorts {
-    stomp: TestPort,
-    graphite: TestPort,
-    http: TestPort,
-}
-
-impl AgentPorts {
-    fn reserve() -> Self {
-        let [stomp, graphite, http] = std::array::from_fn(|_| TestPort::reserve());
-        Self { stomp, graphite, http }
-    }
-}
 
 /// Agents in a chain. The last one is the hub, which forwards to Graphite. The link to the hub breaks once.
 struct AgentChain {
-    ports: [AgentPorts; 3],
     link: FaultProxy,
     sink: MockGraphite,
-    scratch: ScratchDir,
+    deployment: Deployment,
 }
 
 impl AgentChain {
-    fn new(name: &str) -> Self {
-        let ports = std::array::from_fn(|_| AgentPorts::reserve());
-        let link = FaultProxy::new(ports[HUB_INDEX].stomp.address());
+    fn new(test_name: &str, node_names: &[&str]) -> Self {
+        let deployment = Deployment::new(test_name, node_names);
+        let link = FaultProxy::new(deployment.node("hub").stomp_address());
         link.disconnect_after(CUT_AFTER_BYTES);
-        Self {
-            ports,
-            link,
-            sink: MockGraphite::standalone(),
-            scratch: ScratchDir::new(name),
-        }
+        Self { link, sink: MockGraphite::standalone(), deployment }
     }
 
-    /// Writes a topology with these agents: their name, their index in `ports`, and further settings.
-    fn write_topology(&self, file: &str, hub_stomp: SocketAddr, agents: &[(&str, usize, &str)]) -> PathBuf {
-        let agent = |(name, index, settings): &(&str, usize, &str)| {
-            let AgentPorts { stomp, graphite, http } = &self.ports[*index];
-            let stomp = if *index == HUB_INDEX {
-                hub_stomp
-            } else {
-                stomp.address()
-            };
-            format!(
-                "  {name}:\n    listen: {{ stomp: \"{stomp}\", graphite: \"{}\", http: \"{}\" }}\n    \
-                 spool: {{ dir: {}/{index} }}\n    {settings}\n",
-                graphite.address(),
-                http.address(),
-                self.scratch.path().display(),
-            )
-        };
-
-        let agents: String = agents.iter().map(agent).collect();
-        self.scratch
-            .write(file, &format!("mesh: test\nself_metrics: off\nagents:\n{agents}"))
+    /// Writes a topology in which the `senders` reach the hub over the link that breaks.
+    fn write_sender_topology(&self, file: &str, senders: TopologyBuilder<'_>) -> PathBuf {
+        let hub_address = self.deployment.node("hub").stomp_address();
+        senders
+            .agent("hub", &[])
+            .write_with_proxy(file, hub_address, &self.link)
     }
 
-    /// Writes the topology of the hub itself.
-    fn write_hub_topology(&self, file: &str, others: &[(&str, usize, &str)]) -> PathBuf {
-        let forward = format!("forward: {{ name: sink, to: \"graphite://{}\" }}", self.sink.address());
-        let agents = [others, &[("hub", HUB_INDEX, forward.as_str())]].concat();
-        self.write_topology(file, self.ports[HUB_INDEX].stomp.address(), &agents)
-    }
-
-    fn start_agent(&self, name: &str, index: usize, topology: &Path) -> PacketboatProcess {
-        PacketboatProcess::start_agent(name, topology, self.ports[index].http.address(), &self.scratch)
+    /// Writes the topology of the hub itself, which knows only these `senders`.
+    fn write_hub_topology(&self, file: &str, senders: TopologyBuilder<'_>) -> PathBuf {
+        let forward = forward_to_graphite("sink", self.sink.address());
+        senders.agent("hub", &[&forward]).write_as(file)
     }
 
     /// Checks that the whole backlog of `sender` reaches the sink exactly once, although the link to the hub breaks
@@ -122,46 +78,52 @@ impl AgentChain {
 
 #[test]
 fn an_agent_that_was_renamed_delivers_its_backlog_once() {
-    let chain = AgentChain::new("renamed");
-    let proxy_address = chain.link.address();
-    let agents = |name| [(name, 0, "forward: { to: hub }"), ("hub", HUB_INDEX, "")];
-    let old_topology = chain.write_topology("before.yaml", proxy_address, &agents("edge"));
-    let new_topology = chain.write_topology("after.yaml", proxy_address, &agents("us-east"));
-    let hub_topology = chain.write_hub_topology("hub.yaml", &[("us-east", 0, "forward: { to: hub }")]);
+    let chain = AgentChain::new("renamed", &["edge", "hub"]);
+    let deployment = &chain.deployment;
+    let ports = deployment.node("edge");
+    let sender_named = |name| {
+        let entry = deployment.agent_entry("edge").renamed(name);
+        deployment.topology().custom_agent(&entry, &["forward: { to: hub }"])
+    };
+    let old_topology = chain.write_sender_topology("before.yaml", sender_named("edge"));
+    let new_topology = chain.write_sender_topology("after.yaml", sender_named("us-east"));
+    let hub_topology = chain.write_hub_topology("hub.yaml", sender_named("us-east"));
 
     let points = TestPoints::new("renamed", 100, LINE_COUNT);
-    let mut edge = chain.start_agent("edge", 0, &old_topology);
-    send_plaintext(chain.ports[0].graphite.address(), &points, points.all()).unwrap();
+    let mut edge = deployment.start_agent("edge", &old_topology);
+    send_plaintext(ports.graphite_address(), &points, points.all()).unwrap();
     assert!(edge.terminate(TEST_TIMEOUT).success());
 
-    let us_east = chain.start_agent("us-east", 0, &new_topology);
+    let us_east =
+        PacketboatProcess::start_agent("us-east", &new_topology, ports.http_address(), deployment.scratch());
     assert_eq!(us_east.backlog("hub"), i64::try_from(LINE_COUNT).unwrap());
 
-    let hub = chain.start_agent("hub", HUB_INDEX, &hub_topology);
+    let hub = deployment.start_agent("hub", &hub_topology);
     chain.assert_backlog_arrives_once(&us_east, &hub, &points);
 }
 
 /// The new agent is not in the topology of the hub.
 #[test]
 fn a_new_agent_behind_a_relay_delivers_once() {
-    let chain = AgentChain::new("new_agent");
-    let relay = ("relay", 1, "forward: { to: hub }");
-    let new_topology = chain.write_topology(
-        "new.yaml",
-        chain.link.address(),
-        &[("new", 0, "forward: { to: relay }"), relay, ("hub", HUB_INDEX, "")],
-    );
-    let old_topology = chain.write_hub_topology("old.yaml", &[relay]);
+    let chain = AgentChain::new("new_agent", &["new", "relay", "hub"]);
+    let deployment = &chain.deployment;
+    let old_senders = deployment.topology().agent("relay", &["forward: { to: hub }"]);
+    let new_senders = deployment
+        .topology()
+        .agent("new", &["forward: { to: relay }"])
+        .agent("relay", &["forward: { to: hub }"]);
+    let new_topology = chain.write_sender_topology("new.yaml", new_senders);
+    let old_topology = chain.write_hub_topology("old.yaml", old_senders);
 
     let points = TestPoints::new("new_agent", 100, LINE_COUNT);
-    let relay = chain.start_agent("relay", 1, &new_topology);
-    let _new = chain.start_agent("new", 0, &new_topology);
-    send_plaintext(chain.ports[0].graphite.address(), &points, points.all()).unwrap();
+    let relay = deployment.start_agent("relay", &new_topology);
+    let _new = deployment.start_agent("new", &new_topology);
+    send_plaintext(deployment.node("new").graphite_address(), &points, points.all()).unwrap();
     poll_until(TEST_TIMEOUT, "all lines at the relay", || {
         let backlog = relay.backlog("hub");
         ok_if(backlog == i64::try_from(LINE_COUNT).unwrap(), backlog)
     });
 
-    let hub = chain.start_agent("hub", HUB_INDEX, &old_topology);
+    let hub = deployment.start_agent("hub", &old_topology);
     chain.assert_backlog_arrives_once(&relay, &hub, &points);
 }

@@ -115,8 +115,7 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     });
     assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));
 
-    agent.signal(Signal::HUP);
-    poll_until(TEST_TIMEOUT, "a reload", || ok_if(agent.log().contains("topology reloaded"), agent.log()));
+    agent.reload(TEST_TIMEOUT);
     client.write_all(b"b 1 1700000000\n").unwrap();
 
     assert!(agent.terminate(TEST_TIMEOUT).success());

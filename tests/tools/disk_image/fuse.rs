@@ -40,7 +40,7 @@ pub(crate) struct FuseMount {
 
 impl FuseMount {
     /// Mounts a file of this length over `file`.
-    pub(crate) fn new(file: &str, bytes: usize) -> anyhow::Result<Self> {
+    pub(crate) fn new(file: &str, file_bytes: usize) -> anyhow::Result<Self> {
         let kernel = File::options()
             .read(true)
             .write(true)
@@ -62,7 +62,7 @@ impl FuseMount {
         let status = mount.stdin(kernel.try_clone()?).status()?;
         ensure!(status.success(), "cannot mount {file}");
 
-        Ok(Self { kernel, file_bytes: bytes })
+        Ok(Self { kernel, file_bytes })
     }
 
     /// Serves kernel requests until the file is unmounted.

@@ -11,15 +11,15 @@ use crate::lines::parse_line_number;
 #[derive(Debug)]
 pub(crate) struct LineSendTimes {
     started_at: Instant,
-    /// Microseconds since `since`, by the number of the line.
+    /// Microseconds since `started_at`, by the number of the line.
     sent_micros: Vec<AtomicU64>,
 }
 
 impl LineSendTimes {
     /// Allocates timestamps for `lines` unsent lines.
     pub(crate) fn new(lines: usize) -> Self {
-        let sent = std::iter::repeat_with(AtomicU64::default).take(lines).collect();
-        Self { started_at: Instant::now(), sent_micros: sent }
+        let sent_micros = std::iter::repeat_with(AtomicU64::default).take(lines).collect();
+        Self { started_at: Instant::now(), sent_micros }
     }
 
     /// Records that these lines are sent now.

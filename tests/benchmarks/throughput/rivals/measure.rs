@@ -27,17 +27,17 @@ const BLOCK_BYTES: u64 = 512;
 pub(crate) fn measure_rival(
     rival: &RivalConfig,
     payloads: &mut PayloadCache,
-    figures: &mut RivalResults,
+    results: &mut RivalResults,
 ) -> Result<()> {
     payloads.prepare(rival);
-    let mut run = RivalRun { rival, payloads, results: figures, peak_rss_mib: 0.0 };
+    let mut run = RivalRun { rival, payloads, results, peak_rss_mib: 0.0 };
 
     run.measure_live().context("live")?;
     run.measure_outage().context("way out down")?;
     run.measure_restart().context("start with a backlog")?;
 
     let peak = run.peak_rss_mib;
-    figures.add(rival, "memory", "peak RSS MiB", peak);
+    results.add(rival, "memory", "peak RSS MiB", peak);
     Ok(())
 }
 

@@ -78,9 +78,9 @@ impl RivalResults {
         }
 
         for note in &self.notes {
-            let RivalNote { rival, version, durability, errors: faults } = note;
+            let RivalNote { rival, version, durability, errors } = note;
             push_line(&mut text, &format!("{rival} ({version}): {durability}"));
-            for error in faults {
+            for error in errors {
                 push_line(&mut text, &format!("  not measured: {error}"));
             }
         }
@@ -117,7 +117,7 @@ impl RivalResults {
     pub(crate) fn json_lines(&self) -> String {
         let mut text = String::new();
         for note in &self.notes {
-            let RivalNote { rival, version, durability, errors: faults } = note;
+            let RivalNote { rival, version, durability, errors } = note;
             for RivalResult { group, unit, values, .. } in
                 self.results.iter().filter(|result| result.rival == *rival)
             {
@@ -129,7 +129,7 @@ impl RivalResults {
                 push_line(&mut text, &object.to_string());
             }
 
-            for error in faults {
+            for error in errors {
                 push_line(
                     &mut text,
                     &json!({ "rival": rival, "version": version, "not_measured": error }).to_string(),

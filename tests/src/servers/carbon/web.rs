@@ -8,12 +8,12 @@ const SERVER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graph
 
 /// A running graphite-web.
 #[derive(Debug)]
-pub struct GraphiteWeb {
+pub struct GraphiteWebServer {
     _process: ChildProcess,
     port: TestPort,
 }
 
-impl GraphiteWeb {
+impl GraphiteWebServer {
     /// Starts it and waits until it is listening.
     pub fn start(carbon: &CarbonCache) -> Self {
         let port = TestPort::reserve();

@@ -8,11 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tests::clients::stomp::StompConnection;
 use tests::deployment::consumer_group::WAIT_TIMEOUT;
-use tests::packetboat::PacketboatProcess;
+use tests::deployment::{Deployment, prometheus_output};
 use tests::points::now_seconds;
-use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
-use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
+use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::wait::{ok_if, poll_until};
 
 /// More attempts than the queue's delivery limit allows.
@@ -80,23 +78,20 @@ fn respond_to_write(mut stream: &TcpStream, rejections: &AtomicUsize) -> Option<
 /// The queue drops a message that is requeued twice.
 #[test]
 fn while_a_database_rejects_everything_no_message_is_requeued() {
-    let scratch = ScratchDir::new("returns");
-    let http = TestPort::reserve();
+    let deployment = Deployment::new("returns", &["p"]);
     let database = MockFullDatabase::start();
     let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
     broker.rabbitmqctl(&["set_policy", "strict", ".*", "{\"delivery-limit\": 1}", "--apply-to", "queues"]);
 
     let queue = unique_queue("returns");
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, \
-         subscribe: {{ x-queue-type: quorum }} }}\nconsumers:\n  p:\n    from: mq\n    to: \
-         \"prometheus+http://{}\"\n    listen: {{ http: \"{}\" }}\n",
-        topology_entry("mq", broker.address(), &write_passcode_file(&scratch)),
-        database.address,
-        http.address(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
-    let consumer = PacketboatProcess::start_consumer("p", &topology, http.address(), &scratch);
+    let headers = "headers: { send: { x-queue-type: quorum }, subscribe: { x-queue-type: quorum } }";
+    let topology = deployment
+        .topology()
+        .queue(&queue)
+        .broker("mq", broker.address(), &[headers])
+        .consumer("p", "mq", &[&prometheus_output(database.address)])
+        .write();
+    let consumer = deployment.start_consumer("p", &topology);
 
     let send = |session: &mut StompConnection, body: &str| {
         let headers = [

@@ -5,7 +5,7 @@ use std::process::Output;
 
 use tests::deployment::running_agent::RunningAgent;
 use tests::servers::carbon::CarbonCache;
-use tests::servers::carbon::web::GraphiteWeb;
+use tests::servers::carbon::web::GraphiteWebServer;
 use tests::short_or_full;
 
 use super::*;
@@ -160,7 +160,7 @@ fn a_reload_and_a_clean_restart_of_the_consumers_replay_nothing() {
     mesh.send_and_wait_for_acks(1000);
 
     for consumer in &mut mesh.consumers {
-        reload_topology(consumer);
+        consumer.reload(WAIT_TIMEOUT);
     }
     mesh.stop_consumers();
     mesh.restart_consumers();
@@ -239,7 +239,7 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
         ok_if(files.keys().any(|file| file.ends_with("droppedCreates.wsp")), files.len())
     });
 
-    let web = GraphiteWeb::start(&carbon);
+    let web = GraphiteWebServer::start(&carbon);
     let mut mesh = start_mesh_with_carbon(
         &broker,
         &carbon,

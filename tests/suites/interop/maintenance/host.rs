@@ -4,11 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::process::Signal;
 use tests::packetboat::{PacketboatProcess, binary_path, lossy_text};
 use tests::ports::TestPort;
 use tests::scratch::ScratchDir;
-use tests::wait::{ok_if, poll_until};
+use tests::wait::poll_until;
 
 use super::WAIT_TIMEOUT;
 
@@ -176,11 +175,6 @@ impl EmulatedHost {
     }
 
     fn reload_node(&mut self) {
-        let node = self.node.as_mut().unwrap();
-        let reloads = |node: &PacketboatProcess| node.log().matches("topology reloaded").count();
-        let previous_reloads = reloads(node);
-
-        node.signal(Signal::HUP);
-        poll_until(WAIT_TIMEOUT, "the reload", || ok_if(reloads(node) > previous_reloads, node.log()));
+        self.node.as_mut().unwrap().reload(WAIT_TIMEOUT);
     }
 }

@@ -4,20 +4,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, prometheus_output};
 use tests::faults::proxy::FaultProxy;
 use tests::mocks::mimir::MockMimir;
 use tests::packetboat::{self, PacketboatProcess, run_packetboat};
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::servers::broker::{self, BrokerServer, unique_queue};
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
 use tests::wait::{ok_if, poll_until};
 use tests::{programs, short_or_full};
 
 use super::message::{ProtoSeriesV1, encode_request, float_series, post};
-use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
+use super::{WAIT_TIMEOUT, query_database};
 
 /// The node between the sites and the central database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,6 @@ pub(super) struct RemoteWriteSite {
     pub(super) port: TestPort,
     /// The site's path to the middle node.
     proxy: FaultProxy,
-    _fixture: NodeFixture,
 }
 
 /// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
@@ -44,9 +43,9 @@ pub(super) struct RemoteWriteChain {
     pub(super) sites: [RemoteWriteSite; 2],
     pub(super) last_node: PacketboatProcess,
     topology: PathBuf,
-    _hub: NodeFixture,
+    last_node_dir: PathBuf,
     _broker: Option<BrokerServer>,
-    scratch: ScratchDir,
+    _deployment: Deployment,
 }
 
 impl RemoteWriteChain {
@@ -63,84 +62,53 @@ impl RemoteWriteChain {
         database: &str,
         keys: &str,
     ) -> Self {
-        let scratch = ScratchDir::new("road");
-        let hub = NodeFixture::new("hub");
-        let sites = ["east", "west"].map(|name| (name, NodeFixture::new(name), TestPort::reserve()));
-        let to = format!("\"prometheus+http://{database}\"");
+        let deployment = Deployment::new("road", &["east", "west", "hub", "db"]);
+        let hub = deployment.node("hub");
+        let sites = ["east", "west"].map(|name| (name, TestPort::reserve()));
         let broker = match middle {
             MiddleHop::Hub => None,
             MiddleHop::Broker(_) => Some(BrokerServer::shared(broker::BrokerKind::RabbitMq)),
         };
         let address = broker.as_ref().map_or(hub.stomp_address(), |broker| broker.address());
 
-        let (link_keys, middle_entries) = match middle {
-            MiddleHop::Hub => {
-                ("", hub.topology_entry(&scratch, &[&format!("forward: {{ name: db, to: {to} }}")]))
-            }
-            MiddleHop::Broker(link_keys) => {
-                let entry = broker::topology_entry("hub", address, &broker::write_passcode_file(&scratch));
-                let consumer = format!(
-                    "  db: {{ from: hub, to: {to}, listen: {{ http: \"{}\" }} }}",
-                    hub.http_address()
-                );
-                (
-                    link_keys,
-                    format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", unique_queue("road")),
-                )
-            }
+        let forward = match middle {
+            MiddleHop::Hub => format!("forward: {{ to: hub{keys} }}"),
+            MiddleHop::Broker(link_keys) => format!("forward: {{ to: hub{link_keys}{keys} }}"),
         };
+        let mut builder = deployment.topology();
+        for (name, port) in &sites {
+            let entry = deployment.agent_entry(name).listen("remote_write", port.address());
+            builder = builder.custom_agent(&entry, &[&forward]);
+        }
 
-        let forward = format!("forward: {{ to: hub{link_keys}{keys} }}");
-        let entries = sites
-            .iter()
-            .map(|(_, fixture, port)| remote_write_agent_entry(fixture, port, &scratch, &[&forward]));
-        let text = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{middle_entries}",
-            entries.collect::<String>()
-        );
-        let topology = scratch.write("topology.yaml", &text);
-
-        let dir = scratch.path().join("hub").display().to_string();
-        let arguments = if broker.is_some() {
-            vec!["consumer", "db", "--dead-letters", &dir]
-        } else {
-            vec!["agent", "hub"]
+        let output = prometheus_output(database);
+        builder = match middle {
+            MiddleHop::Hub => builder.agent("hub", &[&format!("forward: {{ name: db, {output} }}")]),
+            MiddleHop::Broker(_) => builder
+                .queue(&unique_queue("road"))
+                .broker("hub", address, &[])
+                .consumer("db", "hub", &[&output]),
         };
-        let mut last = PacketboatProcess::spawn_binary(
-            binaries[1],
-            &arguments,
-            &topology,
-            hub.http_address(),
-            &scratch,
-            &[],
-        );
-        last.wait_until_healthy();
+        let topology = builder.write();
 
-        let sites = sites.map(|(name, fixture, port)| {
+        let (last_node, last_name) = match middle {
+            MiddleHop::Hub => (deployment.start_agent_binary(binaries[1], "hub", &topology), "hub"),
+            MiddleHop::Broker(_) => (deployment.start_consumer_binary(binaries[1], "db", &topology), "db"),
+        };
+        let sites = sites.map(|(name, port)| {
             let proxy = FaultProxy::new(address);
-            let site_topology = scratch.write(
-                &format!("{name}.yaml"),
-                &text.replace(&address.to_string(), &proxy.address().to_string()),
-            );
-            let mut agent = PacketboatProcess::spawn_binary(
-                binaries[0],
-                &["agent", name],
-                &site_topology,
-                fixture.http_address(),
-                &scratch,
-                &[],
-            );
-            agent.wait_until_ready();
-            RemoteWriteSite { agent, port, proxy, _fixture: fixture }
+            let site_topology = builder.write_with_proxy(&format!("{name}.yaml"), address, &proxy);
+            let agent = deployment.start_agent_binary(binaries[0], name, &site_topology);
+            RemoteWriteSite { agent, port, proxy }
         });
 
         Self {
             sites,
-            last_node: last,
+            last_node,
             topology,
-            _hub: hub,
+            last_node_dir: deployment.path(last_name),
             _broker: broker,
-            scratch,
+            _deployment: deployment,
         }
     }
 
@@ -156,9 +124,7 @@ impl RemoteWriteChain {
     }
 
     pub(super) fn run_command(&self, words: &[&str]) -> (bool, String) {
-        let output = run_packetboat(
-            &[words, &["--dir", &self.scratch.path().join("hub").display().to_string()]].concat(),
-        );
+        let output = run_packetboat(&[words, &["--dir", &self.last_node_dir.display().to_string()]].concat());
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     }
 }

@@ -7,17 +7,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tests::deployment::node::NodeFixture;
+use tests::deployment::Deployment;
 use tests::faults::proxy::FaultProxy;
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::servers::prometheus::PrometheusVersion;
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, RemoteWriteSender, parse_samples};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
-use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
+use super::{WAIT_TIMEOUT, query_database};
 
 /// Each scrape lacks a quarter of these series. Each then gets a stale marker.
 const FLAPPING_SERIES: usize = 40;
@@ -189,10 +188,8 @@ fn wait_for_scrapes(sites: &[ScrapedSite], more: usize) {
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let (interval_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
-    let scratch = ScratchDir::new("remote-write-in");
+    let deployment = Deployment::new("remote-write-in", &["edge", "hub"]);
     let port = TestPort::reserve();
-    let edge = NodeFixture::new("edge");
-    let hub = NodeFixture::new("hub");
     let databases: Vec<DatabaseServer> = DatabaseProduct::all()
         .into_iter()
         .map(DatabaseServer::start)
@@ -202,17 +199,18 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
         format!("{{ name: {}, to: \"prometheus+http://{}\" }}", database.kind(), database.address())
     };
     let links = format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "));
-    let text = format!(
-        "mesh: test\nself_metrics: off\nagents:\n{}{}",
-        remote_write_agent_entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
-        hub.topology_entry(&scratch, &[&links])
-    );
+    let edge_entry = deployment.agent_entry("edge").listen("remote_write", port.address());
+    let builder = deployment
+        .topology()
+        .custom_agent(&edge_entry, &["forward: { to: hub }"])
+        .agent("hub", &[&links]);
 
     // The edge reaches the hub through the proxy.
-    let proxy = FaultProxy::new(hub.stomp_address());
-    let edge_text = text.replace(&hub.stomp_address().to_string(), &proxy.address().to_string());
-    let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
-    let mut edge = edge.start(&scratch.write("edge.yaml", &edge_text), &scratch);
+    let hub_address = deployment.node("hub").stomp_address();
+    let proxy = FaultProxy::new(hub_address);
+    let _hub = deployment.start_agent("hub", &builder.write_as("hub.yaml"));
+    let mut edge =
+        deployment.start_agent("edge", &builder.write_with_proxy("edge.yaml", hub_address, &proxy));
 
     let reference = DatabaseServer::start(DatabaseProduct::Prometheus);
     let mut sites = Vec::new();

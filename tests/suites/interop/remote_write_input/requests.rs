@@ -1,17 +1,16 @@
 //! Tests the responses to remote write requests, and samples that a scrape never produces.
 
 use std::ffi::OsStr;
-use std::io::Write as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use prost::Message as _;
 use tests::certificates::CertificateAuthority;
-use tests::deployment::node::{NodeFixture, wait_for_empty_backlog};
+use tests::deployment::node::wait_for_empty_backlog;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, binary_path, run_packetboat};
+use tests::packetboat::{PacketboatProcess, hash_passcode, run_packetboat};
 use tests::points::now_seconds;
 use tests::ports::TestPort;
-use tests::scratch::ScratchDir;
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
 use tests::wait::{ok_if, poll_until};
 
@@ -19,7 +18,7 @@ use super::message::{
     ProtoHistogram, ProtoRequestV2, ProtoSeriesV1, ProtoSeriesV2, RemoteWriteReply, encode_request,
     encode_snappy, float_series, post,
 };
-use super::{WAIT_TIMEOUT, query_database, remote_write_agent_entry};
+use super::{WAIT_TIMEOUT, query_database};
 
 const STALE_MARKER: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 const WRITE_PATH: &str = "/api/v1/write";
@@ -30,25 +29,25 @@ const V2_CONTENT_TYPE: (&str, &str) =
 struct RemoteWriteFixture {
     edge: PacketboatProcess,
     port: TestPort,
-    _agent: NodeFixture,
-    scratch: ScratchDir,
+    deployment: Deployment,
 }
 
 impl RemoteWriteFixture {
     /// `extra_keys` contains extra topology keys for the agent.
     fn start(extra_keys: &[&str]) -> Self {
-        let scratch = ScratchDir::new("remote-write-in");
+        let deployment = Deployment::new("remote-write-in", &["edge"]);
         let port = TestPort::reserve();
-        let agent = NodeFixture::new("edge");
 
-        let entry = remote_write_agent_entry(&agent, &port, &scratch, extra_keys);
-        let queues = "queues: { /queue/small: { max_size: 16MiB } }";
-        let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
+        let entry = deployment.agent_entry("edge").listen("remote_write", port.address());
+        let topology = deployment
+            .topology()
+            .setting("queues: { /queue/small: { max_size: 16MiB } }")
+            .custom_agent(&entry, extra_keys)
+            .write();
         Self {
-            edge: agent.start(&scratch.write("topology.yaml", &text), &scratch),
+            edge: deployment.start_agent("edge", &topology),
             port,
-            _agent: agent,
-            scratch,
+            deployment,
         }
     }
 
@@ -69,7 +68,7 @@ impl RemoteWriteFixture {
     }
 
     fn run_command(&self, words: &[&str]) -> Output {
-        let dir = self.scratch.path().join("edge").display().to_string();
+        let dir = self.deployment.path("edge").display().to_string();
         run_packetboat(&[words, &["--dir", &dir]].concat())
     }
 }
@@ -230,10 +229,7 @@ fn rules_and_routes_see_the_series_of_a_request() {
 #[test]
 fn graphite_gets_only_the_numbers() {
     let sink = MockGraphite::standalone();
-    let fixture = RemoteWriteFixture::start(&[&format!(
-        "forward: {{ name: g, to: \"graphite://{}\" }}",
-        sink.address()
-    )]);
+    let fixture = RemoteWriteFixture::start(&[&forward_to_graphite("g", sink.address())]);
 
     // The first batch has no line for Graphite at all.
     for values in [&[STALE_MARKER][..], &[f64::NAN, 7.0, f64::INFINITY]] {
@@ -377,17 +373,8 @@ fn a_sender_at_its_series_limit_learns_which_samples_are_rejected() {
 
 #[test]
 fn users_and_their_prefixes_guard_the_listener() {
-    let mut hash = Command::new(binary_path());
-    let mut hash = hash
-        .arg("passcode")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
-    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
-
-    let web = format!("passcode_hash: \"{}\", send: /queue/graphite, prefixes: web_", hash.trim());
+    let hash = hash_passcode("correct horse");
+    let web = format!("passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web_");
     let fixture = RemoteWriteFixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
     let status = |name, headers: &[_]| {
         fixture
@@ -409,22 +396,26 @@ fn users_and_their_prefixes_guard_the_listener() {
 
 #[test]
 fn the_listener_over_tls_asks_for_a_client_certificate() {
-    let scratch = ScratchDir::new("remote-write-in");
+    let deployment = Deployment::new("remote-write-in", &["edge"]);
     let port = TestPort::reserve();
-    let agent = NodeFixture::new("edge");
 
-    let authority = CertificateAuthority::new(scratch.path(), "ca");
+    let authority = CertificateAuthority::new(deployment.scratch().path(), "ca");
     let server = authority.issue("edge", &["DNS:localhost"], 1);
     let client = authority.issue("client", &["DNS:client"], 1);
     let [cert, key, ca] =
         [server.cert, server.key, authority.cert_path()].map(|path| path.display().to_string());
     let tls = format!("tls: {{ cert: {cert}, key: {key}, client_ca: {ca} }}");
-    let entry = remote_write_agent_entry(&agent, &port, &scratch, &[&tls])
-        .replace("remote_write:", "remote_write+tls:");
-    let _edge =
-        agent.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
+    let entry = deployment
+        .agent_entry("edge")
+        .listen("remote_write+tls", port.address());
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .custom_agent(&entry, &[&tls])
+        .write();
+    let _edge = deployment.start_agent("edge", &topology);
 
-    let file = scratch.path().join("body");
+    let file = deployment.path("body");
     std::fs::write(&file, encode_request([float_series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
 
     let status = |extra_args: &[&OsStr]| {

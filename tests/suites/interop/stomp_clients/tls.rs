@@ -51,10 +51,10 @@ fn check_client_over_tls(client: ThirdPartyClient, mutual: bool) {
 
 fn assert_rejects_unknown_ca(client: ThirdPartyClient, mutual: bool) {
     let edge = RunningAgent::for_tls_subscribers(mutual);
-    let own = edge.tls().and_then(|tls| tls.client_certificate.clone());
+    let client_certificate = edge.tls().and_then(|tls| tls.client_certificate.clone());
     let other = ClientTlsPaths {
         ca: CertificateAuthority::new(edge.scratch().path(), "other").cert_path(),
-        client_certificate: own,
+        client_certificate,
     };
 
     let points = TestPoints::new(&format!("other.{}", client.name()), 2, 4);

@@ -1,9 +1,6 @@
 //! The STOMP sink. Each SEND is persistent, and only its own RECEIPT confirms it. Brokers have a per-message cost, so
 //! small batches with consecutive sequence numbers are combined into one SEND for them.
 //!
-//! Watermarks are sent between batches without a receipt, because the next watermark supersedes a lost one. With
-//! end-to-end acknowledgements they also serve as heartbeats.
-//!
 //! This sink does not retry. Once the session has closed, dropping the sink releases its leases.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +8,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -24,14 +20,15 @@ use crate::link_error::ClassifyLinkError as _;
 use crate::sink::{Sink, SinkError, SinkEvent};
 use crate::stomp::{IncomingFrame, ReceiptFrame, StompClientConnection, StompSessionError};
 use crate::window::AckSample;
-use crate::wire::{
-    self, AckRequest, EncodedBatch, MessageEnvelope, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed,
-};
+use crate::wire::{self, AckRequest, EncodedBatch, SendSeq, SendSeqCounter, SenderStatusFeed, WatermarkFeed};
 use declarations::QueueRedeclarer;
+pub use watermarks::HEARTBEAT_CHECK_INTERVAL;
+use watermarks::WatermarkTrigger;
 pub use window::LaneWindow;
 
 mod declarations;
 pub mod queue;
+mod watermarks;
 mod window;
 
 /// How long closing the session may take.
@@ -47,15 +44,13 @@ const MAX_QUEUED_BYTES: usize = 256 * 1024;
 /// A SEND is flushed once it is half full.
 const FLUSH_THRESHOLD_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 
-/// How often a session checks whether heartbeats are due.
-pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
 /// Decides what a session requests from the nodes that read its broker queue.
 pub trait AckRequester: fmt::Debug + Send + Sync {
     /// The request for the next message, or `None` if acknowledgements cannot be received.
     fn ack_request(&self) -> Option<AckRequest>;
 
-    /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in between.
+    /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in
+    /// between.
     fn due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
 }
 
@@ -121,12 +116,6 @@ enum SessionWakeup {
     Flushed,
     NewWatermark,
     HeartbeatDue,
-}
-
-/// The lane and the extra headers with which each watermark is sent.
-struct WatermarkEnvelope {
-    lane: Lane,
-    headers: Vec<(&'static str, String)>,
 }
 
 fn priority_header(lane: Lane) -> (&'static str, &'static str) {
@@ -390,79 +379,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    /// Sends the latest watermarks unless the connection is congested. Unless they are heartbeats, they have backlog
-    /// priority at a broker, so that they never overtake a batch.
-    fn send_watermarks(&mut self, is_new: bool) {
-        let settings = &self.settings;
-        if settings.acks.is_some() {
-            self.heartbeat_at = Some(Instant::now() + HEARTBEAT_CHECK_INTERVAL);
-        }
-        if self.connection.queued_bytes() > MAX_QUEUED_BYTES {
-            return;
-        }
-
-        let mut watermarks: Vec<_> = settings
-            .watermarks
-            .latest()
-            .iter()
-            .map(|watermark| wire::encode_watermark_header(watermark))
-            .collect();
-
-        let mut envelopes = Vec::new();
-        if let Some(acks) = &settings.acks
-            && let Some(send_seqs) = &settings.send_seqs
-        {
-            let send_seq = send_seqs.peek();
-            for lane in acks.due_heartbeat_lanes(is_new) {
-                let heartbeat = MessageEnvelope {
-                    sender: &settings.node,
-                    send_seq,
-                    lane,
-                    is_heartbeat: true,
-                    ack_request: acks.ack_request(),
-                };
-                envelopes
-                    .push(WatermarkEnvelope { lane, headers: heartbeat.heartbeat_headers(&settings.mesh) });
-            }
-
-            // Heartbeats are needed even while the watermark is unknown.
-            if watermarks.is_empty() {
-                watermarks.push(wire::encode_watermark_header(b"{}"));
-            }
-        } else {
-            envelopes.push(WatermarkEnvelope { lane: Lane::Backlog, headers: Vec::new() });
-        }
-
-        let includes_sender_status = is_new && !settings.is_agent;
-        if includes_sender_status && let Some(envelope) = envelopes.first_mut() {
-            envelope
-                .headers
-                .extend(settings.sender_status.latest().into_headers());
-        }
-
-        for watermark in &watermarks {
-            for envelope in &envelopes {
-                self.send_watermark(watermark, envelope);
-            }
-        }
-    }
-
-    fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkEnvelope) {
-        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
-        let default_headers: &[_] = if *is_agent {
-            &[]
-        } else {
-            &[("persistent", "true"), priority_header(envelope.lane), ANYCAST_HEADER]
-        };
-        let headers = [(wire::WATERMARK_HEADER, watermark)]
-            .into_iter()
-            .chain(borrow_headers(&envelope.headers))
-            .chain(borrow_headers(send_headers))
-            .chain(default_headers.iter().copied());
-
-        self.connection.send(queue, headers, &Bytes::new());
-    }
-
     fn on_session_error(&mut self, error: StompSessionError) {
         match &error {
             StompSessionError::BatchRejected { receipt, text } => {
@@ -551,8 +467,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         match result {
             Ok(SessionWakeup::Frame(IncomingFrame::Receipt(receipt))) => self.on_receipt(receipt),
             Ok(SessionWakeup::Frame(IncomingFrame::Message(_)) | SessionWakeup::Flushed) => {}
-            Ok(SessionWakeup::NewWatermark) => self.send_watermarks(true),
-            Ok(SessionWakeup::HeartbeatDue) => self.send_watermarks(false),
+            Ok(SessionWakeup::NewWatermark) => self.send_watermarks(WatermarkTrigger::NewWatermark),
+            Ok(SessionWakeup::HeartbeatDue) => self.send_watermarks(WatermarkTrigger::HeartbeatTimer),
             Err(error) => self.on_session_error(error),
         }
     }
@@ -589,7 +505,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
-    /// Returns `Ok` even if the session closes during the call. [`Sink::next_event`] reports that after all earlier events.
+    /// Returns `Ok` even if the session closes during the call. [`Sink::next_event`] reports that after all earlier
+    /// events.
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
         if let Some(error) = &self.fatal_error {
             return Err(error.clone());

@@ -1,8 +1,8 @@
 //! Ensures that a link's destination queue exists in RabbitMQ.
 //!
 //! RabbitMQ confirms and then drops a message for a queue that does not exist. It creates the queue for `/queue/NAME`
-//! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare_queue`] and [`check_queue_exists`] therefore
-//! each consume a dedicated session.
+//! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare_queue`] and
+//! [`check_queue_exists`] therefore each consume a dedicated session.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::pin::pin;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::driver::{INITIAL_MAX_UNACKED_BYTES, READ_PAUSE_TIMEOUT};
+use super::driver::flow_control::{INITIAL_MAX_UNACKED_BYTES, READ_PAUSE_TIMEOUT};
 use super::*;
 
 #[tokio::test]

@@ -112,7 +112,7 @@ impl HttpConnection {
                 }
             }
         };
-        let (requests, driver) = http1::Builder::new()
+        let (request_sender, driver) = http1::Builder::new()
             .max_buf_size(MAX_READ_BUFFER_BYTES)
             .handshake(TokioIo::new(transport))
             .await?;
@@ -121,14 +121,7 @@ impl HttpConnection {
         let address = endpoint.to_string();
         let host = HeaderValue::from_str(address.strip_suffix(default_port).unwrap_or(&address))?;
 
-        Ok((
-            Self {
-                request_sender: requests,
-                driver: Box::pin(driver).fuse(),
-                host,
-            },
-            path,
-        ))
+        Ok((Self { request_sender, driver: Box::pin(driver).fuse(), host }, path))
     }
 
     /// Whether the server has not closed the connection.

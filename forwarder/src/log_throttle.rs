@@ -97,9 +97,9 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    fn summary(lasted: u64, attempts: u64) -> Option<OutageSummary> {
-        let lasted = seconds(lasted);
-        Some(OutageSummary { duration: lasted, attempts })
+    fn summary(duration: u64, attempts: u64) -> Option<OutageSummary> {
+        let duration = seconds(duration);
+        Some(OutageSummary { duration, attempts })
     }
 
     #[test]

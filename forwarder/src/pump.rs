@@ -189,9 +189,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
             SinkEvent::PartiallyAccepted { lease, reason, accepted_lines } => {
                 self.on_partially_accepted(lease, &reason, accepted_lines).await?
             }
-            SinkEvent::Lost { leases, may_be_poison: may_be_at_fault } => {
-                self.on_lost(leases, may_be_at_fault)
-            }
+            SinkEvent::Lost { leases, may_be_poison } => self.on_lost(leases, may_be_poison),
             SinkEvent::CapacityAvailable => {}
         }
         Ok(())
@@ -269,13 +267,13 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
 
     /// Releases the leases for resending. A batch that was sent alone and may have caused the loss enters retry backoff
     /// instead.
-    fn on_lost(&mut self, leases: Vec<Lease>, may_be_at_fault: bool) {
+    fn on_lost(&mut self, leases: Vec<Lease>, may_be_poison: bool) {
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
         for key in &keys {
             self.in_flight.remove(key);
         }
 
-        if may_be_at_fault {
+        if may_be_poison {
             let needs_backoff = self.poison_detector.on_lost(&keys);
             if needs_backoff {
                 self.back_off_suspects(leases);

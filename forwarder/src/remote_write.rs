@@ -1,9 +1,9 @@
 //! The storage format for Prometheus remote write requests. No I/O.
 //!
 //! A request is split into batch-sized chunks. A chunk consists of a zero byte (no line starts with one), the
-//! [`RemoteWriteSenderInfo`], and a remote write 1.0 message. Each field of that message is an entry that, like a line, contains at
-//! most one sample, so chunks can be joined and split by copying bytes. Two extra series fields carry the metadata and
-//! start timestamp of version 2.0.
+//! [`RemoteWriteSenderInfo`], and a remote write 1.0 message. Each field of that message is an entry that, like a line,
+//! contains at most one sample, so chunks can be joined and split by copying bytes. Two extra series fields carry the
+//! metadata and start timestamp of version 2.0.
 //!
 //! A chunk is converted to lines only for a receiver that supports nothing else. Those lines also fit in one batch.
 

@@ -1,9 +1,9 @@
 //! Dictionary and delta encoding for metrics, in the format "series code 1". Each name is written once, and each value
 //! as a delta from the previous value of its series. No I/O.
 //!
-//! An [`SeriesEncoder`] and its [`SeriesDecoder`] maintain identical copies of a series `dictionary`. The encoder splits its input
-//! into `record`s, one per metric, and distributes their fields over the `columns` of a chunk. zstd then compresses
-//! each column. Lines and remote write chunks compress well, and any other input also round-trips exactly.
+//! A [`SeriesEncoder`] and its [`SeriesDecoder`] maintain identical copies of a series `dictionary`. The encoder splits
+//! its input into `record`s, one per metric, and distributes their fields over the `columns` of a chunk. zstd then
+//! compresses each column. Lines and remote write chunks compress well, and any other input also round-trips exactly.
 //!
 //! A connection keeps one dictionary for its lifetime. Spools store this encoding in blocks, each with its own
 //! dictionary, so the format must not change. `docs/formats.md` describes it.

@@ -104,8 +104,8 @@ pub trait Sink: Send {
         FailedEndpoints::default()
     }
 
-    /// Whether one more lease fits into the window. Capacity only returns together with an [`SinkEvent`], so a caller that
-    /// waits for events cannot miss it.
+    /// Whether one more lease fits into the window. Capacity only returns together with a [`SinkEvent`], so a caller
+    /// that waits for events cannot miss it.
     fn has_capacity(&self) -> bool;
 
     /// Returns the leases that the sink still had when it ended, in the order in which they were sent, if one

@@ -2,8 +2,8 @@
 //! writes frame heads (command and headers), and `heartbeat` negotiates intervals. This module does not handle leases.
 //!
 //! `inbox` splits the received stream into frames, and `codec` parses them. `codec` also writes frames. It is the only
-//! module that uses tokio-stomp, which keeps that crate replaceable. [`StompClientConnection`] logs in, and exchanges frames and
-//! heartbeats over any stream. Between nodes, [`compression`] compresses frames.
+//! module that uses tokio-stomp, which keeps that crate replaceable. [`StompClientConnection`] logs in, and exchanges
+//! frames and heartbeats over any stream. Between nodes, [`compression`] compresses frames.
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 //! - plain: the lines of all parts, joined by LF, without a final LF. Consumers that write each body into
 //!   Graphite's socket depend on this.
 //! - zstd: the stored zstd frames of the parts, concatenated.
-//! - series: the decoded content of all parts. It is sent in an [encoded frame](crate::stomp::code), which compresses
+//! - series: the decoded content of all parts. It is sent in an [encoded frame](crate::stomp::compression), which compresses
 //!   it and carries the checksum. The receiver recompresses the parts.
 //!
 //! A remote write chunk is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
@@ -78,8 +78,9 @@ pub const ZSTD_ENCODING: &str = "zstd";
 /// The encoding name for a body in an encoded frame. Nodes advertise support under the same name.
 pub const SERIES_ENCODING: &str = "series";
 
-/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`CRC_HEADER`], [`PARTS_HEADER`], [`CONTENT_ENCODING_HEADER`], a [`SenderStatusFeed`]
-/// header, the send sequence number and the acknowledgement request.
+/// The eight identity headers, plus [`LANE_HEADER`] or [`UNAWAITED_HEADER`], [`CRC_HEADER`], [`PARTS_HEADER`],
+/// [`CONTENT_ENCODING_HEADER`], a [`SenderStatusFeed`] header, the send sequence number and the acknowledgement
+/// request.
 const MAX_BATCH_HEADERS: usize = 8 + 7;
 
 /// A batch in wire format.

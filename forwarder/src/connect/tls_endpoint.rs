@@ -1,7 +1,8 @@
 //! Keeps the certificate expiry of a next hop up to date.
 //!
-//! A session may outlive its certificate, and a standby endpoint has no session at all. [`TlsEndpoint::refresh_certificate_expiry`]
-//! therefore performs a separate handshake when the recorded expiry is missing or stale.
+//! A session may outlive its certificate, and a standby endpoint has no session at all.
+//! [`TlsEndpoint::refresh_certificate_expiry`] therefore performs a separate handshake when the recorded expiry is
+//! missing or stale.
 
 use std::time::Duration;
 

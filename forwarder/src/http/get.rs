@@ -53,8 +53,12 @@ pub(crate) fn format_reason(reason: &str) -> String {
 }
 
 /// Returns the response body of `GET url` if the status is 2xx.
-pub async fn get_text(url: &Uri, limit: Duration, tls: &LazyTlsCredentials) -> Result<String, HttpGetError> {
-    let response = StreamingResponse::get(url, &[], limit, tls).await?;
+pub async fn get_text(
+    url: &Uri,
+    timeout: Duration,
+    tls: &LazyTlsCredentials,
+) -> Result<String, HttpGetError> {
+    let response = StreamingResponse::get(url, &[], timeout, tls).await?;
     response.read_to_string(MAX_RESPONSE_BYTES, Duration::ZERO).await
 }
 
@@ -63,21 +67,21 @@ pub struct StreamingResponse {
     connection: HttpConnection,
     body: Incoming,
     received_bytes: usize,
-    /// The part of the `limit` that the server has not used yet.
+    /// The part of the `timeout` that the server has not used yet.
     remaining_time: Duration,
     timeout: Duration,
 }
 
 impl StreamingResponse {
-    /// Sends `GET url` with `headers`, and checks for a 2xx status. `limit` is the timeout for the whole response,
+    /// Sends `GET url` with `headers`, and checks for a 2xx status. `timeout` applies to the whole response,
     /// excluding the time between calls to [`StreamingResponse::next_chunk`].
     pub async fn get(
         url: &Uri,
         headers: &[(&'static str, String)],
-        limit: Duration,
+        timeout: Duration,
         tls: &LazyTlsCredentials,
     ) -> Result<Self, HttpGetError> {
-        Self::get_with_status_check(|status| status.is_success(), url, headers, limit, tls).await
+        Self::get_with_status_check(|status| status.is_success(), url, headers, timeout, tls).await
     }
 
     /// Like [`StreamingResponse::get`], but `is_acceptable` decides whether a status is acceptable.
@@ -85,14 +89,14 @@ impl StreamingResponse {
         is_acceptable: fn(StatusCode) -> bool,
         url: &Uri,
         headers: &[(&'static str, String)],
-        limit: Duration,
+        timeout: Duration,
         tls: &LazyTlsCredentials,
     ) -> Result<Self, HttpGetError> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         let (connection, body) =
-            match timeout_at(deadline, send_get_request(is_acceptable, url, headers, limit, tls)).await {
+            match timeout_at(deadline, send_get_request(is_acceptable, url, headers, timeout, tls)).await {
                 Ok(response) => response?,
-                Err(_) => return Err(HttpGetError::Timeout(RoundedDuration(limit))),
+                Err(_) => return Err(HttpGetError::Timeout(RoundedDuration(timeout))),
             };
 
         if body.size_hint().lower() > MAX_RESPONSE_BYTES as u64 {
@@ -103,7 +107,7 @@ impl StreamingResponse {
             body,
             received_bytes: 0,
             remaining_time: deadline - Instant::now(),
-            timeout: limit,
+            timeout,
         })
     }
 
@@ -166,11 +170,11 @@ async fn send_get_request(
     is_acceptable: fn(StatusCode) -> bool,
     url: &Uri,
     headers: &[(&'static str, String)],
-    limit: Duration,
+    timeout: Duration,
     tls: &LazyTlsCredentials,
 ) -> Result<(HttpConnection, Incoming), HttpGetError> {
     let tls = if is_https(url) { Some(tls) } else { None };
-    let (mut connection, _) = HttpConnection::open(&endpoint_from_url(url), None, tls, limit).await?;
+    let (mut connection, _) = HttpConnection::open(&endpoint_from_url(url), None, tls, timeout).await?;
 
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
@@ -270,13 +274,13 @@ mod tests {
             client
         };
 
-        let limit = Duration::from_secs(60);
+        let timeout = Duration::from_secs(60);
         let tls = LazyTlsCredentials::default();
-        let (page, mut client) = tokio::join!(StreamingResponse::get(&url, &[], limit, &tls), server);
+        let (page, mut client) = tokio::join!(StreamingResponse::get(&url, &[], timeout, &tls), server);
         let mut page = page.unwrap();
 
         tokio::time::pause();
-        tokio::time::advance(2 * limit).await;
+        tokio::time::advance(2 * timeout).await;
         tokio::time::resume();
 
         let (chunk, _) = tokio::join!(page.next_chunk(), client.write_all(b"a"));

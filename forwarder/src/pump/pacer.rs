@@ -234,9 +234,9 @@ pub struct PacedSource<S> {
 }
 
 impl<S> PacedSource<S> {
-    /// Wraps `source`, which feeds `lane` of a link with this `pace`.
-    pub fn new(source: S, lane: Lane, pace: LinkPacer) -> Self {
-        Self { source, lane, pacer: pace, catch_up: None }
+    /// Wraps `source`, which feeds `lane` of a link with this `pacer`.
+    pub fn new(source: S, lane: Lane, pacer: LinkPacer) -> Self {
+        Self { source, lane, pacer, catch_up: None }
     }
 
     /// Also limits the catch-up rate of a remote write backlog, so that it does not pile up in a broker.
@@ -335,24 +335,24 @@ mod tests {
 
     /// Sends on both lanes for `seconds`, as fast as allowed, with the fresh lane capped at `fresh_rate`. Returns the
     /// lines sent per lane and the longest delay of a fresh batch.
-    fn simulate_both_lanes(pace: &LinkPacer, seconds: u32, fresh_rate: u32) -> ([u64; 2], Duration) {
+    fn simulate_both_lanes(pacer: &LinkPacer, seconds: u32, fresh_rate: u32) -> ([u64; 2], Duration) {
         let start = Instant::now();
         let mut sent_lines = [0; 2];
         let mut next_fresh_at = start;
         let mut max_delay = Duration::ZERO;
         for step in 0..seconds * 1000 {
             let now = start + Duration::from_millis(1) * step;
-            if now >= next_fresh_at && pace.poll_send_time(Lane::Fresh, now).is_none() {
-                pace.on_sent(Lane::Fresh, LINES_PER_BATCH, now);
+            if now >= next_fresh_at && pacer.poll_send_time(Lane::Fresh, now).is_none() {
+                pacer.on_sent(Lane::Fresh, LINES_PER_BATCH, now);
                 sent_lines[Lane::Fresh as usize] += LINES_PER_BATCH;
                 max_delay = max_delay.max(now - next_fresh_at);
                 next_fresh_at += SECOND * 100 / fresh_rate;
             }
 
-            while pace.poll_send_time(Lane::Backlog, now).is_none()
-                && pace.lock_rate_limit().max_rate.is_some()
+            while pacer.poll_send_time(Lane::Backlog, now).is_none()
+                && pacer.lock_rate_limit().max_rate.is_some()
             {
-                pace.on_sent(Lane::Backlog, LINES_PER_BATCH, now);
+                pacer.on_sent(Lane::Backlog, LINES_PER_BATCH, now);
                 sent_lines[Lane::Backlog as usize] += LINES_PER_BATCH;
             }
         }
@@ -380,27 +380,27 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_queues_of_a_link_share_its_rate() {
-        let pace = LinkPacer::new(Some(100));
+        let pacer = LinkPacer::new(Some(100));
         let now = Instant::now();
-        let other_queue = pace.for_another_queue();
+        let other_queue = pacer.for_another_queue();
 
         for lane in Lane::ALL {
-            pace.on_sent(lane, 1000, now);
+            pacer.on_sent(lane, 1000, now);
             assert!(other_queue.poll_send_time(lane, now).is_some(), "{lane:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn high_latency_does_not_throttle_the_backlog() {
-        let pace = LinkPacer::new(None);
+        let pacer = LinkPacer::new(None);
         let now = Instant::now();
         let check = |wait, must_yield: bool| {
-            pace.lock_scheduler().fresh_waiting_since = Some(now);
-            assert_eq!(pace.poll_send_time(Lane::Backlog, now + wait).is_some(), must_yield, "{wait:?}");
+            pacer.lock_scheduler().fresh_waiting_since = Some(now);
+            assert_eq!(pacer.poll_send_time(Lane::Backlog, now + wait).is_some(), must_yield, "{wait:?}");
         };
 
         check(SECOND, true);
-        pace.lock_scheduler().on_fresh_confirmed(now + SECOND * 3);
+        pacer.lock_scheduler().on_fresh_confirmed(now + SECOND * 3);
         check(SECOND * 3, false);
         check(SECOND * 4, true);
     }
@@ -409,15 +409,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_batches_use_the_whole_rate() {
         for lane in Lane::ALL {
-            let pace = LinkPacer::new(Some(100_000));
+            let pacer = LinkPacer::new(Some(100_000));
             let start = Instant::now();
             let mut now = start;
             let mut sent_lines = 0;
             while now < start + SECOND * 10 {
-                if let Some(next_send_at) = pace.poll_send_time(lane, now) {
+                if let Some(next_send_at) = pacer.poll_send_time(lane, now) {
                     now = next_send_at;
                 } else {
-                    pace.on_sent(lane, LINES_PER_BATCH, now);
+                    pacer.on_sent(lane, LINES_PER_BATCH, now);
                     sent_lines += LINES_PER_BATCH;
                 }
             }
@@ -428,58 +428,58 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fresh_batches_do_not_wait_for_a_large_batch_of_the_backlog() {
-        let pace = LinkPacer::new(Some(100));
+        let pacer = LinkPacer::new(Some(100));
         let start = Instant::now();
-        pace.on_sent(Lane::Backlog, 3000, start);
+        pacer.on_sent(Lane::Backlog, 3000, start);
 
         for second in 0..30 {
             let now = start + SECOND * second;
-            assert!(pace.poll_send_time(Lane::Backlog, now).is_some());
-            assert_eq!(pace.poll_send_time(Lane::Fresh, now), None);
-            pace.on_sent(Lane::Fresh, 50, now);
+            assert!(pacer.poll_send_time(Lane::Backlog, now).is_some());
+            assert_eq!(pacer.poll_send_time(Lane::Fresh, now), None);
+            pacer.on_sent(Lane::Fresh, 50, now);
         }
 
-        assert!(pace.poll_send_time(Lane::Backlog, start + SECOND * 40).is_some(), "both share the rate");
-        assert_eq!(pace.poll_send_time(Lane::Backlog, start + SECOND * 45), None);
+        assert!(pacer.poll_send_time(Lane::Backlog, start + SECOND * 40).is_some(), "both share the rate");
+        assert_eq!(pacer.poll_send_time(Lane::Backlog, start + SECOND * 45), None);
     }
 
     /// The pump reports waiting batches after each step, but a session without fresh batches never completes a step.
     #[tokio::test(start_paused = true)]
     async fn a_closed_fresh_session_does_not_throttle_the_backlog() {
-        let pace = LinkPacer::new(None);
+        let pacer = LinkPacer::new(None);
         let model = MockSource::with_batches(0);
         let stop = CancellationToken::new();
-        let mut fresh = PacedSource::new(model.clone(), Lane::Fresh, pace.clone());
+        let mut fresh = PacedSource::new(model.clone(), Lane::Fresh, pacer.clone());
         let later = Instant::now() + SECOND * 2;
 
         fresh.set_waiting_since(Some(Instant::now()));
-        assert!(pace.poll_send_time(Lane::Backlog, later).is_some());
+        assert!(pacer.poll_send_time(Lane::Backlog, later).is_some());
 
         stop.cancel();
         let mut session = MockUpstream::new(&model, 1, IdleUpstream).open_session();
         pump(&mut fresh, &mut session, &mut PoisonDetector::new(false), &new_link_watch(), &stop).await;
-        assert_eq!(pace.poll_send_time(Lane::Backlog, later), None);
+        assert_eq!(pacer.poll_send_time(Lane::Backlog, later), None);
 
         fresh.set_waiting_since(Some(Instant::now()));
         drop(fresh);
-        assert_eq!(pace.poll_send_time(Lane::Backlog, later), None);
+        assert_eq!(pacer.poll_send_time(Lane::Backlog, later), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn while_fresh_batches_wait_the_backlog_has_one_turn_in_ten() {
-        let pace = LinkPacer::new(None);
+        let pacer = LinkPacer::new(None);
         let now = Instant::now() + SECOND;
-        assert_eq!(pace.poll_send_time(Lane::Backlog, now), None);
+        assert_eq!(pacer.poll_send_time(Lane::Backlog, now), None);
 
-        pace.lock_scheduler().fresh_waiting_since = Some(now - SECOND);
+        pacer.lock_scheduler().fresh_waiting_since = Some(now - SECOND);
         for _ in 0..3 {
             for _ in 0..FRESH_BATCHES_PER_BACKLOG_BATCH {
-                assert!(pace.poll_send_time(Lane::Backlog, now).is_some());
-                assert_eq!(pace.poll_send_time(Lane::Fresh, now), None);
-                pace.on_sent(Lane::Fresh, 1, now);
+                assert!(pacer.poll_send_time(Lane::Backlog, now).is_some());
+                assert_eq!(pacer.poll_send_time(Lane::Fresh, now), None);
+                pacer.on_sent(Lane::Fresh, 1, now);
             }
-            assert_eq!(pace.poll_send_time(Lane::Backlog, now), None);
-            pace.on_sent(Lane::Backlog, 1, now);
+            assert_eq!(pacer.poll_send_time(Lane::Backlog, now), None);
+            pacer.on_sent(Lane::Backlog, 1, now);
         }
     }
 }

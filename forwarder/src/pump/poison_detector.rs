@@ -46,9 +46,9 @@ struct SessionDeliveryRecord {
 impl PoisonDetector {
     /// With strict ordering, a timeout never puts a batch into retry backoff: later batches would overtake it, and a
     /// full next hop times out on every batch.
-    pub fn new(is_in_order: bool) -> Self {
+    pub fn new(is_ordered: bool) -> Self {
         Self {
-            is_ordered: is_in_order,
+            is_ordered,
             suspects: HashSet::new(),
             max_in_flight: usize::MAX,
             isolated_batch: None,
@@ -231,13 +231,13 @@ mod tests {
 
     #[test]
     fn only_a_batch_that_was_sent_alone_backs_off() {
-        for (is_in_order, end, backs_off) in [
+        for (is_ordered, end, backs_off) in [
             (false, upstream_error(), true),
             (false, TIMEOUT_ERROR, true),
             (true, connection_closed(), true),
             (true, TIMEOUT_ERROR, false),
         ] {
-            let mut detector = PoisonDetector::new(is_in_order);
+            let mut detector = PoisonDetector::new(is_ordered);
             assert!(!simulate_session(&mut detector, 0..0, 0..1, &end), "the in-flight limit was above one");
             assert_eq!(simulate_session(&mut detector, 0..0, 0..1, &end), backs_off, "{end:?}");
         }

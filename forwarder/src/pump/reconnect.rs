@@ -1,9 +1,9 @@
 //! Connects, runs the pump, and reconnects when a session closes. Retries indefinitely.
 //!
-//! [`pump_with_reconnect`] runs an agent's link. Its source is the spool, which is always available, so only the upstream
-//! needs a connection. [`consume_with_reconnect`] runs a consumer. It opens the Graphite pool first and subscribes once the pool
-//! is connected. The subscription then outlives the pool, because some brokers drop a message after too many
-//! redeliveries.
+//! [`pump_with_reconnect`] runs an agent's link. Its source is the spool, which is always available, so only the
+//! upstream needs a connection. [`consume_with_reconnect`] runs a consumer. It opens the Graphite pool first and
+//! subscribes once the pool is connected. The subscription then outlives the pool, because some brokers drop a message
+//! after too many redeliveries.
 
 use std::future::Future;
 use std::pin::pin;
@@ -61,8 +61,8 @@ struct Reconnector<C> {
 }
 
 impl<C: Connect> Reconnector<C> {
-    fn new(connect: C, retry: ReconnectBackoff) -> Self {
-        Self { connector: connect, backoff: retry, has_failed: false }
+    fn new(connector: C, backoff: ReconnectBackoff) -> Self {
+        Self { connector, backoff, has_failed: false }
     }
 
     /// Retries until a connection succeeds, backing off after each failure. Cancel-safe.

@@ -307,8 +307,8 @@ impl LinkWatch {
         self.inner.in_flight.for_lane(self.lane)
     }
 
-    /// Records that a session was established. `rejects_all` means that the upstream has recently rejected everything. The
-    /// link then keeps that state until a batch is confirmed.
+    /// Records that a session was established. `rejects_all` means that the upstream has recently rejected everything.
+    /// The link then keeps that state until a batch is confirmed.
     pub(crate) fn on_connected(&self, rejects_all: bool) {
         let mut data = self.lock_data();
         if self.lane == Lane::Backlog {

@@ -83,8 +83,8 @@ impl RemoteWriteChunker {
         }
     }
 
-    /// Adds a series whose [name](RemoteWriteSeries::tagged_name) is `name_bytes` long. Returns the samples that are too large for any
-    /// chunk.
+    /// Adds a series whose [name](RemoteWriteSeries::tagged_name) is `name_bytes` long. Returns the samples that are
+    /// too large for any chunk.
     pub fn add_series<'a>(
         &mut self,
         series: &RemoteWriteSeries<'a>,

@@ -10,7 +10,7 @@ use super::lines::sanitize_labels;
 use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_varint_field};
 use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSeries, SamplePoint};
 
-// The field numbers of `ReadRequest`, `RemoteReadQuery` and `LabelMatcher`.
+// The field numbers of `ReadRequest`, `Query` and `LabelMatcher`.
 const REQUEST_QUERIES: u8 = 1;
 const QUERY_START_TIMESTAMP: u8 = 1;
 const QUERY_END_TIMESTAMP: u8 = 2;
@@ -37,11 +37,11 @@ pub(crate) struct RemoteReadQuery {
 pub(crate) struct StoredSamples<'a>(Vec<SamplePoint<'a>>);
 
 impl RemoteReadQuery {
-    /// A query for the series of `entry`, under the name that [`super::Writer`] gives it.
+    /// A query for the series of `entry`, under the name that [`super::RemoteWriteEncoder`] gives it.
     pub(crate) fn new(
         entry: &[u8],
         has_plain_names: bool,
-        times_ms: RangeInclusive<i64>,
+        time_range_ms: RangeInclusive<i64>,
     ) -> Result<Self, MalformedProtobufError> {
         let RemoteWriteItem::Series(series) = RemoteWriteItem::from_entry(entry)? else {
             return Err(MalformedProtobufError);
@@ -63,7 +63,7 @@ impl RemoteReadQuery {
                 .map(|&(name, value)| (name.into(), value.into()))
                 .collect(),
         };
-        Ok(Self { labels, time_range_ms: times_ms })
+        Ok(Self { labels, time_range_ms })
     }
 
     fn has_label(&self, label: &[u8]) -> bool {

@@ -54,11 +54,11 @@ const EXPORTED_NAME_TAG: &str = "exported_name";
 pub struct VerbatimSeries<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
-    /// See [`super::Series::write_key`].
+    /// See [`super::RemoteWriteSeries::write_key`].
     pub key: &'a [u8],
     /// The rest of the field, after the key.
     sample: &'a [u8],
-    /// The length of its [name](super::Series::tagged_name).
+    /// The length of its [name](super::RemoteWriteSeries::tagged_name).
     pub(super) name_bytes: usize,
     /// In ms since the Unix epoch.
     pub time_ms: i64,
@@ -94,7 +94,7 @@ impl<'a> VerbatimSeries<'a> {
         Some(Self { field, key, sample, name_bytes, time_ms })
     }
 
-    /// Like [`super::Series::apply_tag_edits`]. The result is written to `buffer`.
+    /// Like [`super::RemoteWriteSeries::apply_tag_edits`]. The result is written to `buffer`.
     #[inline]
     pub fn with_tag_edits(self, edits: &TagEdits, buffer: &'a mut Vec<u8>) -> Self {
         if edits.is_empty() {
@@ -206,7 +206,7 @@ fn escaped_tag_length(label: &[u8], value: &[u8]) -> Option<usize> {
     Some(escaped_tag.len())
 }
 
-/// Whether `rest` consists of metadata and an optional start timestamp, as [`super::Series`] writes them.
+/// Whether `rest` consists of metadata and an optional start timestamp, as [`super::RemoteWriteSeries`] writes them.
 fn is_metadata_and_start_timestamp(mut rest: &[u8]) -> bool {
     let Some(mut metadata) = take_long_field(METADATA_KEY, &mut rest) else {
         return false;

@@ -178,8 +178,8 @@ impl<K: Copy + Default> SeriesDictionary<K> {
 /// Reserves capacity for `additional` elements. The default doubling could use twice the granted memory.
 ///
 /// Vectors that grow alternately fragment the heap with free chunks of their own size. A large vector therefore first
-/// reserves [`MMAP_THRESHOLD_BYTES`], so that glibc gives it a separate mapping, which it keeps when it shrinks to the required
-/// size.
+/// reserves [`MMAP_THRESHOLD_BYTES`], so that glibc gives it a separate mapping, which it keeps when it shrinks to the
+/// required size.
 pub(super) fn reserve_without_doubling<T>(vector: &mut Vec<T>, additional: usize) {
     let spare_capacity = vector.capacity() - vector.len();
     if spare_capacity >= additional {

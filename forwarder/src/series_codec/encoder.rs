@@ -17,7 +17,7 @@ use super::dictionary::SeriesDictionary;
 use super::record::{MetricRecord, RecordName, RecordParser, RecordValue};
 use super::{MAX_CHUNK_BYTES, op};
 
-/// Writes chunks. A single [`super::Decoder`] must read all of them, in order.
+/// Writes chunks. A single [`super::SeriesDecoder`] must read all of them, in order.
 #[derive(Debug, Default)]
 pub struct SeriesEncoder {
     dictionary: SeriesDictionary<u64>,

@@ -14,8 +14,8 @@
 //! kind of receipt proves that whisper has written the lines.
 //!
 //! `pool` is a state machine without I/O that makes all decisions, and `fin` classifies each FIN. This file runs the
-//! pool's actions on the sockets of a [`SocketConnector`]. There is no background task, so the pump must poll [`Sink::next_event`]
-//! continuously.
+//! pool's actions on the sockets of a [`SocketConnector`]. There is no background task, so the pump must poll
+//! [`Sink::next_event`] continuously.
 
 mod connection;
 mod endpoint;

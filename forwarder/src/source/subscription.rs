@@ -1,7 +1,7 @@
 //! A STOMP subscription as a source: MESSAGE -> check -> lease -> ACK.
 //!
-//! A [`StompSubscription`] leases messages as batches, and its [`SubscriptionDriver`] maintains the STOMP session. Run the
-//! driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow receiver does not
+//! A [`StompSubscription`] leases messages as batches, and its [`SubscriptionDriver`] maintains the STOMP session. Run
+//! the driver concurrently with the pump. It sends heartbeats while leases are outstanding, so a slow receiver does not
 //! cause a disconnect.
 //!
 //! ```text

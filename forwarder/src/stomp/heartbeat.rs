@@ -22,8 +22,8 @@ impl HeartbeatIntervals {
     const NONE: Self = Self { send_interval: None, read_timeout: None };
 
     /// Negotiates intervals as specified in "Heart-beating" in STOMP 1.1 and 1.2. `our_offer` applies to both
-    /// directions. `peer_offer` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns `None` if that header is
-    /// malformed.
+    /// directions. `peer_offer` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns `None` if that header
+    /// is malformed.
     pub(super) fn negotiate(our_offer: Duration, peer_offer: Option<&str>) -> Option<Self> {
         let Some(peer_offer) = peer_offer else {
             return Some(Self::NONE);
@@ -70,10 +70,10 @@ pub(super) struct HeartbeatTimer {
 
 impl HeartbeatTimer {
     /// Creates the timers for a stream that has not negotiated heartbeats yet.
-    pub(super) fn new(stall_limit: Duration, now: Instant) -> Self {
+    pub(super) fn new(write_timeout: Duration, now: Instant) -> Self {
         Self {
             intervals: HeartbeatIntervals::NONE,
-            write_timeout: stall_limit,
+            write_timeout,
             last_peer_activity_at: now,
             last_write_at: now,
             is_reading: true,

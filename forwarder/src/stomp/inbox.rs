@@ -141,12 +141,12 @@ impl FrameInbox {
             return self.next_frame();
         }
 
-        let Some(RestoredFrame { frame, head_bytes, encoded_bytes: code_bytes }) =
+        let Some(RestoredFrame { frame, head_bytes, encoded_bytes }) =
             frame_codec.decode_frame(&self.buffer)?
         else {
             return Ok(None);
         };
-        self.buffer.advance(code_bytes);
+        self.buffer.advance(encoded_bytes);
 
         let frame = Bytes::from(frame);
         let nul_position = frame.len() - 1;

@@ -22,8 +22,8 @@ pub struct TlsStream {
 }
 
 impl TlsStream {
-    pub(super) fn new(inner: client::TlsStream<TcpStream>, presenter: Arc<ClientCertResolver>) -> Self {
-        Self { inner, client_cert: presenter, awaits_first_read: true }
+    pub(super) fn new(inner: client::TlsStream<TcpStream>, client_cert: Arc<ClientCertResolver>) -> Self {
+        Self { inner, client_cert, awaits_first_read: true }
     }
 
     /// The underlying socket. Do not write to it directly.

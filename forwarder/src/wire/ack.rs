@@ -33,8 +33,8 @@ impl AckRequest {
     fn parse(text: &str) -> Self {
         let mut words = text.split(',');
         let is_urgent = words.next() == Some(PROMPT_ACK);
-        let oldest = words.filter_map(SendSeq::parse).take(Self::MAX_RUNS).collect();
-        Self { is_urgent, oldest_unacked: oldest }
+        let oldest_unacked = words.filter_map(SendSeq::parse).take(Self::MAX_RUNS).collect();
+        Self { is_urgent, oldest_unacked }
     }
 }
 

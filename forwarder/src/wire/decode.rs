@@ -30,12 +30,12 @@ pub struct DecodedBatch {
 impl DecodedBatch {
     /// Returns the batch with its decoded lines cached, to avoid decoding them again.
     pub fn into_batch(self) -> Batch {
-        let Self { mut batch, content: lines, .. } = self;
+        let Self { mut batch, content, .. } = self;
         if batch.encoding == BatchEncoding::Plain {
             return batch;
         }
 
-        let mut rest = Bytes::from(lines);
+        let mut rest = Bytes::from(content);
         for part in &mut batch.parts {
             let part_bytes = rest.len().min(part.raw_bytes as usize);
             part.plain = Some(rest.split_to(part_bytes));

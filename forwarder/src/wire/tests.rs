@@ -111,11 +111,9 @@ fn a_batch_has_the_documented_headers() {
 #[test]
 fn only_a_fresh_batch_reports_that_nobody_waited_for_it() {
     for (lane, has_header) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
-        let label = Some(BatchOrigin { lane, is_unawaited: true, ..example_origin() });
-        let encoded = encode_batch(
-            &Batch { origin: label, ..two_part_batch(BatchEncoding::Zstd) },
-            model::LinkEncoding::Zstd,
-        );
+        let origin = Some(BatchOrigin { lane, is_unawaited: true, ..example_origin() });
+        let encoded =
+            encode_batch(&Batch { origin, ..two_part_batch(BatchEncoding::Zstd) }, model::LinkEncoding::Zstd);
 
         assert_eq!(encoded.headers.contains(&("packetboat-unawaited", "1".into())), has_header);
         assert_eq!(decode_batch(&encoded).unwrap().unwrap().origin.unwrap().is_unawaited, has_header);

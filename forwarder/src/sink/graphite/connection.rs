@@ -142,10 +142,10 @@ pub(super) struct GraphiteConnection {
 }
 
 impl GraphiteConnection {
-    pub(super) fn new(id: PoolConnectionId, kind: ConnectionRole, now: Instant) -> Self {
+    pub(super) fn new(id: PoolConnectionId, role: ConnectionRole, now: Instant) -> Self {
         Self {
             id,
-            role: kind,
+            role,
             phase: ConnectionPhase::Connecting,
             opened_at: now,
             round_trip: Duration::ZERO,
@@ -165,8 +165,8 @@ impl GraphiteConnection {
         }
     }
 
-    pub(super) fn matches(&self, kind: ConnectionRole, phase: ConnectionPhase) -> bool {
-        self.role == kind && self.phase == phase
+    pub(super) fn matches(&self, role: ConnectionRole, phase: ConnectionPhase) -> bool {
+        self.role == role && self.phase == phase
     }
 
     pub(super) fn has_unconfirmed_lines(&self) -> bool {

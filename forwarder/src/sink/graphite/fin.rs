@@ -105,7 +105,7 @@ pub(super) struct ReceivedFin {
     pub(super) since_half_close: Duration,
     /// The time since the half-close reached the Graphite host. On a slow path, this is accurate only to a second.
     pub(super) latency: Duration,
-    /// The shorter of `answered_in` and the time since the last probe response.
+    /// The shorter of `latency` and the time since the last probe response.
     pub(super) silence: Duration,
 }
 
@@ -236,7 +236,7 @@ mod tests {
         let idle_lasts = |time| FinEvidence { min_idle_timeout: seconds(time), ..HEALTHY_EVIDENCE };
         let probe_waits = |time| FinEvidence { min_half_close_timeout: seconds(time), ..HEALTHY_EVIDENCE };
 
-        // The times are `age`, `answered_in` and `quiet_for`.
+        // The times are `age`, `latency` and `silence`.
         for (case, bytes, times, evidence, expected) in [
             ("a quick response", SMALL_CARRIER_BYTES, [0.0, 0.0, 0.0], HEALTHY_EVIDENCE, Ok(())),
             (

@@ -368,7 +368,8 @@ impl RemoteWriteClient {
         None
     }
 
-    /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of Prometheus.
+    /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of
+    /// Prometheus.
     pub(super) fn api_path(&self, path: &str) -> Option<String> {
         let write_path = self.upstream.url.path.split('?').next()?;
         let prefix = write_path.strip_suffix(REMOTE_WRITE_PATH)?;
@@ -443,10 +444,10 @@ impl RemoteWriteClient {
 
 /// Chooses witnesses from the samples of each series, in the order in which to send them.
 ///
-/// The database stores the first witness that it does not have, and would then reject the earlier samples of that series
-/// for ever. The oldest samples therefore go first. Unless a series is in `resumed_series`, the database may have only
-/// the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many series are
-/// needed.
+/// The database stores the first witness that it does not have, and would then reject the earlier samples of that
+/// series for ever. The oldest samples therefore go first. Unless a series is in `resumed_series`, the database may
+/// have only the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many
+/// series are needed.
 fn choose_witness_samples<'a>(
     series: impl Iterator<Item = &'a Vec<&'a OutgoingSample>>,
     resumed_series: &foldhash::HashSet<u64>,

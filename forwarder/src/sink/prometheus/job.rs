@@ -115,8 +115,8 @@ impl RemoteWriteJob {
         Ok(())
     }
 
-    /// Writes the samples. Generated ones must not get the others rejected, so they share a request only if they are known
-    /// to be in order.
+    /// Writes the samples. Generated ones must not get the others rejected, so they share a request only if they are
+    /// known to be in order.
     async fn write_samples(&mut self, is_failing: bool) -> Result<(), RemoteWriteError> {
         let (generated_samples, mut main_request): (Vec<_>, Vec<_>) =
             all_samples(&self.batches).partition(|sample| self.target_info_ids.contains(&sample.id));

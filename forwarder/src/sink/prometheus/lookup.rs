@@ -1,8 +1,8 @@
 //! Reads rejected samples back from Prometheus.
 //!
-//! Prometheus rejects a sample that it already has in the same way as one that is late, and does not say which samples of
-//! a request it means. Its remote read endpoint answers both questions. A link can therefore repeat a request after a
-//! crash, a lost response or a redelivery, without guessing whether it was stored.
+//! Prometheus rejects a sample that it already has in the same way as one that is late, and does not say which samples
+//! of a request it means. Its remote read endpoint answers both questions. A link can therefore repeat a request after
+//! a crash, a lost response or a redelivery, without guessing whether it was stored.
 
 use std::time::Duration;
 

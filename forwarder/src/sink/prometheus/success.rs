@@ -1,7 +1,8 @@
 //! Distinguishes a database's success responses from a load balancer's maintenance page.
 //!
-//! A success is a receipt only if it matches a verified response. [`Client::write_samples`](super::client::Client::write_samples)
-//! verifies an unfamiliar response with probes that a database rejects and a maintenance page accepts.
+//! A success is a receipt only if it matches a verified response.
+//! [The client](super::client::RemoteWriteClient::write_samples) verifies an unfamiliar response with probes that a
+//! database rejects and a maintenance page accepts.
 
 use bytes::Bytes;
 use foldhash::HashMap;

@@ -26,8 +26,8 @@ pub(super) struct CheckedMessage {
 
 impl CheckedMessage {
     /// The result for a message that has no sequence numbers to record.
-    fn without_record(outcome: MessageAction) -> Self {
-        Self { action: outcome, record: None, pending_originals: 0 }
+    fn without_record(action: MessageAction) -> Self {
+        Self { action, record: None, pending_originals: 0 }
     }
 }
 

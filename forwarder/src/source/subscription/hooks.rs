@@ -66,7 +66,7 @@ pub trait DeliveryObserver: Send + Sync {
 
 /// The result of checking a body.
 pub struct ValidatedBody {
-    /// The valid lines, each terminated by LF, or the valid part of a remote write piece. Empty if nothing is valid.
+    /// The valid lines, each terminated by LF, or the valid part of a remote write chunk. Empty if nothing is valid.
     pub lines: Bytes,
     /// Saves the invalid lines. `None` if there are none to save.
     pub dead_letters: Option<PendingDeadLetters>,

@@ -24,8 +24,8 @@ fn parse_message(head: &str, version: StompVersion) -> MessageFrame {
     }
 }
 
-/// tokio-stomp does not write the extra headers of a message. Without `put_frame`, no SEND would have a
-/// `receipt` or be persistent. When this test fails, `put_frame` may be unnecessary.
+/// tokio-stomp does not write the extra headers of a message. Without `write_client_frame`, no SEND would have a
+/// `receipt` or be persistent. When this test fails, `write_client_frame` may be unnecessary.
 #[test]
 fn tokio_stomp_omits_extra_headers_so_we_write_them() {
     let send = || ToServer::Send {

@@ -26,11 +26,11 @@ fn parse_in_chunks(
     Ok(frames)
 }
 
-fn raw_frame(head: &str, body: &str, cut_bytes: usize) -> RawFrame {
+fn raw_frame(head: &str, body: &str, truncated_bytes: usize) -> RawFrame {
     RawFrame {
         head: head.to_owned().into(),
         body: body.to_owned().into(),
-        truncated_bytes: cut_bytes,
+        truncated_bytes,
     }
 }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLinkName};
 
 use crate::block::MAX_SEGMENTS_PER_BLOCK;
-use crate::ids::DeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::space::SpaceGrant;
 use crate::tables::bodies::BodyReader;
@@ -148,7 +148,7 @@ pub struct ChangeProgress {
 #[derive(Debug, Clone)]
 struct DeliveryList {
     link: String,
-    states: Vec<DeliveryState>,
+    states: Vec<BatchDeliveryState>,
 }
 
 /// Why a change cannot be made.
@@ -362,7 +362,10 @@ fn check_move(source: &StoredLink, target: &str, target_queue: &str) -> Result<(
 
 /// The states that a change reads. The states of a group are read in one pass, because a running link moves batches
 /// from one to the next, and separate passes would miss a batch or find it twice.
-fn delivery_states_to_scan(selection: &BatchSelection, action: &ChangeAction) -> Vec<Vec<DeliveryState>> {
+fn delivery_states_to_scan(
+    selection: &BatchSelection,
+    action: &ChangeAction,
+) -> Vec<Vec<BatchDeliveryState>> {
     match action {
         ChangeAction::Replay { .. } | ChangeAction::Restore { .. } => {
             return vec![vec![Unacknowledged, Held]];
@@ -391,7 +394,7 @@ impl ChangeProgress {
         db: &Connection,
         links: &[LinkConfig],
         change: SpoolChange,
-        last: BatchRowId,
+        last_batch: BatchRowId,
     ) -> Result<Self, ChangeError> {
         let SpoolChange { selection, action, is_dry_run } = change;
 
@@ -431,7 +434,7 @@ impl ChangeProgress {
             lists,
             cursor: BatchRowId::NONE,
             decode_slices: 0,
-            last_batch: last,
+            last_batch,
             affected: Vec::new(),
         })
     }
@@ -454,14 +457,14 @@ impl ChangeProgress {
         let rows = self.cursor.next()..=self.last_batch;
         let mut deliveries = deliveries::find(db, link, &list.states, &rows, max_batches)?;
         // A short result is the end of the list.
-        let next = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
+        let next_cursor = deliveries.get(max_batches - 1).map(|delivery| delivery.batch);
 
         deliveries.retain(|delivery| delivery.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
             deliveries = replay.filter_deliveries(db, deliveries)?;
         }
 
-        let mut slice = ChangeSlice { deliveries, next_cursor: next };
+        let mut slice = ChangeSlice { deliveries, next_cursor };
         if self.reads_lines() {
             let copies = self.ring.as_ref().map_or(1, |ring| ring.replicas);
             slice.truncate_to_bytes(MAX_READ_BYTES_PER_SLICE.min(max_bytes / copies));
@@ -547,7 +550,7 @@ impl Spool {
     /// Prepares a change. [`Self::apply_change_slice`] then applies it slice by slice.
     pub fn begin_change(&mut self, change: SpoolChange) -> Result<ChangeProgress, ChangeError> {
         let progress =
-            ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id.previous())?;
+            ChangeProgress::begin(&self.db, &self.config.links, change, self.table_cache.next_id.previous())?;
 
         if !progress.is_dry_run
             && let Some(replay) = &progress.replay
@@ -571,7 +574,7 @@ impl Spool {
             && progress.decode_slices < MAX_SEGMENTS_PER_BLOCK
         {
             let has_reached_batch = self
-                .records
+                .table_cache
                 .body_readers
                 .general
                 .decode_slice_toward(&self.db, block, batch)?;

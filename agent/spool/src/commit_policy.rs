@@ -230,9 +230,9 @@ mod tests {
         (CommitPolicy::default(), move |ms| start + Duration::from_millis(ms))
     }
 
-    fn open_batch(since: Instant) -> OpenBatchTiming {
+    fn open_batch(first_line_at: Instant) -> OpenBatchTiming {
         OpenBatchTiming {
-            first_line_at: since,
+            first_line_at,
             previous_sealed_at: None,
             is_awaited: false,
             is_behind_backlog: false,

@@ -28,7 +28,7 @@ impl Spool {
     /// Returns the unacknowledged batches to the backlog, converts the file to format 4 and closes it. Returns the
     /// number of requeued metrics.
     pub fn downgrade(mut self, now: WallTime) -> Result<u64, DowngradeError> {
-        if !self.records.salvages.is_empty() {
+        if !self.table_cache.salvages.is_empty() {
             return Err(DowngradeError::Salvaging);
         }
 

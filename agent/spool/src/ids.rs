@@ -63,7 +63,7 @@ impl LinkRowId {
 /// A row of the `batch` table. Ids ascend in commit order and are not reused while the spool is open. A block of
 /// compacted batches has the id of its first batch.
 ///
-/// The id is local to one spool. Across nodes, a batch is identified by its [`Number`](crate::Number).
+/// The id is local to one spool. Across nodes, a batch is identified by its [`GlobalBatchId`](crate::GlobalBatchId).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BatchRowId(pub(crate) i64);
@@ -123,7 +123,7 @@ impl fmt::Display for BatchRowId {
 
 /// The state of a batch for one link. The discriminants are stored in `delivery.state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DeliveryState {
+pub(crate) enum BatchDeliveryState {
     /// Queued for the link.
     Queued = 0,
     /// Set aside with a reason.
@@ -134,7 +134,7 @@ pub(crate) enum DeliveryState {
     Unacknowledged = 3,
 }
 
-impl DeliveryState {
+impl BatchDeliveryState {
     pub(crate) const ALL: [Self; 4] = [Self::Queued, Self::SetAside, Self::Held, Self::Unacknowledged];
 }
 
@@ -162,13 +162,13 @@ impl FromSql for BatchRowId {
     }
 }
 
-impl ToSql for DeliveryState {
+impl ToSql for BatchDeliveryState {
     fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
         Ok((*self as i64).into())
     }
 }
 
-impl FromSql for DeliveryState {
+impl FromSql for BatchDeliveryState {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         let discriminant = value.as_i64()?;
         let state = Self::ALL.into_iter().find(|&state| state as i64 == discriminant);

@@ -14,7 +14,7 @@ use topology::model::OverflowPolicy;
 
 use crate::change::{self, AffectedBatches, ChangeError, SpoolChange};
 use crate::file::{self, SpoolOpenError};
-use crate::ids::DeliveryState::{self, Queued, SetAside, Unacknowledged};
+use crate::ids::BatchDeliveryState::{self, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::report::{self, LinkReport};
 use crate::space::limits::SpoolUsage;
@@ -69,7 +69,7 @@ pub struct BatchInBackoff {
 /// Deliveries of one link in one state.
 struct DeliveryRange {
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: RangeInclusive<BatchRowId>,
 }
 

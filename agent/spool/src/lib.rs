@@ -19,7 +19,7 @@
 //! # Design
 //!
 //! **Format.** `tables/schema.sql` defines the tables. A batch is a narrow row in `batch` plus its compressed lines in
-//! `body`. `delivery` records the batch's state per link: waiting, set aside, unacknowledged or held. The spool deletes
+//! `body`. `delivery` records the batch's state per link: queued, set aside, unacknowledged or held. The spool deletes
 //! a batch once no link needs it. `tally` keeps running counters, so that no gauge has to scan the backlog; they are updated in the
 //! same transaction as the rows they count. `seen` records the sequence numbers of batches that came from other nodes
 //! or have left the spool.
@@ -45,7 +45,7 @@
 //! batches in slices while the agent keeps running. If the file is deleted, the agent recreates it. Any WAL found at
 //! startup is rewritten to disk, because an earlier fsync may have failed (`file/durable.rs`).
 //!
-//! **Logging.** `PACKETBOAT_LOG=spool=debug` logs each step of a batch under its [`BatchId`]: `batch=7`, or
+//! **Logging.** `PACKETBOAT_LOG=spool=debug` logs each step of a batch under its [`BatchRowId`]: `batch=7`, or
 //! `first=7 last=9` for a range. Changes are logged before their commit. If it fails, `transaction rolled back` follows.
 //!
 //! Only this crate uses rusqlite, and its SQL is in `tables` and `sqlite`. It contains no socket or protocol code.
@@ -59,6 +59,7 @@ mod change;
 mod commit_policy;
 mod config;
 mod downgrade;
+mod error;
 mod file;
 mod global_batch_id;
 mod handle;
@@ -77,6 +78,7 @@ mod space;
 mod sqlite;
 mod startup;
 mod tables;
+mod timestamp_bounds;
 mod transaction;
 mod unsent;
 
@@ -101,6 +103,7 @@ pub use change::{AffectedBatches, BatchSelection, ChangeAction, ChangeError, Cha
 pub use commit_policy::OpenBatchTiming;
 pub use config::{BacklogName, LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use downgrade::DowngradeError;
+pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;
 pub use file::SpoolOpenError;
 pub use file::durable::fsync;
@@ -160,7 +163,7 @@ pub use tables::seen::SeqRecordKind;
 use tables::seen::SeqRecordStore;
 use tables::{losses, outages};
 pub use transaction::SpoolTransaction;
-use transaction::{CommitEffects, DroppedWhileLeased, InsertOutcome, PostponedOutcome};
+use transaction::{CommitEffects, DroppedWhileLeased, InsertOutcome, PostponedOutcome, SiteOrderedRow};
 pub use unsent::{BacklogAcceptTimes, BacklogScan};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
@@ -203,52 +206,6 @@ pub struct NewDeadLetter {
     pub line: Vec<u8>,
 }
 
-/// An error from an open spool. The variant determines how the owner recovers.
-#[derive(Debug, thiserror::Error)]
-pub enum SpoolError {
-    /// The disk is full. The owner rejects new batches and keeps sending.
-    #[error("the disk is full")]
-    Full(#[source] rusqlite::Error),
-    /// The file is corrupt. The owner sets it aside, salvages it and continues.
-    #[error("the spool file is corrupt")]
-    Corrupt(#[source] rusqlite::Error),
-    /// Any other error. The owner exits the process without sending another receipt.
-    #[error("the spool failed: check its disk and the kernel log")]
-    Fatal(#[source] rusqlite::Error),
-    /// A new file could not be opened, either to replace a corrupt file or after space was freed on a full disk. The
-    /// owner exits the process.
-    #[error("the spool could not be reopened")]
-    Open(#[from] SpoolOpenError),
-}
-
-impl From<rusqlite::Error> for SpoolError {
-    fn from(error: rusqlite::Error) -> Self {
-        if sqlite::is_disk_full(&error) {
-            Self::Full(error)
-        } else if sqlite::is_corrupt(&error) {
-            Self::Corrupt(error)
-        } else {
-            Self::Fatal(error)
-        }
-    }
-}
-
-/// The spool thread has exited, and the process is shutting down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the spool is closed")]
-pub struct SpoolClosedError;
-
-/// Why a read through a [`SpoolHandle`] failed.
-#[derive(Debug, thiserror::Error)]
-pub enum SpoolReadError {
-    /// The spool thread has exited.
-    #[error(transparent)]
-    Closed(#[from] SpoolClosedError),
-    /// The query failed. A later one may succeed.
-    #[error(transparent)]
-    Failed(#[from] SpoolError),
-}
-
 /// The open spool. Dropping it releases the directory.
 pub struct Spool {
     config: SpoolConfig,
@@ -257,7 +214,7 @@ pub struct Spool {
     budget: SpaceBudget,
     /// In configuration order.
     links: Vec<SpoolLink>,
-    records: CachedTableState,
+    table_cache: CachedTableState,
     in_memory: VolatileSpoolState,
     maintenance: MaintenanceState,
 }
@@ -446,7 +403,7 @@ impl Spool {
         budget: SpaceBudget,
         database: InitializedDatabase,
     ) -> Self {
-        let InitializedDatabase { db, links, records } = database;
+        let InitializedDatabase { db, links, table_cache } = database;
         let mut in_memory = VolatileSpoolState {
             replay_pin: ReplayPin::load(&config.dir),
             ..VolatileSpoolState::default()
@@ -459,7 +416,7 @@ impl Spool {
             disk,
             budget,
             links,
-            records,
+            table_cache,
             in_memory,
             maintenance: MaintenanceState::default(),
         }
@@ -476,13 +433,13 @@ impl Spool {
         let is_cache_needed = self
             .in_memory
             .batch_cache
-            .prepare_for_append(&self.links, self.records.next_id);
+            .prepare_for_append(&self.links, self.table_cache.next_id);
         let batches_to_cache = if is_cache_needed { Some(Vec::new()) } else { None };
         let mut transaction = SpoolTransaction::new(
             &tx,
             &self.config,
             &self.links,
-            &mut self.records,
+            &mut self.table_cache,
             &self.in_memory.dropped_while_leased,
             pinned_ids,
             batches_to_cache,
@@ -501,16 +458,16 @@ impl Spool {
     /// Updates the in-memory state after a transaction has become durable.
     fn apply_commit_effects(&mut self, mut effects: CommitEffects) {
         self.maintenance.has_committed = true;
-        self.records.next_id = effects.next_id;
-        self.records.next_seqs.clone_from(&effects.next_seqs);
+        self.table_cache.next_id = effects.next_id;
+        self.table_cache.next_seqs.clone_from(&effects.next_seqs);
         self.in_memory.batch_cache.on_commit(effects.batches_to_cache.take());
-        self.records
+        self.table_cache
             .dead_letters
             .on_commit(effects.dead_letters, &self.config.dir);
         effects.update_dropped_while_leased(&mut self.in_memory.dropped_while_leased);
 
         // Offer the new batches to the links.
-        for (link, row, site) in effects.site_ordered_rows {
+        for SiteOrderedRow { link, row, site } in effects.site_ordered_rows {
             let overtakes_backlog = self.links[link].leases.register_site_row(row, &site);
             if overtakes_backlog {
                 // The cache would still contain this row after it has been sent.
@@ -558,7 +515,7 @@ impl Spool {
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;
 
-        let last_id = self.records.next_id.previous();
+        let last_id = self.table_cache.next_id.previous();
         let db = match self.disk.file.replace_corrupt_database(now, last_id) {
             Err(error) if error.is_disk_full() => {
                 self.release_disk_reserve();
@@ -571,15 +528,19 @@ impl Spool {
 
     /// Switches to the file that `db` has opened.
     fn switch_database(&mut self, db: Connection) -> Result<(), SpoolError> {
-        let database =
-            InitializedDatabase::from_connection(db, &self.config, &self.budget.limits, self.records.epoch)?;
+        let database = InitializedDatabase::from_connection(
+            db,
+            &self.config,
+            &self.budget.limits,
+            self.table_cache.epoch,
+        )?;
         self.clear_batch_cache();
 
         // The epoch stays the same, so ids and sequence numbers continue.
-        let next_id = self.records.next_id;
-        let next_seqs = self.records.next_seqs.clone();
+        let next_id = self.table_cache.next_id;
+        let next_seqs = self.table_cache.next_seqs.clone();
         self.db = database.db;
-        self.records = CachedTableState { next_id, next_seqs, ..database.records };
+        self.table_cache = CachedTableState { next_id, next_seqs, ..database.table_cache };
 
         for (link, new_link) in self.links.iter_mut().zip(database.links) {
             link.id = new_link.id;
@@ -635,24 +596,26 @@ impl Spool {
     fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
         let epoch = generate_epoch().map_err(|cause| SpoolOpenError::from_io(&config.dir, cause))?;
         let limits = self.limits_for(&config);
-        let (mut links, mut records) =
+        let (mut links, mut table_cache) =
             InitializedDatabase::record_epoch_and_links(&mut self.db, &config, &limits, epoch)?;
 
         // Postponed outcomes move to their link's new index, or are discarded with the link.
         let old_ids = self.replace_links(&mut links, &config, running);
-        self.in_memory.postponed_outcomes.retain_mut(|(link, ..)| {
-            let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else {
-                return false;
-            };
-            *link = new_index;
-            true
-        });
+        self.in_memory
+            .postponed_outcomes
+            .retain_mut(|PostponedOutcome { link, .. }| {
+                let Some(new_index) = SpoolLink::index_of(&links, old_ids[*link]) else {
+                    return false;
+                };
+                *link = new_index;
+                true
+            });
 
-        records.dead_letters.evicted_count += self.records.dead_letters.evicted_count;
+        table_cache.dead_letters.evicted_count += self.table_cache.dead_letters.evicted_count;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
-        self.records = CachedTableState {
-            next_id: records.next_id.max(self.records.next_id),
-            ..records
+        self.table_cache = CachedTableState {
+            next_id: table_cache.next_id.max(self.table_cache.next_id),
+            ..table_cache
         };
 
         self.config = config;

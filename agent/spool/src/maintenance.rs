@@ -28,6 +28,7 @@ use crate::tables::rejections::RejectionCache;
 use crate::tables::salvage::progress::SalvageTotals;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{links, set_aside};
+use crate::transaction::PostponedOutcome;
 use crate::{Spool, SpoolError, SpoolOpenError};
 
 /// VACUUM runs only if at most this many pages are in use, so that it takes milliseconds.
@@ -98,7 +99,7 @@ impl Spool {
             return Ok(true);
         }
 
-        if self.records.salvages.is_empty() {
+        if self.table_cache.salvages.is_empty() {
             self.compact_within_rate_limit()
         } else {
             self.run_salvage_step(now)
@@ -108,7 +109,7 @@ impl Spool {
     /// Copies the next slice of a corrupt file. Returns whether more can be copied immediately. If space is short, the
     /// next slice waits until the links have drained the copied batches.
     pub(crate) fn run_salvage_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        let Some(salvage) = self.records.salvages.first_mut() else {
+        let Some(salvage) = self.table_cache.salvages.first_mut() else {
             return Ok(false);
         };
         if salvage.open_file().is_err() {
@@ -138,7 +139,7 @@ impl Spool {
     }
 
     fn copy_salvage_slice(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let Some(salvage) = self.records.salvages.first_mut() else {
+        let Some(salvage) = self.table_cache.salvages.first_mut() else {
             return Ok(());
         };
         let links: Vec<_> = self
@@ -185,7 +186,7 @@ impl Spool {
         }
 
         let result = self.transact(|transaction| {
-            for (link, rows, outcome) in &outcomes {
+            for PostponedOutcome { link, rows, outcome } in &outcomes {
                 transaction.settle(*link, rows.clone(), outcome)?;
             }
             Ok(())
@@ -197,8 +198,8 @@ impl Spool {
     }
 
     fn end_salvage(&mut self, totals: SalvageTotals) {
-        let salvage = self.records.salvages.remove(0);
-        self.records.compactor.rescan_from(BatchRowId::FIRST);
+        let salvage = self.table_cache.salvages.remove(0);
+        self.table_cache.compactor.rescan_from(BatchRowId::FIRST);
 
         let are_losses_counted = self
             .losses(WallTime::EPOCH)
@@ -340,7 +341,7 @@ impl Spool {
     /// Detects corruption that SQLite misses. A corrupt `delivery` row can hide the rows after it. The link has then
     /// sent everything that it can find, but the counters still show a backlog.
     fn check_for_hidden_batches(&self) -> Result<(), SpoolError> {
-        if !self.records.salvages.is_empty() {
+        if !self.table_cache.salvages.is_empty() {
             return Ok(());
         }
 
@@ -451,7 +452,12 @@ impl Spool {
                 BatchRowId::NONE,
                 i64::MAX,
             )? {
-                let is_damaged = self.records.body_readers.general.read_by_id(&self.db, id)?.is_none();
+                let is_damaged = self
+                    .table_cache
+                    .body_readers
+                    .general
+                    .read_by_id(&self.db, id)?
+                    .is_none();
                 if is_damaged {
                     self.in_memory.corrupt_batches.insert(id);
                 }

@@ -254,7 +254,7 @@ fn serialize_dropped<S: Serializer>(
 impl Spool {
     /// A summary of the spool's contents.
     pub fn report(&self) -> Result<SpoolReport, SpoolError> {
-        let Self { db, config, disk, records, .. } = self;
+        let Self { db, config, disk, table_cache, .. } = self;
 
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;
@@ -287,7 +287,7 @@ impl Spool {
             accepted: node_accounts.get(TallyAccount::Accepted),
             dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
             dead_letters: dead_letters::count_dead_letters(db)?,
-            evicted_dead_letters: records.dead_letters.evicted_count,
+            evicted_dead_letters: table_cache.dead_letters.evicted_count,
             missing: self.count_missing_batches()?,
             file_bytes,
             used_bytes: used_bytes(usage, &links),
@@ -304,7 +304,10 @@ impl Spool {
     fn count_missing_batches(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
         let mut counts = BTreeMap::new();
         for origin in &self.config.fully_routed_origins {
-            counts.insert(origin.clone(), self.records.seq_records.count_missing_batches(&self.db, origin)?);
+            counts.insert(
+                origin.clone(),
+                self.table_cache.seq_records.count_missing_batches(&self.db, origin)?,
+            );
         }
         Ok(counts)
     }

@@ -1,7 +1,7 @@
 //! Retains the batches that a broker has confirmed until a node that reads the broker's queue acknowledges them.
 //!
 //! ```text
-//! waiting --broker's receipt--> unacknowledged --acknowledged--> deleted, or held for a replay
+//! queued ---broker's receipt--> unacknowledged --acknowledged--> deleted, or held for a replay
 //!    ^                            |        |
 //!    '----------lost--------------'        '--overflow--> tombstone --> acknowledged, or listed as lost
 //! ```
@@ -209,7 +209,10 @@ impl Spool {
                 }
                 // The link was removed, or no longer uses end-to-end acknowledgements.
                 _ => {
-                    let mut decisions = ledger.resolve_messages(&report, None, false, Instant::now());
+                    let current_run = None;
+                    let has_silent_reader = false;
+                    let mut decisions =
+                        ledger.resolve_messages(&report, current_run, has_silent_reader, Instant::now());
                     let is_still_waiting = index.is_none() && do_removed_links_wait;
                     if !is_still_waiting {
                         decisions.extend(ledger.resolve_all_as(AckOutcome::Unawaited));
@@ -228,14 +231,14 @@ impl Spool {
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
-        let RetentionTracker { unlogged_lines: unlogged, logged_at, .. } = &mut self.in_memory.retention;
-        if unlogged.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
+        let RetentionTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.retention;
+        if unlogged_lines.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
             return Ok(());
         }
         *logged_at = Some(Instant::now());
 
         for (id, link) in links::link_names(&self.db)? {
-            let UnloggedLineCounts { resent, evicted } = unlogged.remove(&id).unwrap_or_default();
+            let UnloggedLineCounts { resent, evicted } = unlogged_lines.remove(&id).unwrap_or_default();
             if resent > 0 {
                 tracing::warn!(link, metrics = resent, "resending metrics that no consumer has acknowledged");
             }

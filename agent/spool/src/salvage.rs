@@ -74,13 +74,13 @@ impl SalvageJob {
     /// The unfinished salvages that are recorded in the file `db` in `dir`.
     pub(super) fn load_unfinished(db: &Connection, dir: &Path) -> Result<Vec<Self>, rusqlite::Error> {
         let mut salvages = Vec::new();
-        for UnfinishedSalvage { name, after, max_id: last, epoch } in progress::read_unfinished(db)? {
+        for UnfinishedSalvage { name, after, max_id, epoch } in progress::read_unfinished(db)? {
             salvages.push(Self {
                 path: dir.join(&name),
                 name,
                 corrupt_db: None,
                 bodies: BodyReader::default(),
-                cursor: SalvageCursor::new(after, last),
+                cursor: SalvageCursor::new(after, max_id),
                 epoch,
             });
         }

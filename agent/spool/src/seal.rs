@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
 
+use crate::timestamp_bounds::TimestampBounds;
 use crate::{BatchTotals, NewDeadLetter, RawBatch};
 
 /// Level 1: higher ones cost more and gain nothing on metric lines.
@@ -36,10 +37,10 @@ pub struct SealedBatch {
     pub(super) plain: Option<Bytes>,
     pub(super) checksum: u32,
     pub(super) accepted_at: TimeRange,
-    pub(super) timestamps: (i64, i64),
+    pub(super) timestamps: TimestampBounds,
     pub(super) inputs: [u32; InputKind::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
-    /// See [`forwarder::Label::is_unawaited`].
+    /// See [`forwarder::BatchOrigin::is_unawaited`].
     pub is_unawaited: bool,
     pub(super) is_to_be_joined: bool,
 }
@@ -68,7 +69,7 @@ impl SealedBatch {
             plain: part.plain.clone(),
             checksum,
             accepted_at,
-            timestamps,
+            timestamps: timestamps.into(),
             inputs,
             dead_letters: Vec::new(),
             is_unawaited: false,
@@ -96,7 +97,7 @@ impl SealedBatch {
             body,
             plain: Some(raw),
             accepted_at: batch.accepted_at,
-            timestamps: batch.timestamps,
+            timestamps: batch.timestamps.into(),
             inputs: batch.lines_by_input,
             dead_letters: batch.dead_letters,
             is_unawaited: false,
@@ -112,9 +113,9 @@ impl SealedBatch {
 
     /// The minimum and maximum timestamp, unless the batch contains only metadata.
     pub fn timestamps(&self) -> Option<(i64, i64)> {
-        let (earliest, latest) = self.timestamps;
+        let TimestampBounds { earliest, latest } = self.timestamps;
         let has_samples = 0 < earliest && earliest <= latest;
-        if has_samples { Some(self.timestamps) } else { None }
+        if has_samples { Some((earliest, latest)) } else { None }
     }
 
     /// Memory used by the body.

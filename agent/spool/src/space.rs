@@ -75,8 +75,8 @@ impl Spool {
     pub(crate) fn usage(&self) -> Result<SpoolUsage, rusqlite::Error> {
         let usage = read_file_usage(
             &self.db,
-            self.records.seq_records.file_bytes(),
-            self.records.compactor.dead_bytes_per_block(),
+            self.table_cache.seq_records.file_bytes(),
+            self.table_cache.compactor.dead_bytes_per_block(),
         )?;
         Ok(SpoolUsage { wal_bytes: self.disk.file.wal_bytes(), ..usage })
     }

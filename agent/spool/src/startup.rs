@@ -37,7 +37,7 @@ pub fn generate_epoch() -> Result<Epoch, std::io::Error> {
 pub(crate) struct InitializedDatabase {
     pub(crate) db: Connection,
     pub(crate) links: Vec<SpoolLink>,
-    pub(crate) records: CachedTableState,
+    pub(crate) table_cache: CachedTableState,
 }
 
 impl InitializedDatabase {
@@ -67,8 +67,8 @@ impl InitializedDatabase {
         limits: &SpoolLimits,
         epoch: Epoch,
     ) -> Result<Self, rusqlite::Error> {
-        let (links, records) = Self::record_epoch_and_links(&mut db, config, limits, epoch)?;
-        Ok(Self { db, links, records })
+        let (links, table_cache) = Self::record_epoch_and_links(&mut db, config, limits, epoch)?;
+        Ok(Self { db, links, table_cache })
     }
 
     /// Like [`Self::from_connection`], but `db` stays open after an error.
@@ -108,7 +108,7 @@ impl InitializedDatabase {
         owner::clamp_clock_jump_marker(&tx, last_id)?;
         runs::delete_unused_runs(&tx)?;
 
-        let records = CachedTableState {
+        let table_cache = CachedTableState {
             epoch,
             next_id: last_id.next(),
             next_seqs: vec![1; names.own_identity_ids.len()],
@@ -122,7 +122,7 @@ impl InitializedDatabase {
 
         tx.commit()?;
         link_rows.log_takeovers_and_orphans(config);
-        Ok((links, records))
+        Ok((links, table_cache))
     }
 }
 

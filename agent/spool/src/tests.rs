@@ -143,7 +143,7 @@ fn replace_and_salvage(spool: &mut Spool) {
 
 fn finish_salvage(spool: &mut Spool) {
     while spool.run_salvage_step(WallTime(0)).unwrap() {}
-    assert!(spool.records.salvages.is_empty());
+    assert!(spool.table_cache.salvages.is_empty());
 }
 
 fn begin_salvage(spool: &mut Spool) {

@@ -19,7 +19,7 @@ use forwarder::wire::SendSeq;
 use forwarder::{Batch, BatchOrigin, BatchPart, Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
 
-use crate::ids::DeliveryState::{self, Held, Queued};
+use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::recent::RecentBatch;
 use crate::retention::RetentionChanges;
@@ -56,7 +56,7 @@ pub struct SpoolTransaction<'a> {
     tx: &'a Connection,
     config: &'a SpoolConfig,
     links: &'a [SpoolLink],
-    records: &'a mut CachedTableState,
+    table_cache: &'a mut CachedTableState,
     dropped_while_leased: &'a DroppedWhileLeased,
     /// The held batches that must not be evicted. See [`super::Spool::pinned_ids`].
     pinned_ids: Range<BatchRowId>,
@@ -92,8 +92,7 @@ pub(super) struct CommitEffects {
     pub(super) last_appended: Vec<BatchRowId>,
     /// Appended rows that came from other nodes in the backlog lane.
     pub(super) late_rows: Vec<RangeInclusive<BatchRowId>>,
-    /// Link, row and site of each batch appended for a link with per-site ordering.
-    pub(super) site_ordered_rows: Vec<(LinkIndex, BatchRowId, String)>,
+    pub(super) site_ordered_rows: Vec<SiteOrderedRow>,
     /// The appended batches, for the cache. `None` if no link needs them, or if a batch was dropped or moved.
     pub(super) batches_to_cache: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
@@ -117,9 +116,22 @@ pub(super) struct CommitEffects {
 /// An entry is removed when the next hop responds, or when the lease is released and its rows are reread.
 pub(super) type DroppedWhileLeased = HashMap<(LinkRowId, BatchRowId), DroppedMetrics>;
 
-/// Link, rows and outcome of a lease whose batches are still in a corrupt file. The spool writes the outcome once they
-/// are copied.
-pub(super) type PostponedOutcome = (LinkIndex, RangeInclusive<BatchRowId>, DeliveryOutcome);
+/// The outcome of a lease whose batches are still in a corrupt file. The spool writes it once they are copied.
+#[derive(Debug)]
+pub(super) struct PostponedOutcome {
+    pub(super) link: LinkIndex,
+    pub(super) rows: RangeInclusive<BatchRowId>,
+    pub(super) outcome: DeliveryOutcome,
+}
+
+/// A batch that was appended for a link with per-site ordering.
+#[derive(Debug)]
+pub(super) struct SiteOrderedRow {
+    pub(super) link: LinkIndex,
+    pub(super) row: BatchRowId,
+    /// The batch's first hop. Empty if it has no hops.
+    pub(super) site: String,
+}
 
 /// The outcome for a batch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,24 +168,24 @@ impl<'a> SpoolTransaction<'a> {
         tx: &'a Connection,
         config: &'a SpoolConfig,
         links: &'a [SpoolLink],
-        records: &'a mut CachedTableState,
+        table_cache: &'a mut CachedTableState,
         dropped_while_leased: &'a DroppedWhileLeased,
-        pinned: Range<BatchRowId>,
-        recent: Option<Vec<RecentBatch>>,
+        pinned_ids: Range<BatchRowId>,
+        batches_to_cache: Option<Vec<RecentBatch>>,
     ) -> Self {
         debug_assert_eq!(links.len(), config.links.len(), "a link index is valid in both lists");
         debug_assert_eq!(
-            records.next_seqs.len(),
-            records.names.own_identity_ids.len(),
+            table_cache.next_seqs.len(),
+            table_cache.names.own_identity_ids.len(),
             "each sequence has an epoch"
         );
 
-        let written = CommitEffects {
-            next_id: records.next_id,
-            next_seqs: records.next_seqs.clone(),
-            dead_letters: records.dead_letters,
+        let effects = CommitEffects {
+            next_id: table_cache.next_id,
+            next_seqs: table_cache.next_seqs.clone(),
+            dead_letters: table_cache.dead_letters,
             last_appended: vec![BatchRowId::NONE; links.len()],
-            batches_to_cache: recent,
+            batches_to_cache,
             ..CommitEffects::default()
         };
 
@@ -181,9 +193,9 @@ impl<'a> SpoolTransaction<'a> {
             tx,
             config,
             links,
-            records,
+            table_cache,
             dropped_while_leased,
-            pinned_ids: pinned,
+            pinned_ids,
             is_space_low: false,
             tallies: TallyChanges::default(),
             seq_records: PendingSeqRecords::default(),
@@ -191,7 +203,7 @@ impl<'a> SpoolTransaction<'a> {
             delivered_ids: Vec::new(),
             deleted_bytes_by_block: BTreeMap::new(),
             inline_from: None,
-            effects: written,
+            effects,
         }
     }
 
@@ -205,11 +217,11 @@ impl<'a> SpoolTransaction<'a> {
         self.tallies.write(self.tx)?;
 
         self.record_allocated_seqs()?;
-        self.seq_records.write(self.tx, &mut self.records.seq_records)?;
+        self.seq_records.write(self.tx, &mut self.table_cache.seq_records)?;
 
         // Only a transaction that appends has preallocated disk space.
         if self.effects.appended_bytes > 0 {
-            self.records.seq_records.trim_to_budget(self.tx)?;
+            self.table_cache.seq_records.trim_to_budget(self.tx)?;
         }
         Ok(self.effects)
     }
@@ -218,9 +230,9 @@ impl<'a> SpoolTransaction<'a> {
     fn delete_empty_blocks(&mut self) -> Result<(), rusqlite::Error> {
         for (&block, &deleted_bytes) in &self.deleted_bytes_by_block {
             if segments::delete_block_if_unused(self.tx, block)? {
-                self.records.compactor.on_block_deleted(block);
+                self.table_cache.compactor.on_block_deleted(block);
             } else {
-                self.records
+                self.table_cache
                     .compactor
                     .on_batches_deleted(block, deleted_bytes.unsigned_abs());
             }
@@ -230,7 +242,7 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Records the numbers that this transaction has allocated from this node's sequences.
     fn record_allocated_seqs(&mut self) -> Result<(), rusqlite::Error> {
-        let CachedTableState { names, next_seqs, .. } = &mut *self.records;
+        let CachedTableState { names, next_seqs, .. } = &mut *self.table_cache;
         for (sequence, (&first, &next)) in next_seqs.iter().zip(&self.effects.next_seqs).enumerate() {
             if first < next {
                 let OriginEpoch { origin, epoch } =
@@ -261,19 +273,19 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         peer_batch: &PeerBatch,
     ) -> Result<InsertOutcome, rusqlite::Error> {
-        let PeerBatch { id: number, hops, checksum: content, accepted_at, .. } = peer_batch;
+        let PeerBatch { id: global_id, hops, checksum, accepted_at, .. } = peer_batch;
 
         let (record, earlier) = peer_batch.dedup_record_names(&self.config.node);
-        let arrival = self.records.seq_records.record_unless_duplicate(
+        let arrival = self.table_cache.seq_records.record_unless_duplicate(
             self.tx,
             [&record, &earlier],
-            number,
-            *content,
+            global_id,
+            *checksum,
             *accepted_at,
         )?;
         if arrival == DedupOutcome::Duplicate {
             tracing::debug!(
-                number = number.to_public_string(),
+                number = global_id.to_public_string(),
                 from = &*peer_batch.sent_by,
                 "duplicate batch ignored"
             );
@@ -286,10 +298,14 @@ impl<'a> SpoolTransaction<'a> {
         match &peer_batch.stored_as {
             PeerBatchStorage::Unchanged(sealed) if arrival == DedupOutcome::New => {
                 let label = BatchIdentity {
-                    identity_id: NameTables::find_or_insert_identity(self.tx, &number.origin, number.epoch)?,
-                    origin: Arc::clone(&number.origin),
-                    epoch: number.epoch,
-                    seq: number.seq,
+                    identity_id: NameTables::find_or_insert_identity(
+                        self.tx,
+                        &global_id.origin,
+                        global_id.epoch,
+                    )?,
+                    origin: Arc::clone(&global_id.origin),
+                    epoch: global_id.epoch,
+                    seq: global_id.seq,
                     hops: Some(hops.as_str()),
                     original_id: None,
                     lane: peer_batch.lane,
@@ -305,17 +321,21 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Appends the lines of `peer_batch` under this node's sequence numbers.
     fn append_renumbered(&mut self, peer_batch: &PeerBatch) -> Result<(), rusqlite::Error> {
-        let PeerBatch { id: number, hops, .. } = peer_batch;
+        let PeerBatch { id: global_id, hops, .. } = peer_batch;
         self.seq_records
-            .add(SeqRecordKind::Renumbered, number.epoch, [number.seq]);
-        tracing::debug!(number = number.to_public_string(), from = &*peer_batch.sent_by, "batch renumbered");
+            .add(SeqRecordKind::Renumbered, global_id.epoch, [global_id.seq]);
+        tracing::debug!(
+            number = global_id.to_public_string(),
+            from = &*peer_batch.sent_by,
+            "batch renumbered"
+        );
 
-        let part_of = number.to_string();
+        let original_id = global_id.to_string();
         for sealed in peer_batch.sealed_batches() {
             if sealed.is_to_be_joined {
                 self.pending_shard_lines.add(sealed);
             } else {
-                self.append_with_own_seq(sealed, Some(hops.as_str()), Some(&part_of), peer_batch.lane)?;
+                self.append_with_own_seq(sealed, Some(hops.as_str()), Some(&original_id), peer_batch.lane)?;
             }
         }
 
@@ -369,12 +389,12 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         sealed: &SealedBatch,
         hops: Option<&str>,
-        part_of: Option<&str>,
+        original_id: Option<&str>,
         lane: Lane,
     ) -> Result<(), rusqlite::Error> {
         if sealed.lines > 0 {
             let label = self.allocate_own_seq(sealed.link_set)?;
-            self.append_batch(sealed, BatchIdentity { hops, original_id: part_of, lane, ..label })?;
+            self.append_batch(sealed, BatchIdentity { hops, original_id, lane, ..label })?;
         }
 
         for dead_letter in &sealed.dead_letters {
@@ -390,13 +410,13 @@ impl<'a> SpoolTransaction<'a> {
             Some(&link) => usize::from(self.config.links[link].sequence),
             None => 0,
         };
-        let identity = self.records.names.own_identity_ids[sequence];
-        let OriginEpoch { origin, epoch } = self.records.names.look_up_identity(self.tx, identity)?;
+        let identity_id = self.table_cache.names.own_identity_ids[sequence];
+        let OriginEpoch { origin, epoch } = self.table_cache.names.look_up_identity(self.tx, identity_id)?;
 
         let seq = self.effects.next_seqs[sequence];
         self.effects.next_seqs[sequence] += 1;
         Ok(BatchIdentity {
-            identity_id: identity,
+            identity_id,
             origin,
             epoch,
             seq,
@@ -433,7 +453,7 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Result<(), rusqlite::Error> {
         let id = self.effects.next_id;
         let is_inline = self.fits_inline(id, sealed.body.len());
-        let queue = self.records.names.queue_ids[self.config.link_sets[sealed.link_set].queue];
+        let queue = self.table_cache.names.queue_ids[self.config.link_sets[sealed.link_set].queue];
         batches::insert(self.tx, id, queue, &label, sealed, is_inline)?;
 
         tracing::debug!(
@@ -452,7 +472,9 @@ impl<'a> SpoolTransaction<'a> {
 
             if self.config.links[link].is_ordered_per_site {
                 let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
-                self.effects.site_ordered_rows.push((link, id, site.to_owned()));
+                self.effects
+                    .site_ordered_rows
+                    .push(SiteOrderedRow { link, row: id, site: site.to_owned() });
             }
         }
 
@@ -497,7 +519,7 @@ impl<'a> SpoolTransaction<'a> {
     fn remove_confirmed_delivery(
         &mut self,
         link: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
         let delivery = self.find_delivery(link, state, id)?;
@@ -518,7 +540,7 @@ impl<'a> SpoolTransaction<'a> {
     fn find_delivery(
         &mut self,
         link: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
         Ok(self.list_deliveries(link, state, &(id..=id))?.pop())
@@ -528,26 +550,27 @@ impl<'a> SpoolTransaction<'a> {
     fn list_deliveries(
         &mut self,
         link: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
     ) -> Result<Vec<DeliveryGroup>, rusqlite::Error> {
         let mut groups: Vec<DeliveryGroup> = Vec::new();
         deliveries::visit_deliveries(self.tx, link, state, rows, |delivery| {
-            let DeliverySummary { identity, seq, first_accepted_at: earliest, amount } = delivery;
+            let DeliverySummary { identity, seq, first_accepted_at, amount } = delivery;
             if let Some(group) = groups.last_mut()
                 && group.identity == identity
             {
                 group.amount = group.amount.plus(amount);
                 group.seqs.push(seq);
-                group.first_accepted_at = group.first_accepted_at.min(earliest);
+                group.first_accepted_at = group.first_accepted_at.min(first_accepted_at);
             } else {
-                let OriginEpoch { origin, epoch } = self.records.names.look_up_identity(self.tx, identity)?;
+                let OriginEpoch { origin, epoch } =
+                    self.table_cache.names.look_up_identity(self.tx, identity)?;
                 groups.push(DeliveryGroup {
                     identity,
                     origin,
                     epoch,
                     seqs: vec![seq],
-                    first_accepted_at: earliest,
+                    first_accepted_at,
                     amount,
                 });
             }
@@ -563,7 +586,7 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         from: LinkRowId,
         to: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<(), rusqlite::Error> {
         let Some(DeliveryGroup { origin, amount, .. }) = self.withdraw_delivery(from, state, id)? else {
@@ -582,7 +605,7 @@ impl<'a> SpoolTransaction<'a> {
     fn withdraw_delivery(
         &mut self,
         link: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<Option<DeliveryGroup>, rusqlite::Error> {
         self.effects.batches_to_cache = None;

@@ -102,7 +102,7 @@ impl Spool {
     /// into it. `None` if there is no such backlog or a salvage is in progress.
     pub fn begin_backlog_scan(&self, backlog: &str) -> Result<Option<BacklogScan>, SpoolError> {
         let links = links::read_all(&self.db)?;
-        if !self.records.salvages.is_empty() {
+        if !self.table_cache.salvages.is_empty() {
             return Ok(None);
         }
         let Some(owner) = links.iter().find(|link| link.name == backlog) else {
@@ -136,7 +136,7 @@ impl Spool {
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn continue_backlog_scan(&self, mut scan: BacklogScan) -> Result<Option<BacklogScan>, SpoolError> {
         scan.read_slice(&self.db)?;
-        if self.records.salvages.is_empty() {
+        if self.table_cache.salvages.is_empty() {
             Ok(Some(scan))
         } else {
             Ok(None)
@@ -153,7 +153,7 @@ impl Spool {
         let mut runs = Vec::new();
         for queue in queues {
             let record = SeqRecordKind::SentTo(queue).to_string();
-            for run in self.records.seq_records.run_epochs(&record) {
+            for run in self.table_cache.seq_records.run_epochs(&record) {
                 runs.push((record.clone(), run));
             }
         }
@@ -179,7 +179,7 @@ impl Spool {
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
         let record = SeqRecordKind::ProcessedFrom(sender).to_string();
-        self.records
+        self.table_cache
             .seq_records
             .run_epochs(&record)
             .into_iter()

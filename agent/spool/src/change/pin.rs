@@ -42,7 +42,7 @@ impl Spool {
     /// Pins the held batches that were confirmed at `from` or later.
     pub(super) fn pin_for_replay(&mut self, from: WallTime) -> Result<(), SpoolError> {
         let first = held::first_confirmed_since(&self.db, from)?.unwrap_or(BatchRowId::MAX);
-        let ids = first..self.records.next_id;
+        let ids = first..self.table_cache.next_id;
 
         // Only the running agent exceeds the limit for held batches.
         if !self.config.is_from_spool_file {

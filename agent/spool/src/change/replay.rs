@@ -12,7 +12,7 @@ use rusqlite::Connection;
 use topology::model::{NamePattern, PatternError};
 
 use super::ChangeAction;
-use crate::ids::DeliveryState::{Held, Queued, Unacknowledged};
+use crate::ids::BatchDeliveryState::{Held, Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::space::SpaceGrant;
 use crate::space::budget::WritePurpose;
@@ -176,7 +176,7 @@ impl Spool {
 
     /// The newest batch so far.
     pub fn last_batch(&self) -> BatchRowId {
-        self.records.next_id.previous()
+        self.table_cache.next_id.previous()
     }
 
     /// Whether `link` has no queued or unacknowledged batch up to `last`.
@@ -186,7 +186,7 @@ impl Spool {
         };
         let remaining =
             deliveries::find(&self.db, link_id, &[Queued, Unacknowledged], &(BatchRowId::MIN..=last), 1)?;
-        Ok(remaining.is_empty() && self.records.salvages.is_empty())
+        Ok(remaining.is_empty() && self.table_cache.salvages.is_empty())
     }
 
     /// Requests space from the budget to replay `deliveries` over `link`.
@@ -248,8 +248,8 @@ impl Spool {
         if is_dry_run {
             replay.count_lines(
                 &self.db,
-                &mut self.records.names,
-                &mut self.records.body_readers.general,
+                &mut self.table_cache.names,
+                &mut self.table_cache.body_readers.general,
                 deliveries,
             )?;
             return Ok(SpaceGrant::Now);

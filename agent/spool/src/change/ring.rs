@@ -37,8 +37,8 @@ impl RingMove {
 
         // Count the replicas of an arbitrary name.
         let replicas = place.ring.shards_for_name(b"any").count_ones().max(1).into();
-        let numbers = ReplaySequence::with_random_epoch(db).map_err(SpoolError::from)?;
-        Ok(Self { shards, replicas, sequence: numbers })
+        let sequence = ReplaySequence::with_random_epoch(db).map_err(SpoolError::from)?;
+        Ok(Self { shards, replicas, sequence })
     }
 }
 

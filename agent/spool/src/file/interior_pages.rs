@@ -63,8 +63,8 @@ struct BTreeRepairer {
 /// Repairs the file at `path`, which SQLite must not have open. A rebuilt page omits its corrupt children.
 pub(super) fn rebuild_interior_pages(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
-    let mut pages = BTreeRepairer { file, page_count: count, orphans: BTreeMap::new() };
+    let page_count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
+    let mut pages = BTreeRepairer { file, page_count, orphans: BTreeMap::new() };
 
     pages.find_orphaned_pages();
     while let Some(&number) = pages.orphans.keys().next() {
@@ -127,8 +127,8 @@ impl BTreeRepairer {
             if !self.is_table_page_number(number) {
                 return None;
             }
-            let (last_id, _) = read_varint(&cell[PAGE_NUMBER_BYTES..])?;
-            children.push(ChildPage { number, max_row_id: last_id });
+            let (max_row_id, _) = read_varint(&cell[PAGE_NUMBER_BYTES..])?;
+            children.push(ChildPage { number, max_row_id });
         }
 
         if !children.is_sorted_by_key(|child| child.max_row_id) {
@@ -141,8 +141,8 @@ impl BTreeRepairer {
     fn rebuild_page(&mut self, number: u32, max_depth: u8) -> io::Result<()> {
         let mut children = Vec::new();
         for orphan in self.orphans.remove(&number).unwrap_or_default() {
-            if let Some(last_id) = self.repair_and_find_max_row_id(orphan, max_depth)? {
-                children.push(ChildPage { number: orphan, max_row_id: last_id });
+            if let Some(max_row_id) = self.repair_and_find_max_row_id(orphan, max_depth)? {
+                children.push(ChildPage { number: orphan, max_row_id });
             }
         }
         children.sort_by_key(|child| child.max_row_id);

@@ -39,12 +39,12 @@ pub(crate) struct DiskReserve {
 }
 
 impl DiskReserve {
-    /// Allocates `bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
+    /// Allocates `target_bytes`, unless the file already has that size. A full disk is not an error: [`Self::grow`] retries
     /// later.
-    pub(crate) fn create(path: PathBuf, bytes: u64) -> Self {
+    pub(crate) fn create(path: PathBuf, target_bytes: u64) -> Self {
         let mut reserve = Self {
             path,
-            target_bytes: bytes,
+            target_bytes,
             reclaimable_bytes: 0,
             last_allocated_bytes: 0,
             is_quota_limited: false,

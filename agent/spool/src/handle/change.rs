@@ -32,7 +32,7 @@ impl SpoolHandle {
 
         let start = self.try_run(|spool| {
             let progress = spool.begin_change(change);
-            Ok((progress, spool.records.epoch, spool.config.is_from_spool_file))
+            Ok((progress, spool.table_cache.epoch, spool.config.is_from_spool_file))
         });
         let (progress, epoch, is_agent_stopped) = start.await?.ok_or(ChangeError::Failed)?;
         let mut progress = progress?;
@@ -76,7 +76,7 @@ impl SpoolHandle {
     ) -> Result<Option<SliceOutcome>, ChangeError> {
         let attempt = self.try_run(move |spool| {
             // After a reload, the names in the command may belong to other backlogs.
-            if spool.records.epoch != epoch {
+            if spool.table_cache.epoch != epoch {
                 return Ok(Err(ChangeError::Reloaded));
             }
 

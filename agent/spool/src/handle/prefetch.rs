@@ -87,22 +87,22 @@ impl PrefetchWindow {
 
     /// Counts the delivery of `batch`.
     pub fn acquire_permit(&self, batch: &Batch) -> PrefetchPermit {
-        let amount = match self.limit {
+        let usage = match self.limit {
             PrefetchLimit::Count(_) => 1,
             PrefetchLimit::Bytes(_) => batch.weight(),
         };
         let bytes = batch.raw_bytes();
 
         self.state.send_modify(|state| {
-            state.usage += amount;
+            state.usage += usage;
             state.unacked_bytes += bytes;
         });
 
-        let in_flight = self.state.borrow().unacked_bytes;
+        let in_flight_bytes = self.state.borrow().unacked_bytes;
         PrefetchPermit {
-            usage: amount,
+            usage,
             bytes,
-            in_flight_bytes: in_flight,
+            in_flight_bytes,
             sent_at: Instant::now(),
             state: self.state.clone(),
         }

@@ -50,8 +50,8 @@ impl From<SealedBatch> for WriteRequest {
 }
 
 impl From<Vec<SealedBatch>> for WriteRequest {
-    fn from(sealed: Vec<SealedBatch>) -> Self {
-        Self { own_batches: sealed, ..Self::default() }
+    fn from(own_batches: Vec<SealedBatch>) -> Self {
+        Self { own_batches, ..Self::default() }
     }
 }
 

@@ -63,7 +63,7 @@ impl Spool {
         }
 
         // This thread has spare time for decompression only while it is not decoding blocks.
-        if self.config.links[link].is_uncompressed && self.records.body_readers.dictionary_bytes() == 0 {
+        if self.config.links[link].is_uncompressed && self.table_cache.body_readers.dictionary_bytes() == 0 {
             leases.decode_ahead(lane);
         }
 
@@ -79,7 +79,8 @@ impl Spool {
         let rows = &span.rows;
 
         let is_cached = self.in_memory.batch_cache.covers(&span);
-        let is_too_new_for_block = lane == Lane::Fresh && !self.records.compactor.is_eligible(*rows.start());
+        let is_too_new_for_block =
+            lane == Lane::Fresh && !self.table_cache.compactor.is_eligible(*rows.start());
         if is_cached || is_too_new_for_block {
             return Ok(true);
         }
@@ -88,13 +89,16 @@ impl Spool {
         let Some((id, Some(block))) = next else { return Ok(true) };
 
         let released_row = if span.is_released_lease() { Some(id) } else { None };
-        let reader = self.records.body_readers.lane_reader(*link_id, lane, released_row);
+        let reader = self
+            .table_cache
+            .body_readers
+            .lane_reader(*link_id, lane, released_row);
         Ok(reader.decode_slice_toward(&self.db, block, id)?)
     }
 
     /// Leases the oldest queued batches in a lane of `link`: first a set-aside batch that is due, then released
     /// batches, then batches that were never leased. Their total weight is at most `max_bytes`, except that the first
-    /// batch is always included. Corrupt batches are skipped and recorded for `drop_damaged`.
+    /// batch is always included. Corrupt batches are skipped and recorded for `drop_corrupt_batches`.
     pub fn lease(
         &mut self,
         link: LinkIndex,
@@ -152,7 +156,7 @@ impl Spool {
     pub(crate) fn advance_lane_borders(&mut self) {
         let now = tokio::time::Instant::now();
         let freshness = &mut self.maintenance.freshness;
-        freshness.record_sample(self.records.next_id.previous(), now);
+        freshness.record_sample(self.table_cache.next_id.previous(), now);
 
         for SpoolLink { leases, .. } in &self.links {
             leases.advance_lane_border(freshness.last_backlog_row(leases.last_committed(), now));
@@ -175,14 +179,14 @@ impl Spool {
         reply: &mut LeaseResponse,
     ) -> Result<(), SpoolError> {
         let link_id = self.links[link].id;
-        let names = &mut self.records.names;
+        let names = &mut self.table_cache.names;
         let released_row = if span.is_released_lease() {
             Some(*span.rows.start())
         } else {
             None
         };
         let bodies = self
-            .records
+            .table_cache
             .body_readers
             .lane_reader(link_id, span.lane, released_row);
 

@@ -231,6 +231,6 @@ pub(crate) fn lease_key(first: BatchRowId) -> LeaseKey {
 
 /// The first row of the lease with this `key`.
 pub(super) fn first_row_of_lease(key: LeaseKey) -> BatchRowId {
-    // All keys come from `key_of`, and row ids are positive.
+    // All keys come from `lease_key`, and row ids are positive.
     key.0.try_into().map_or(BatchRowId::MAX, BatchRowId)
 }

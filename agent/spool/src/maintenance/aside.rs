@@ -12,7 +12,7 @@ use forwarder::{BackoffPolicy, Lane};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use crate::ids::DeliveryState::SetAside;
+use crate::ids::BatchDeliveryState::SetAside;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::{leased_batch, set_aside};
 use crate::transaction::SetAsideChange;
@@ -159,8 +159,8 @@ impl Spool {
             return Ok(None);
         }
 
-        let names = &mut self.records.names;
-        let bodies = &mut self.records.body_readers.general;
+        let names = &mut self.table_cache.names;
+        let bodies = &mut self.table_cache.body_readers.general;
         let Some(batch) = leased_batch::read_single_batch(&self.db, names, bodies, *link_id, SetAside, id)?
         else {
             self.in_memory.corrupt_batches.insert(id);
@@ -211,7 +211,7 @@ impl Spool {
     /// not compacted yet.
     pub(crate) fn on_batches_requeued(&mut self, first_set_aside: Option<BatchRowId>) {
         if let Some(first) = first_set_aside {
-            self.records.compactor.rescan_from(first);
+            self.table_cache.compactor.rescan_from(first);
         }
         self.budget.reset_link_state();
         self.measure_usage();

@@ -15,7 +15,8 @@ use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::space::budget::WritePurpose;
 use crate::tables::bodies::{self, BodyReaderPool};
-use crate::tables::{compaction, segments, tally};
+use crate::tables::compaction::{self, CompactionCandidate};
+use crate::tables::{segments, tally};
 use crate::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
@@ -241,14 +242,14 @@ impl Compactor {
         };
 
         let batches = compaction::scan_batches(db, self.last_scanned, self.last_eligible)?;
-        let last = batches.last().map_or(self.last_eligible, |&(id, ..)| id);
+        let last = batches.last().map_or(self.last_eligible, |batch| batch.id);
 
         let mut links_by_batch = BTreeMap::<BatchRowId, SortedLinkIds>::new();
         for (id, link) in compaction::compactable_deliveries(db, self.last_scanned, last)? {
             links_by_batch.entry(id).or_default().push(link);
         }
 
-        for (id, raw_bytes, is_uncompacted) in batches {
+        for CompactionCandidate { id, raw_bytes, is_uncompacted } in batches {
             if is_uncompacted && let Some(links) = links_by_batch.remove(&id) {
                 self.groups
                     .entry(links)
@@ -352,10 +353,10 @@ impl Spool {
     /// second.
     pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
         let traffic_lines = tally::accepted_plus_delivered_lines(&self.db)?;
-        self.records
+        self.table_cache
             .compactor
-            .tick(self.records.next_id.previous(), traffic_lines);
-        self.records.body_readers.on_tick();
+            .tick(self.table_cache.next_id.previous(), traffic_lines);
+        self.table_cache.body_readers.on_tick();
 
         if let Some(block) = self.select_block_to_inspect()? {
             self.expand_block_if_sparse(block)?;
@@ -365,15 +366,15 @@ impl Spool {
 
     /// Compacts a slice within the rate limit. Returns whether more work may be ready.
     pub(super) fn compact_within_rate_limit(&mut self) -> Result<bool, SpoolError> {
-        let compactor = &mut self.records.compactor;
-        compactor.enforce_dictionary_budget(&self.records.body_readers);
+        let compactor = &mut self.table_cache.compactor;
+        compactor.enforce_dictionary_budget(&self.table_cache.body_readers);
         if compactor.tick_budget == 0 || !compactor.has_work() {
             return Ok(false);
         }
 
         let will_write = compactor.expanding.is_some() || compactor.due_group().is_some();
         if will_write && !self.try_reserve_space(WritePurpose::Rewrite) {
-            self.records.compactor.tick_budget = 0;
+            self.table_cache.compactor.tick_budget = 0;
             return Ok(false);
         }
 
@@ -384,22 +385,24 @@ impl Spool {
     /// Lets compaction include the newest batches, because space is low. Returns whether it has work to do.
     pub(crate) fn lift_compaction_limits(&mut self) -> bool {
         // A salvage adds batches behind the compactor.
-        if !self.records.salvages.is_empty() {
+        if !self.table_cache.salvages.is_empty() {
             return false;
         }
 
-        self.records.compactor.lift_limits(self.records.next_id.previous());
-        self.records.compactor.has_work()
+        self.table_cache
+            .compactor
+            .lift_limits(self.table_cache.next_id.previous());
+        self.table_cache.compactor.has_work()
     }
 
     /// Continues an expansion, compacts a group that is due, or scans for more batches.
     pub(crate) fn run_compaction_step(&mut self) -> Result<(), SpoolError> {
-        let compactor = &mut self.records.compactor;
+        let compactor = &mut self.table_cache.compactor;
         if let Some((block, batches)) = compactor.expanding.take() {
             return self.run_expansion_step(block, batches);
         }
 
-        let spare_bytes = compactor.enforce_dictionary_budget(&self.records.body_readers);
+        let spare_bytes = compactor.enforce_dictionary_budget(&self.table_cache.body_readers);
 
         // A limit drops the blocks of all groups together.
         let group_count = compactor.groups.len().max(1) as u64;
@@ -412,7 +415,7 @@ impl Spool {
         // The group leaves the map while the transaction borrows the spool.
         let mut group = compactor.groups.remove(&links).unwrap_or_default();
         let result = self.compact_group(&links, &mut group, max_bytes, spare_bytes);
-        self.records.compactor.groups.insert(links, group);
+        self.table_cache.compactor.groups.insert(links, group);
         result
     }
 
@@ -426,8 +429,8 @@ impl Spool {
         spare_bytes: usize,
     ) -> Result<(), SpoolError> {
         let SegmentInput { contents, batches, cost, accepted_at } =
-            group.read_segment_input(&self.db, links, &mut self.records.body_readers)?;
-        let compactor = &mut self.records.compactor;
+            group.read_segment_input(&self.db, links, &mut self.table_cache.body_readers)?;
+        let compactor = &mut self.table_cache.compactor;
         compactor.tick_budget = compactor.tick_budget.saturating_sub(cost);
 
         // Too few of the batches are left, so they wait for more.
@@ -448,7 +451,7 @@ impl Spool {
                 }
 
                 // An expanded block may have had the same id.
-                self.records.body_readers.close_block(contents.first_batch_id());
+                self.table_cache.body_readers.close_block(contents.first_batch_id());
                 let writer = BlockWriter::new(contents.first_batch_id());
                 GrowingBlock {
                     writer,
@@ -485,8 +488,8 @@ impl Spool {
     /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
     /// set-aside batches.
     fn select_block_to_inspect(&mut self) -> Result<Option<BatchRowId>, SpoolError> {
-        let Compactor { draining_blocks, last_inspected, expanding, .. } = &mut self.records.compactor;
-        if expanding.is_some() || !self.records.salvages.is_empty() {
+        let Compactor { draining_blocks, last_inspected, expanding, .. } = &mut self.table_cache.compactor;
+        if expanding.is_some() || !self.table_cache.salvages.is_empty() {
             return Ok(None);
         }
 
@@ -514,14 +517,14 @@ impl Spool {
         let batches = compaction::batches_in_block(&self.db, block)?;
         let expanded_bytes: u64 = batches
             .iter()
-            .map(|&(_, raw_bytes)| estimate_content_bytes(raw_bytes) / BODY_COMPRESSION_RATIO)
+            .map(|batch| estimate_content_bytes(batch.raw_bytes) / BODY_COMPRESSION_RATIO)
             .sum();
         let block_bytes = segments::block_size_bytes(&self.db, block)?.unsigned_abs();
 
         if expanded_bytes < block_bytes {
-            let ids = batches.into_iter().map(|(id, _)| id).collect();
-            self.records.compactor.close_block(block);
-            self.records.compactor.expanding = Some((block, ids));
+            let ids = batches.into_iter().map(|batch| batch.id).collect();
+            self.table_cache.compactor.close_block(block);
+            self.table_cache.compactor.expanding = Some((block, ids));
         }
         Ok(())
     }
@@ -532,7 +535,7 @@ impl Spool {
         block: BatchRowId,
         mut batches: VecDeque<BatchRowId>,
     ) -> Result<(), SpoolError> {
-        let reader = &mut self.records.body_readers.expansion;
+        let reader = &mut self.table_cache.body_readers.expansion;
         let has_reached_first = match batches.front() {
             Some(&first) => reader.decode_slice_toward(&self.db, block, first)?,
             None => true,
@@ -549,7 +552,7 @@ impl Spool {
             self.measure_usage();
         }
 
-        self.records.compactor.expanding = if batches.is_empty() {
+        self.table_cache.compactor.expanding = if batches.is_empty() {
             None
         } else {
             Some((block, batches))
@@ -560,8 +563,8 @@ impl Spool {
     /// Compacts all queued batches, regardless of their number and age.
     #[cfg(test)]
     pub(crate) fn compact_all(&mut self) {
-        let compactor = &mut self.records.compactor;
-        compactor.last_eligible = self.records.next_id.previous();
+        let compactor = &mut self.table_cache.compactor;
+        compactor.last_eligible = self.table_cache.next_id.previous();
         compactor.tick_budget = u64::MAX;
         compactor.min_segment_cost = 1;
 

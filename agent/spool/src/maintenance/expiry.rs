@@ -13,7 +13,7 @@ use std::time::Duration;
 use forwarder::{ClockReading, WallTime};
 use tokio::time::Instant;
 
-use crate::ids::DeliveryState::{self, Queued, SetAside};
+use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::{deliveries, owner};
 use crate::{DropReason, LeasedBatch, Spool, SpoolError};
@@ -119,7 +119,7 @@ impl Spool {
 
         if step.abs() > CLOCK_JUMP_THRESHOLD {
             self.maintenance.clock_jumped_at = Some(now.steady());
-            owner::record_clock_jump(&self.db, self.records.next_id.previous())?;
+            owner::record_clock_jump(&self.db, self.table_cache.next_id.previous())?;
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Spool {
     fn find_expired(
         &self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: RangeInclusive<BatchRowId>,
         cutoff: WallTime,
         now: WallTime,
@@ -192,8 +192,8 @@ impl Spool {
 
     /// Drops the expired batches in the next slice, except those in flight. Returns whether any were expired.
     fn expire_next_slice(&mut self, sweep: &mut ExpirySweep) -> Result<bool, SpoolError> {
-        let ExpirySweep { link, cutoff, now, cursor: after, .. } = *sweep;
-        let rows = self.find_expired(link, Queued, after.next()..=BatchRowId::MAX, cutoff, now)?;
+        let ExpirySweep { link, cutoff, now, cursor, .. } = *sweep;
+        let rows = self.find_expired(link, Queued, cursor.next()..=BatchRowId::MAX, cutoff, now)?;
 
         // A short slice is the end of the backlog, so the sweep wraps around.
         sweep.cursor = rows

@@ -29,13 +29,13 @@ impl Default for RemovedNodePurge {
 impl Spool {
     /// Trims the records and deletes unused identities. Skipped on a full disk, which has space only for confirmations.
     pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
-        if !self.try_reserve_space(WritePurpose::Bookkeeping) || !self.records.salvages.is_empty() {
+        if !self.try_reserve_space(WritePurpose::Bookkeeping) || !self.table_cache.salvages.is_empty() {
             return Ok(());
         }
 
-        if self.records.seq_records.is_trim_due() {
+        if self.table_cache.seq_records.is_trim_due() {
             let tx = self.db.transaction()?;
-            self.records.seq_records.trim_to_budget(&tx)?;
+            self.table_cache.seq_records.trim_to_budget(&tx)?;
             tx.commit()?;
         }
 
@@ -48,16 +48,16 @@ impl Spool {
             self.purge_removed_nodes()?;
         }
 
-        Ok(self.records.names.sweep_unused_identities(&self.db)?)
+        Ok(self.table_cache.names.sweep_unused_identities(&self.db)?)
     }
 
     fn purge_removed_nodes(&mut self) -> Result<(), rusqlite::Error> {
         let Some(nodes) = &self.config.nodes else { return Ok(()) };
-        let removed_nodes = self.records.seq_records.sources_excluding_nodes(nodes);
+        let removed_nodes = self.table_cache.seq_records.sources_excluding_nodes(nodes);
 
         let tx = self.db.transaction()?;
         for name in removed_nodes.iter().take(MAX_PURGED_NODES_PER_TICK) {
-            self.records.seq_records.evict_source(&tx, name)?;
+            self.table_cache.seq_records.evict_source(&tx, name)?;
             tally::merge_origin_into_node(&tx, name, &self.config.node)?;
         }
         tx.commit()?;

@@ -9,7 +9,7 @@ use rusqlite::types::Value;
 
 use super::body::{BodyMetadata, SalvageSeqAllocator};
 use super::routing::{self, LinkWithConfig};
-use crate::ids::DeliveryState::{Held, Queued};
+use crate::ids::BatchDeliveryState::{Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::bodies::{self, BodyReader};
 use crate::tables::held::{self, ReplayHistory};
@@ -96,7 +96,6 @@ impl SalvagedBatchRow {
         let BodyMetadata { encoding, lines, raw_bytes, timestamps } = BodyMetadata::from_body(&body)?;
         let lines = i64::from(lines);
         let stored_bytes = i64::try_from(body.len()).ok()?;
-        let (min_timestamp, max_timestamp) = timestamps;
         let (epoch, seq) = new_seqs.allocate();
 
         // In column order. The queue and the identity are filled in when the row is copied.
@@ -112,8 +111,8 @@ impl SalvagedBatchRow {
             crc32c(&body).into(),
             now.0, // accepted_first_ms
             now.0, // accepted_last_ms
-            min_timestamp,
-            max_timestamp,
+            timestamps.earliest,
+            timestamps.latest,
         ];
         let row = Self {
             id,
@@ -156,7 +155,7 @@ impl SalvagedBatchRow {
             None => bodies::insert_body(tx, self.id, body)?,
         }
 
-        let mut waits_for = Vec::new();
+        let mut queued_links = Vec::new();
         let mut set_aside = Vec::new();
         for DeliveryRow { link, state, reason } in deliveries {
             deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
@@ -173,7 +172,7 @@ impl SalvagedBatchRow {
             );
 
             if state == Queued {
-                waits_for.push(link);
+                queued_links.push(link);
             } else if let Some(reason) = reason {
                 set_aside.push((link, reason));
             }
@@ -183,7 +182,7 @@ impl SalvagedBatchRow {
             lines: self.lines.unsigned_abs(),
             accepted_at: self.accepted_at,
             bytes: body.len() as u64,
-            queued_links: waits_for,
+            queued_links,
             set_aside,
         })
     }

@@ -6,13 +6,14 @@ use line::ValidatedLines;
 
 use crate::ids::BatchRowId;
 use crate::tables::encoding;
+use crate::timestamp_bounds::TimestampBounds;
 
 /// The metadata that can be derived from a body.
 pub(super) struct BodyMetadata {
     pub(super) encoding: BatchEncoding,
     pub(super) lines: u32,
     pub(super) raw_bytes: u32,
-    pub(super) timestamps: (i64, i64),
+    pub(super) timestamps: TimestampBounds,
 }
 
 impl BodyMetadata {
@@ -24,7 +25,7 @@ impl BodyMetadata {
         let raw_bytes = content.len().try_into().ok()?;
 
         if let Ok(chunk) = RemoteWriteChunk::parse_summary(&content) {
-            let timestamps = chunk.time_range_seconds().unwrap_or_default();
+            let timestamps = chunk.time_range_seconds().unwrap_or_default().into();
             return Some(Self { encoding, lines: chunk.metric_count(), raw_bytes, timestamps });
         }
 
@@ -33,7 +34,7 @@ impl BodyMetadata {
         if validated_lines.lines != content {
             return None;
         }
-        let timestamps = validated_lines.timestamps?;
+        let timestamps = validated_lines.timestamps?.into();
         Some(Self {
             encoding,
             lines: validated_lines.valid_count(),

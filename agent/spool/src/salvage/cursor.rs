@@ -26,8 +26,8 @@ impl SalvageCursor {
     /// cannot reach those anyway.
     const MAX_PROBES: u32 = 65_536;
 
-    pub(super) fn new(after: BatchRowId, last: BatchRowId) -> Self {
-        Self { after, max_id: last, probe_count: 0 }
+    pub(super) fn new(after: BatchRowId, max_id: BatchRowId) -> Self {
+        Self { after, max_id, probe_count: 0 }
     }
 
     /// The next id that may be in `corrupt_db`.

@@ -8,7 +8,7 @@ use topology::model::{LinkFilter, RingShard, RoutableLink, RoutingTable, Rule};
 
 use super::body;
 use crate::LinkConfig;
-use crate::ids::DeliveryState::Queued;
+use crate::ids::BatchDeliveryState::Queued;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::links::{self, StoredRoute};
 use crate::tables::salvage::corrupt_file::{self, DeliveryRow};
@@ -34,18 +34,18 @@ impl<'c> CandidateLink<'c> {
 
         // A stored metric may already have been renamed. A link with rename rules or an unknown filter therefore gets
         // every batch.
-        let is_unclear = filter
+        let is_ambiguous = filter
             .as_ref()
             .is_none_or(|filter| filter.rules.iter().any(Rule::can_rename));
         let filter = match filter {
-            Some(filter) if !is_unclear && !route.is_subscriber_link => filter,
+            Some(filter) if !is_ambiguous && !route.is_subscriber_link => filter,
             _ => LinkFilter::copy_all(),
         };
 
         Self {
             id: route.id,
             is_declared: route.is_declared,
-            is_ambiguous: is_unclear,
+            is_ambiguous,
             filter,
             ring: config.and_then(|link| link.ring.as_ref()),
         }

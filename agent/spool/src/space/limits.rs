@@ -47,7 +47,7 @@ pub struct SpoolUsage {
     /// The part of `pages_bytes` that blocks still use for deleted batches. It counts as available for new batches.
     /// Otherwise a full spool would accept nothing until a whole block had been sent over a slow link.
     pub(crate) dead_bytes: u64,
-    /// The largest share of `spent_bytes` in one block.
+    /// The largest share of `dead_bytes` in one block.
     pub(crate) max_dead_bytes_in_block: u64,
 }
 
@@ -80,7 +80,7 @@ impl SpoolLimits {
         Self::new(Some(max_size_bytes), when_full, 0, 0)
     }
 
-    /// The headroom between `close_at_bytes` and the limit, for the WAL and in-flight batches.
+    /// The headroom between `full_at_bytes` and the limit, for the WAL and in-flight batches.
     pub(crate) fn headroom_bytes(&self) -> u64 {
         self.max_size_bytes - self.full_at_bytes
     }
@@ -150,7 +150,7 @@ impl SpoolLimits {
     }
 
     /// Bytes above the soft limit, where the spool starts to compact everything and to evict held batches. It is an
-    /// eighth of `max_size` below `close_at_bytes`, so that the space is free before new metrics need it.
+    /// eighth of `max_size` below `full_at_bytes`, so that the space is free before new metrics need it.
     pub fn soft_excess_bytes(&self, usage: SpoolUsage) -> u64 {
         let soft_limit = self.full_at_bytes.saturating_sub(self.max_size_bytes / 8);
         self.live_bytes(usage).saturating_sub(soft_limit)
@@ -263,10 +263,10 @@ mod tests {
     fn metrics_that_have_left_the_blocks_of_all_links_free_space() {
         for size_mib in [16, 512, 4096, 100 * 1024] {
             let limits = SpoolLimits::new(Some(size_mib * MIB), OverflowPolicy::Refuse, 0, 0);
-            let spent_bytes = limits.max_open_blocks_bytes();
+            let dead_bytes = limits.max_open_blocks_bytes();
             let usage = SpoolUsage {
-                pages_bytes: limits.full_at_bytes + spent_bytes,
-                dead_bytes: spent_bytes,
+                pages_bytes: limits.full_at_bytes + dead_bytes,
+                dead_bytes,
                 ..SpoolUsage::default()
             };
             assert!(!limits.is_full(usage), "{size_mib} MiB");

@@ -32,7 +32,7 @@ const BYTES_PER_TOMBSTONE: u64 = 1024;
 const MAX_TOMBSTONES: u64 = 128 * 1024;
 
 impl Spool {
-    /// Updates [`crate::Outstanding::is_overflowing`] for all links.
+    /// Updates [`crate::UnackedSummary::is_overflowing`] for all links.
     pub(crate) fn update_overflow(&mut self, now: WallTime) -> Result<(), SpoolError> {
         if self
             .maintenance

@@ -44,7 +44,6 @@ pub(crate) fn insert(
                            accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, inline)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
     let inline_body = if is_inline { Some(&batch.body[..]) } else { None };
-    let (min_timestamp, max_timestamp) = batch.timestamps;
 
     tx.prepare_cached(sql)?.execute(params![
         id,
@@ -58,8 +57,8 @@ pub(crate) fn insert(
         batch.checksum,
         batch.accepted_at.first.0,
         batch.accepted_at.last.0,
-        min_timestamp,
-        max_timestamp,
+        batch.timestamps.earliest,
+        batch.timestamps.latest,
         key.hops,
         key.original_id,
         inline_body,
@@ -139,16 +138,25 @@ pub(crate) fn parse_hops(column: Option<&str>) -> Vec<Arc<str>> {
     names.split(',').map(Arc::from).collect()
 }
 
-/// The hops and the original sequence number of the first batch in `rows`.
+/// Where a batch came from.
+pub(crate) struct BatchProvenance {
+    /// The comma-separated nodes that it passed through.
+    pub(crate) hops: Option<String>,
+    /// Its `ORIGIN:EPOCH:SEQ` before any split or replay.
+    pub(crate) original_id: String,
+}
+
+/// The provenance of the first batch in `rows`.
 pub(crate) fn read_provenance(
     db: &Connection,
     rows: &RangeInclusive<BatchRowId>,
-) -> Result<(Option<String>, String), rusqlite::Error> {
+) -> Result<BatchProvenance, rusqlite::Error> {
     let sql = "SELECT hops, coalesce(part_of, (
             SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
         FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
-    db.prepare_cached(sql)?
-        .query_row([rows.start(), rows.end()], |row| row.try_into())
+    db.prepare_cached(sql)?.query_row([rows.start(), rows.end()], |row| {
+        Ok(BatchProvenance { hops: row.get(0)?, original_id: row.get(1)? })
+    })
 }
 
 /// The total lines of `rows`, and when they were accepted.

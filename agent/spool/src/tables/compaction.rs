@@ -5,17 +5,37 @@ use std::ops::RangeInclusive;
 use forwarder::WallTime;
 use rusqlite::{Connection, OptionalExtension};
 
-use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::sqlite::query_all_rows;
 use crate::tables::bodies::{BatchBody, BodyReader};
 use crate::tables::segments;
 use crate::tables::sql::sql;
 
+/// One link's delivery of a batch, with the columns needed to correct the link's tallies.
+pub(crate) struct DeliverySize {
+    pub(crate) link: LinkRowId,
+    pub(crate) identity_id: i64,
+    pub(crate) stored_bytes: i64,
+}
+
+/// A batch that the compactor's scan has reached.
+pub(crate) struct CompactionCandidate {
+    pub(crate) id: BatchRowId,
+    pub(crate) raw_bytes: i64,
+    pub(crate) is_uncompacted: bool,
+}
+
+/// A batch whose content is stored in a block.
+pub(crate) struct CompactedBatch {
+    pub(crate) id: BatchRowId,
+    pub(crate) raw_bytes: i64,
+}
+
 /// The delivery states that occur in `rows`. Usually there is only one, which saves lookups per batch.
 pub(crate) fn delivery_states_in_range(
     db: &Connection,
     rows: &RangeInclusive<BatchRowId>,
-) -> Result<Vec<DeliveryState>, rusqlite::Error> {
+) -> Result<Vec<BatchDeliveryState>, rusqlite::Error> {
     let sql = sql!(
         "SELECT column1 FROM " ALL_STATES " WHERE EXISTS (
          SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2)"
@@ -29,11 +49,19 @@ pub(crate) fn delivery_states_in_range(
 pub(crate) fn batch_deliveries(
     db: &Connection,
     id: BatchRowId,
-    state: DeliveryState,
-) -> Result<Vec<(LinkRowId, i64, i64)>, rusqlite::Error> {
+    state: BatchDeliveryState,
+) -> Result<Vec<DeliverySize>, rusqlite::Error> {
     let sql = "SELECT link.id, identity, stored_bytes FROM batch CROSS JOIN link CROSS JOIN delivery
         WHERE batch.id = ?1 AND delivery.link = link.id AND delivery.state = ?2 AND delivery.batch = ?1";
-    query_all_rows(db, sql, (id, state))
+    db.prepare_cached(sql)?
+        .query_map((id, state), |row| {
+            Ok(DeliverySize {
+                link: row.get(0)?,
+                identity_id: row.get(1)?,
+                stored_bytes: row.get(2)?,
+            })
+        })?
+        .collect()
 }
 
 /// The next batches after `after` and up to `last`, with their content length and whether they are uncompacted.
@@ -41,10 +69,18 @@ pub(crate) fn scan_batches(
     db: &Connection,
     after: BatchRowId,
     last: BatchRowId,
-) -> Result<Vec<(BatchRowId, i64, bool)>, rusqlite::Error> {
+) -> Result<Vec<CompactionCandidate>, rusqlite::Error> {
     let sql =
         "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
-    query_all_rows(db, sql, [after, last])
+    db.prepare_cached(sql)?
+        .query_map([after, last], |row| {
+            Ok(CompactionCandidate {
+                id: row.get(0)?,
+                raw_bytes: row.get(1)?,
+                is_uncompacted: row.get(2)?,
+            })
+        })?
+        .collect()
 }
 
 /// The deliveries after `after` and up to `last` that are not set aside, in link order.
@@ -90,7 +126,10 @@ pub(crate) fn read_body(
 pub(crate) fn batches_in_block(
     db: &Connection,
     block: BatchRowId,
-) -> Result<Vec<(BatchRowId, i64)>, rusqlite::Error> {
+) -> Result<Vec<CompactedBatch>, rusqlite::Error> {
     let sql = "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
-    query_all_rows(db, sql, (block, segments::last_batch(db, block)?))
+    let last = segments::last_batch(db, block)?;
+    db.prepare_cached(sql)?
+        .query_map((block, last), |row| Ok(CompactedBatch { id: row.get(0)?, raw_bytes: row.get(1)? }))?
+        .collect()
 }

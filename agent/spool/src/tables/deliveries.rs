@@ -7,7 +7,7 @@ use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::BatchTotals;
-use crate::ids::DeliveryState::{self, Held, Queued};
+use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::sqlite::{self, query_all_rows};
 use crate::tables::sql::sql;
@@ -24,7 +24,7 @@ pub(crate) struct DeliverySummary {
 /// A delivery that an operator's change examines.
 pub(crate) struct DeliveryDetails {
     pub(crate) link: LinkRowId,
-    pub(crate) state: DeliveryState,
+    pub(crate) state: BatchDeliveryState,
     pub(crate) batch: BatchRowId,
     pub(crate) lines: u64,
     pub(crate) accepted_at: TimeRange,
@@ -46,7 +46,7 @@ pub(crate) struct DeliveryDetails {
 pub(crate) fn insert(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     id: BatchRowId,
     reason: Option<&str>,
 ) -> Result<(), rusqlite::Error> {
@@ -59,7 +59,7 @@ pub(crate) fn insert(
 pub(crate) fn delete(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     id: BatchRowId,
 ) -> Result<bool, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
@@ -71,7 +71,7 @@ pub(crate) fn delete(
 pub(crate) fn delete_range(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
 ) -> Result<usize, rusqlite::Error> {
     let sql = "DELETE FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
@@ -83,7 +83,7 @@ pub(crate) fn delete_range(
 pub(crate) fn visit_deliveries(
     db: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
     mut visit: impl FnMut(DeliverySummary) -> Result<(), rusqlite::Error>,
 ) -> Result<(), rusqlite::Error> {
@@ -183,7 +183,7 @@ pub(crate) fn first_queued_with_block(
 pub(crate) fn find_expired(
     db: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
     cutoff: WallTime,
     recent_timestamps: &RangeInclusive<i64>,
@@ -205,7 +205,7 @@ pub(crate) fn find_expired(
 pub(crate) fn find(
     db: &Connection,
     link: LinkRowId,
-    states: &[DeliveryState],
+    states: &[BatchDeliveryState],
     rows: &RangeInclusive<BatchRowId>,
     limit: usize,
 ) -> Result<Vec<DeliveryDetails>, rusqlite::Error> {
@@ -291,7 +291,7 @@ pub(crate) fn visit_undelivered_by_hops(
 pub(crate) fn first_batch_in_state(
     db: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4 ORDER BY batch LIMIT 1";

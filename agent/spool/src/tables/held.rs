@@ -8,7 +8,7 @@ use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::NamePattern;
 
-use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::tables::bodies::BodyReader;
 use crate::tables::deliveries::DeliveryDetails;
 use crate::tables::leased_batch;
@@ -229,7 +229,7 @@ fn select_matching_lines(lines: &[u8], pattern: &NamePattern) -> Vec<u8> {
 pub(crate) fn mark_held(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use forwarder::{Batch, BatchOrigin, BatchPart};
 use rusqlite::{Connection, Row};
 
-use crate::ids::DeliveryState::{self, Queued};
+use crate::ids::BatchDeliveryState::{self, Queued};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::batches;
 use crate::tables::bodies::{BatchBody, BodyReader};
@@ -105,7 +105,7 @@ pub(crate) fn read_single_batch(
     names: &mut NameTables,
     bodies: &mut BodyReader,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     id: BatchRowId,
 ) -> Result<Option<Batch>, rusqlite::Error> {
     db.prepare_cached(LEASE_SQL)?

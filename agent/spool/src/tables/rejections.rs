@@ -100,7 +100,7 @@ impl CachedRejections {
 }
 
 impl RejectionCache {
-    /// A cached [`read`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
+    /// A cached [`read_summaries`] for a link with this amount set `aside`. With many batches, the result may be slightly stale.
     pub(crate) fn get_or_refresh(
         &mut self,
         db: &Connection,

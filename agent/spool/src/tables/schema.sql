@@ -58,7 +58,7 @@ CREATE TABLE link (
 -- The state of each undelivered or held batch, per link. A batch is deleted once it has no row here.
 CREATE TABLE delivery (
     link         INTEGER NOT NULL,
-    state        INTEGER NOT NULL, -- see `DeliveryState`: 0 waiting, 1 set aside, 2 held, 3 unacknowledged
+    state        INTEGER NOT NULL, -- see `BatchDeliveryState`: 0 queued, 1 set aside, 2 held, 3 unacknowledged
     batch        INTEGER NOT NULL,
     reason       TEXT,             -- why it is set aside
     confirmed_ms INTEGER,          -- the latest receipt or end-to-end acknowledgement, to about a second

@@ -2,7 +2,7 @@
 //! for deduplication, and let `packetboat audit` identify a missing batch.
 //!
 //! Each node has a separate record, so that no node can use up another node's sequence numbers. A batch is a duplicate
-//! only if both its number and its checksum (`contents`) are recorded, so a new batch is never mistaken for one.
+//! only if both its number and its checksum (`checksums`) are recorded, so a new batch is never mistaken for one.
 //!
 //! The [send sequence numbers](forwarder::wire::SendSeq) of broker messages are stored in the same way.
 //!

@@ -4,14 +4,14 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::tables::sql::sql;
 
 /// Sets aside the `rows` that are in `state`. Returns their count.
 pub(crate) fn mark_set_aside(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
     reason: &str,
 ) -> Result<usize, rusqlite::Error> {

@@ -1,6 +1,6 @@
 //! Names the delivery states in SQL text.
 
-use crate::ids::DeliveryState;
+use crate::ids::BatchDeliveryState;
 
 /// Concatenates string literals and state names at compile time: `sql!("... WHERE state = " HELD " AND ...")`.
 /// `ALL_STATES` is a table with one row per state in `column1`. `UNDELIVERED` is a list of states for `IN`.
@@ -19,8 +19,8 @@ macro_rules! sql {
 pub(super) use sql;
 
 const _: () = {
-    assert!(sql!(@ WAITING) == DeliveryState::Queued as i64);
-    assert!(sql!(@ ASIDE) == DeliveryState::SetAside as i64);
-    assert!(sql!(@ HELD) == DeliveryState::Held as i64);
-    assert!(sql!(@ UNACKNOWLEDGED) == DeliveryState::Unacknowledged as i64);
+    assert!(sql!(@ WAITING) == BatchDeliveryState::Queued as i64);
+    assert!(sql!(@ ASIDE) == BatchDeliveryState::SetAside as i64);
+    assert!(sql!(@ HELD) == BatchDeliveryState::Held as i64);
+    assert!(sql!(@ UNACKNOWLEDGED) == BatchDeliveryState::Unacknowledged as i64);
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use rusqlite::{Connection, params};
 
-use crate::ids::{DeliveryState, LinkRowId};
+use crate::ids::{BatchDeliveryState, LinkRowId};
 use crate::{BatchTotals, DropReason};
 
 /// The accounts of a tally. Their names are in the column `reason`.
@@ -39,12 +39,12 @@ impl TallyAccount {
     pub(crate) const PARTS_OF_DELIVERED: [Self; 3] = [Self::Held, Self::Unacknowledged, Self::Evicted];
 
     /// The account that counts the deliveries in `state`.
-    pub(crate) fn from_state(state: DeliveryState) -> Self {
+    pub(crate) fn from_state(state: BatchDeliveryState) -> Self {
         match state {
-            DeliveryState::Queued => Self::Backlog,
-            DeliveryState::SetAside => Self::Aside,
-            DeliveryState::Held => Self::Held,
-            DeliveryState::Unacknowledged => Self::Unacknowledged,
+            BatchDeliveryState::Queued => Self::Backlog,
+            BatchDeliveryState::SetAside => Self::Aside,
+            BatchDeliveryState::Held => Self::Held,
+            BatchDeliveryState::Unacknowledged => Self::Unacknowledged,
         }
     }
 

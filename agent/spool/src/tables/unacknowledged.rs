@@ -6,7 +6,7 @@ use forwarder::wire::SendSeq;
 use forwarder::{Epoch, Lane, WallTime};
 use rusqlite::{Connection, Row};
 
-use crate::ids::{BatchRowId, DeliveryState, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::tables::runs::RunRowId;
 use crate::tables::sql::sql;
 
@@ -41,7 +41,7 @@ impl UnacknowledgedBatch {
 pub(crate) fn mark_unacknowledged(
     tx: &Connection,
     link: LinkRowId,
-    state: DeliveryState,
+    state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
     run: RunRowId,
     number: u64,

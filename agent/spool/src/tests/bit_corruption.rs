@@ -27,7 +27,7 @@ async fn drain_and_count_lines(spool: Spool) -> usize {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
             while handle
-                .run_on_thread(|spool| !spool.records.salvages.is_empty())
+                .run_on_thread(|spool| !spool.table_cache.salvages.is_empty())
                 .await
                 .unwrap()
             {}

@@ -574,7 +574,7 @@ fn open_with_corrupt_page(file: &[u8], page: usize) -> (tempfile::TempDir, Spool
     fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
 
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(1_700_000_000_000)).unwrap();
-    if spool.records.salvages.is_empty() {
+    if spool.table_cache.salvages.is_empty() {
         begin_salvage(&mut spool);
     }
     (dir, spool)

@@ -362,7 +362,7 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
 /// Drains the first link to the end and returns the lines that it got.
 async fn drain_first_link(handle: &SpoolHandle) -> String {
     while handle
-        .run_on_thread(|spool| !spool.records.salvages.is_empty())
+        .run_on_thread(|spool| !spool.table_cache.salvages.is_empty())
         .await
         .unwrap()
     {}

@@ -171,7 +171,7 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
 
     for number in 0.. {
         append_text(&mut spool, &incompressible_lines(number));
-        let id = spool.records.next_id.previous();
+        let id = spool.table_cache.next_id.previous();
         spool
             .transact(|transaction| transaction.settle(LINK, id..=id, &DeliveryOutcome::Delivered))
             .unwrap();
@@ -180,7 +180,7 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
         }
     }
 
-    // The first tick clears the `was_used` flag. The second finds the spool idle.
+    // The first tick clears the `has_committed` flag. The second finds the spool idle.
     for _ in 0..2 {
         spool.tick(clock_at(0), || false).unwrap();
     }
@@ -209,7 +209,7 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
 
     for number in 0..2000 {
         let sealed = raw_batch(&incompressible_lines(number)).seal(0);
-        let id = spool.records.next_id;
+        let id = spool.table_cache.next_id;
         let result = spool.transact(|transaction| {
             transaction.append(&sealed)?;
             if id.0 > BACKLOG {

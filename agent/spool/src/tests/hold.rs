@@ -85,7 +85,7 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let origin = first.batch.origin.clone().unwrap();
     assert!(
-        origin.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
+        origin.epoch != spool.table_cache.epoch && first.batch.parts[0].seq == 1,
         "the next hop must not know the number"
     );
 
@@ -163,7 +163,7 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
         .lease(LinkIndex(1), Lane::Backlog, usize::MAX)
         .unwrap()
         .remove(0);
-    assert_eq!(other.batch.origin.unwrap().epoch, spool.records.epoch);
+    assert_eq!(other.batch.origin.unwrap().epoch, spool.table_cache.epoch);
     assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
 

@@ -424,7 +424,7 @@ impl LaneModel {
 
             LaneOperation::AgeIntoBacklog(fraction) => {
                 #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
-                let row = (fraction * self.spool.records.next_id.0 as f64) as i64;
+                let row = (fraction * self.spool.table_cache.next_id.0 as f64) as i64;
                 self.spool.links[0].leases.advance_lane_border(BatchRowId(row));
             }
             LaneOperation::Reopen => {
@@ -515,13 +515,13 @@ impl SiteOrderedLink {
         self.batches_per_site[site] += 1;
 
         let sealed = raw_batch(&format!("{site} {} 1\n", self.batches_per_site[site])).seal(0);
-        let number = GlobalBatchId {
+        let global_id = GlobalBatchId {
             origin: "web".into(),
             epoch: Epoch([7; 16]),
             seq: 2 * self.batches_per_site.iter().sum::<u64>(),
         };
         let batch = PeerBatch {
-            id: number,
+            id: global_id,
             hops: format!("s{site}"),
             stored_as: PeerBatchStorage::Unchanged(sealed),
             ..peer_batch("hub", true)

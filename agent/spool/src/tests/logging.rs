@@ -33,5 +33,5 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     ] {
         assert!(lines.any(|line| line.contains(event)), "{event} is missing from {log}");
     }
-    assert!(!log.contains(&spool.records.epoch.for_sequence(0).to_string()), "{log}");
+    assert!(!log.contains(&spool.table_cache.epoch.for_sequence(0).to_string()), "{log}");
 }

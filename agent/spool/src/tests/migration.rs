@@ -121,7 +121,7 @@ fn deduplicates_peer_batch(spool: &mut Spool) -> bool {
 
 fn assert_opens_intact(dir: &TempDir, batches: usize) -> Spool {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    assert!(spool.records.salvages.is_empty());
+    assert!(spool.table_cache.salvages.is_empty());
     assert_eq!(query_strings(&spool.db, "PRAGMA integrity_check"), ["ok"]);
 
     assert!(deduplicates_peer_batch(&mut spool));
@@ -328,10 +328,10 @@ fn a_corrupt_old_file_is_salvaged() {
 
             let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
             // From version 2 onward, startup does not read every table.
-            if version > 1 && spool.records.salvages.is_empty() {
+            if version > 1 && spool.table_cache.salvages.is_empty() {
                 begin_salvage(&mut spool);
             }
-            assert_eq!(spool.records.salvages.len(), 1, "{table}");
+            assert_eq!(spool.table_cache.salvages.len(), 1, "{table}");
             finish_salvage(&mut spool);
 
             assert!(drain_backlog(&mut spool) >= 20, "{table}");

@@ -418,7 +418,7 @@ impl SpoolModel {
         let report = self.spool().report().unwrap();
         let losses = self.spool().losses(WallTime(0)).unwrap();
         assert_eq!(report.accepted.lines, self.accepted_lines);
-        if !self.spool().records.salvages.is_empty() {
+        if !self.spool().table_cache.salvages.is_empty() {
             return;
         }
 

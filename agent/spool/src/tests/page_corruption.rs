@@ -108,7 +108,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
         fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
 
         let mut spool = Spool::open(config_with_renamed_link(dir.path()), WallTime(NOW_MS)).unwrap();
-        if spool.records.salvages.is_empty() {
+        if spool.table_cache.salvages.is_empty() {
             begin_salvage(&mut spool);
         }
         finish_salvage(&mut spool);

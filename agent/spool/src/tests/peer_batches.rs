@@ -2,21 +2,21 @@
 
 use super::*;
 
-pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
-    let number = GlobalBatchId { origin: "web".into(), epoch: Epoch([7; 16]), seq: 1 };
+pub(super) fn peer_batch(sent_by: &str, is_on_expected_route: bool) -> PeerBatch {
+    let global_id = GlobalBatchId { origin: "web".into(), epoch: Epoch([7; 16]), seq: 1 };
     let sealed = raw_batch("a 1 1\n").seal(0);
-    let storage = if is_expected {
+    let storage = if is_on_expected_route {
         PeerBatchStorage::Unchanged(sealed)
     } else {
         PeerBatchStorage::Renumbered(vec![sealed])
     };
 
     PeerBatch {
-        id: number,
+        id: global_id,
         checksum: 0,
         accepted_at: TimeRange::from_ms(0, 0),
         sent_by: sent_by.into(),
-        is_on_expected_route: is_expected,
+        is_on_expected_route,
         lane: Lane::Fresh,
         hops: "web".to_owned(),
         stored_as: storage,

@@ -4,12 +4,12 @@ use super::*;
 
 /// The first batch of one of a peer's epochs.
 fn first_batch_of_epoch(origin: &str, start: u32) -> PeerBatch {
-    let number = GlobalBatchId {
+    let global_id = GlobalBatchId {
         origin: origin.into(),
         epoch: Epoch(u128::from(start).to_le_bytes()),
         seq: 1,
     };
-    PeerBatch { id: number, ..peer_batches::peer_batch(origin, true) }
+    PeerBatch { id: global_id, ..peer_batches::peer_batch(origin, true) }
 }
 
 /// Accepts the batches in one transaction and returns their rows.
@@ -17,7 +17,7 @@ fn accept_batches(
     spool: &mut Spool,
     batches: impl IntoIterator<Item = PeerBatch>,
 ) -> RangeInclusive<BatchRowId> {
-    let first = spool.records.next_id;
+    let first = spool.table_cache.next_id;
     let result = spool.transact(|transaction| {
         for batch in batches {
             transaction.append_peer_batch(&batch)?;
@@ -26,7 +26,7 @@ fn accept_batches(
     });
     result.unwrap();
 
-    first..=spool.records.next_id.previous()
+    first..=spool.table_cache.next_id.previous()
 }
 
 fn accept_and_deliver(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>) {

@@ -78,7 +78,7 @@ fn a_salvage_continues_after_a_crash_between_any_two_slices() {
     begin_salvage(&mut spool);
 
     let mut restarts = 0;
-    while !spool.records.salvages.is_empty() {
+    while !spool.table_cache.salvages.is_empty() {
         let backlog = spool.report().unwrap().links[0].backlog.lines;
         assert_eq!(
             backlog,
@@ -104,7 +104,7 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = spool_with_backlog(dir.path());
         begin_salvage(&mut spool);
-        let corrupt_path = spool.records.salvages[0].path().to_owned();
+        let corrupt_path = spool.table_cache.salvages[0].path().to_owned();
         drop(spool);
 
         // Restores the files to the state in which the crash left them.
@@ -120,7 +120,7 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
 
         let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
         let expected_salvages = if steps == 0 { 0 } else { 1 };
-        assert_eq!(spool.records.salvages.len(), expected_salvages);
+        assert_eq!(spool.table_cache.salvages.len(), expected_salvages);
         finish_salvage(&mut spool);
         assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
@@ -147,7 +147,7 @@ fn a_corrupt_first_page_loses_no_batches() {
     for (dir, salvages) in [(copy, 0), (dir, 1)] {
         damage(dir.path());
         let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
-        assert_eq!(spool.records.salvages.len(), salvages);
+        assert_eq!(spool.table_cache.salvages.len(), salvages);
         finish_salvage(&mut spool);
         assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
@@ -167,9 +167,9 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
 
     let mut delivered_lines = 0;
     let mut waits = 0;
-    while !spool.records.salvages.is_empty() || spool.links[0].leases.has_queued(Lane::Backlog) {
+    while !spool.table_cache.salvages.is_empty() || spool.links[0].leases.has_queued(Lane::Backlog) {
         while spool.run_salvage_step(WallTime(0)).unwrap() {}
-        if !spool.records.salvages.is_empty() {
+        if !spool.table_cache.salvages.is_empty() {
             waits += 1;
         }
 

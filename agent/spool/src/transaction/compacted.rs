@@ -5,8 +5,8 @@ use forwarder::crc::crc32c;
 use super::SpoolTransaction;
 use crate::BatchTotals;
 use crate::block::{BlockReader, BlockSegment, SegmentContents};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::BatchRowId;
-use crate::ids::DeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::tables::names::OriginEpoch;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{batches, bodies, compaction, segments};
@@ -48,13 +48,13 @@ impl SpoolTransaction<'_> {
         ids: &[BatchRowId],
     ) -> Result<(), rusqlite::Error> {
         for &id in ids {
-            let Some(body) = self.records.body_readers.expansion.read_by_id(self.tx, id)? else {
+            let Some(body) = self.table_cache.body_readers.expansion.read_by_id(self.tx, id)? else {
                 continue;
             };
             bodies::insert_body(self.tx, id, &body.bytes)?;
             self.update_batch_storage(
                 id,
-                &DeliveryState::ALL,
+                &BatchDeliveryState::ALL,
                 body.bytes.len() as u64,
                 crc32c(&body.bytes),
                 None,
@@ -72,7 +72,7 @@ impl SpoolTransaction<'_> {
     fn update_batch_storage(
         &mut self,
         id: BatchRowId,
-        states: &[DeliveryState],
+        states: &[BatchDeliveryState],
         bytes: u64,
         checksum: u32,
         block: Option<BatchRowId>,
@@ -85,14 +85,17 @@ impl SpoolTransaction<'_> {
                 Unacknowledged => &[TallyAccount::Unacknowledged],
             };
 
-            for (link, identity, old_bytes) in compaction::batch_deliveries(self.tx, id, state)? {
-                let OriginEpoch { origin, .. } = self.records.names.look_up_identity(self.tx, identity)?;
+            for delivery in compaction::batch_deliveries(self.tx, id, state)? {
+                let OriginEpoch { origin, .. } = self
+                    .table_cache
+                    .names
+                    .look_up_identity(self.tx, delivery.identity_id)?;
                 let change = BatchTotals {
-                    bytes: bytes.cast_signed() - old_bytes,
+                    bytes: bytes.cast_signed() - delivery.stored_bytes,
                     ..BatchTotals::default()
                 };
                 for &account in accounts {
-                    self.tallies.add(link, &origin, account, change);
+                    self.tallies.add(delivery.link, &origin, account, change);
                 }
             }
         }

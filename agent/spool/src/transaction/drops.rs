@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forwarder::WallTime;
 
 use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
-use crate::ids::DeliveryState::{Queued, SetAside};
+use crate::ids::BatchDeliveryState::{Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::batches::{self, BatchSummary};
 use crate::tables::losses::{self, DroppedMetrics, InputLoss};
@@ -181,20 +181,20 @@ impl SpoolTransaction<'_> {
     /// Records metrics that were never accepted in the node's tallies and the loss list.
     pub(crate) fn record_loss(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
         let OriginEpoch { origin, .. } = self
-            .records
+            .table_cache
             .names
-            .look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
+            .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
         self.record_loss_at(loss, origin, loss.arrived_at.last)
     }
 
-    /// Like [`Self::record_loss`], for metrics from `origin` whose loss is detected later, at time `at`.
+    /// Like [`Self::record_loss`], for metrics from `origin` whose loss is detected later, at time `dropped_at`.
     pub(crate) fn record_loss_at(
         &mut self,
         loss: &InputLoss,
         origin: Arc<str>,
-        at: WallTime,
+        dropped_at: WallTime,
     ) -> Result<(), rusqlite::Error> {
-        let &InputLoss { reason, lines, arrived_at: came_at } = loss;
+        let &InputLoss { reason, lines, arrived_at } = loss;
         let amount = BatchTotals {
             lines: i64::try_from(lines).unwrap_or(i64::MAX),
             ..BatchTotals::default()
@@ -205,7 +205,7 @@ impl SpoolTransaction<'_> {
         losses::record_drop(
             self.tx,
             LinkRowId::NODE,
-            &DroppedMetrics { origin, reason, amount, accepted_at: came_at, dropped_at: at },
+            &DroppedMetrics { origin, reason, amount, accepted_at: arrived_at, dropped_at },
         )
     }
 
@@ -282,12 +282,12 @@ impl SpoolTransaction<'_> {
         &mut self,
         id: BatchRowId,
         reason: DropReason,
-        at: WallTime,
+        dropped_at: WallTime,
     ) -> Result<DroppedMetrics, rusqlite::Error> {
         let BatchSummary { identity, seq, amount, accepted_at } = batches::read_summary(self.tx, id)?;
-        let OriginEpoch { origin, epoch } = self.records.names.look_up_identity(self.tx, identity)?;
+        let OriginEpoch { origin, epoch } = self.table_cache.names.look_up_identity(self.tx, identity)?;
         self.seq_records.add(SeqRecordKind::Dropped, epoch, [seq]);
-        Ok(DroppedMetrics { origin, reason, amount, accepted_at, dropped_at: at })
+        Ok(DroppedMetrics { origin, reason, amount, accepted_at, dropped_at })
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use forwarder::WallTime;
 
 use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
-use crate::ids::DeliveryState::{Held, Unacknowledged};
+use crate::ids::BatchDeliveryState::{Held, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::held::{self, HeldBatch};
 use crate::tables::tally::TallyAccount;

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use forwarder::wire::SendSeq;
 use forwarder::{Lane, TimeRange, WallTime};
 
-use super::{DeliveryGroup, SetAsideChange, SpoolTransaction};
-use crate::ids::DeliveryState::{self, Queued, SetAside};
+use super::{DeliveryGroup, PostponedOutcome, SetAsideChange, SpoolTransaction};
+use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::tables::batches::{self, BatchIdentity};
+use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
 use crate::tables::seen::SeqRecordKind;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, held, links, runs, set_aside, unacknowledged};
@@ -62,12 +62,14 @@ impl SpoolTransaction<'_> {
     ) -> Result<(), rusqlite::Error> {
         // The rows are still in a corrupt file, so the outcome has to wait until they are copied.
         if self
-            .records
+            .table_cache
             .salvages
             .iter()
             .any(|salvage| salvage.has_uncopied_rows_in(&rows))
         {
-            self.effects.postponed_outcomes.push((link, rows, outcome.clone()));
+            self.effects
+                .postponed_outcomes
+                .push(PostponedOutcome { link, rows, outcome: outcome.clone() });
             return Ok(());
         }
 
@@ -113,7 +115,7 @@ impl SpoolTransaction<'_> {
     fn settle_rows_in_state(
         &mut self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
         outcome: &DeliveryOutcome,
     ) -> Result<usize, rusqlite::Error> {
@@ -133,7 +135,7 @@ impl SpoolTransaction<'_> {
     fn mark_delivered(
         &mut self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
     ) -> Result<usize, rusqlite::Error> {
         let link_id = self.links[link].id;
@@ -159,7 +161,7 @@ impl SpoolTransaction<'_> {
     fn mark_unacknowledged(
         &mut self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
         send_seq: SendSeq,
         lane: Lane,
@@ -177,7 +179,7 @@ impl SpoolTransaction<'_> {
     fn mark_set_aside(
         &mut self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
         reason: &str,
     ) -> Result<usize, rusqlite::Error> {
@@ -208,13 +210,13 @@ impl SpoolTransaction<'_> {
     fn record_confirmed_rows(
         &mut self,
         link: LinkIndex,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
         retention_account: Option<TallyAccount>,
     ) -> Result<(), rusqlite::Error> {
         let link_id = self.links[link].id;
         for group in self.list_deliveries(link_id, state, rows)? {
-            let DeliveryGroup { origin, epoch, seqs, amount, first_accepted_at: earliest, .. } = group;
+            let DeliveryGroup { origin, epoch, seqs, amount, first_accepted_at, .. } = group;
             self.tallies.transfer(
                 link_id,
                 &origin,
@@ -227,8 +229,12 @@ impl SpoolTransaction<'_> {
             }
 
             let record = SeqRecordKind::ConfirmedBy(&self.config.links[link].downstream_nodes);
-            self.seq_records
-                .add_with_accept_time(record, epoch, seqs, TimeRange::from_instant(earliest));
+            self.seq_records.add_with_accept_time(
+                record,
+                epoch,
+                seqs,
+                TimeRange::from_instant(first_accepted_at),
+            );
         }
 
         // A retry has succeeded, so the other batches with the same reason can return to the backlog.
@@ -271,7 +277,7 @@ impl SpoolTransaction<'_> {
         let link_id = self.links[link].id;
         let mut groups = self.list_deliveries(link_id, Queued, &rows)?;
         groups.extend(self.list_deliveries(link_id, SetAside, &rows)?);
-        let (hops, part_of) = batches::read_provenance(self.tx, &rows)?;
+        let BatchProvenance { hops, original_id } = batches::read_provenance(self.tx, &rows)?;
         self.end_deliveries(link, rows, &DeliveryOutcome::Delivered)?;
 
         if let Some(DeliveryGroup { origin, .. }) = groups.first() {
@@ -287,14 +293,14 @@ impl SpoolTransaction<'_> {
         let id = self.effects.next_id;
         let label = BatchIdentity {
             hops: hops.as_deref(),
-            original_id: Some(&part_of),
+            original_id: Some(&original_id),
             lane: Lane::Backlog,
             ..self.allocate_own_seq(remainder.link_set)?
         };
         self.append_for_links(&[link], &remainder, label)?;
 
         // A set-aside batch must not overtake the backlog.
-        self.effects.site_ordered_rows.retain(|&(_, row, _)| row != id);
+        self.effects.site_ordered_rows.retain(|entry| entry.row != id);
         self.mark_set_aside(link, Queued, &(id..=id), reason)?;
         Ok(())
     }

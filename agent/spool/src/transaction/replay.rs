@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use topology::model::NamePattern;
 
 use super::{DeliveryGroup, SpoolTransaction};
-use crate::ids::DeliveryState::Held;
+use crate::ids::BatchDeliveryState::Held;
 use crate::ids::LinkIndex;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::deliveries::DeliveryDetails;
@@ -54,7 +54,13 @@ impl SpoolTransaction<'_> {
         // Clear the cache, which has the old sequence numbers.
         self.effects.batches_to_cache = None;
 
-        if self.records.body_readers.general.read_by_id(self.tx, id)?.is_none() {
+        if self
+            .table_cache
+            .body_readers
+            .general
+            .read_by_id(self.tx, id)?
+            .is_none()
+        {
             self.drop_corrupt_delivery(delivery, now)?;
             return Ok(ReplayedBatch { lines: 0, is_in_place: false });
         }
@@ -106,8 +112,8 @@ impl SpoolTransaction<'_> {
             return Ok(ReplayedBatch { lines: 0, is_in_place: false });
         };
 
-        let BatchIdentity { origin, identity_id: identity, seq, .. } = self.allocate_replay_seq(numbers)?;
-        batches::renumber(self.tx, id, identity, seq, accepted_at)?;
+        let BatchIdentity { origin, identity_id, seq, .. } = self.allocate_replay_seq(numbers)?;
+        batches::renumber(self.tx, id, identity_id, seq, accepted_at)?;
         self.add_to_backlog(link_id, id, &origin, amount)?;
         held::set_replay_history(self.tx, link_id, id, history)?;
 
@@ -147,16 +153,20 @@ impl SpoolTransaction<'_> {
         history: ReplayHistory,
         numbers: &mut ReplaySequence,
     ) -> Result<u64, rusqlite::Error> {
-        let CachedTableState { names, body_readers: readers, .. } = &mut *self.records;
-        let lines = HeldLines::read(self.tx, names, &mut readers.general, delivery, pattern)?;
-        let Some(HeldLines { global_id: number, hops, batch }) = lines else {
+        let CachedTableState { names, body_readers, .. } = &mut *self.table_cache;
+        let lines = HeldLines::read(self.tx, names, &mut body_readers.general, delivery, pattern)?;
+        let Some(HeldLines { global_id, hops, batch }) = lines else {
             return Ok(0);
         };
         let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.link_set_index(link));
 
         let label = self.allocate_replay_seq(numbers)?;
-        let part_of = number.to_string();
-        let label = BatchIdentity { hops: hops.as_deref(), original_id: Some(&part_of), ..label };
+        let original_id = global_id.to_string();
+        let label = BatchIdentity {
+            hops: hops.as_deref(),
+            original_id: Some(&original_id),
+            ..label
+        };
 
         let copy = self.effects.next_id;
         self.effects.late_rows.push(copy..=copy);
@@ -172,10 +182,10 @@ impl SpoolTransaction<'_> {
         numbers: &mut ReplaySequence,
     ) -> Result<BatchIdentity<'static>, rusqlite::Error> {
         let OriginEpoch { origin, .. } = self
-            .records
+            .table_cache
             .names
-            .look_up_identity(self.tx, self.records.names.own_identity_ids[0])?;
-        let identity = NameTables::find_or_insert_identity(self.tx, &origin, numbers.epoch)?;
+            .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
+        let identity_id = NameTables::find_or_insert_identity(self.tx, &origin, numbers.epoch)?;
 
         let seq = numbers.next_seq;
         numbers.next_seq += 1;
@@ -183,7 +193,7 @@ impl SpoolTransaction<'_> {
             .add(SeqRecordKind::NumberedBy(&origin), numbers.epoch, [seq]);
 
         Ok(BatchIdentity {
-            identity_id: identity,
+            identity_id,
             origin,
             epoch: numbers.epoch,
             seq,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use forwarder::WallTime;
 
 use super::{DeliveryGroup, SpoolTransaction};
-use crate::ids::DeliveryState::Unacknowledged;
+use crate::ids::BatchDeliveryState::Unacknowledged;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::retention::ResentBatch;
 use crate::retention::ledger::{AckDecision, AckOutcome};

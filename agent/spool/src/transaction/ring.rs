@@ -11,9 +11,10 @@ use topology::exporter_label;
 use topology::model::{HashRing, RingShard, ShardMask};
 
 use super::{DeliveryGroup, ReplaySequence, SpoolTransaction};
-use crate::ids::{BatchRowId, DeliveryState, LinkIndex, LinkRowId};
+use crate::ids::{BatchDeliveryState, BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::deliveries;
 use crate::tables::seen::SeqRecordKind;
+use crate::timestamp_bounds::TimestampBounds;
 use crate::{DropReason, RawBatch, SealedBatch};
 
 /// Only lines of similar age are joined, because `max_age` and `--older-than` use a batch's newest line.
@@ -70,7 +71,7 @@ impl SpoolTransaction<'_> {
     pub(crate) fn move_into_ring(
         &mut self,
         from: LinkRowId,
-        state: DeliveryState,
+        state: BatchDeliveryState,
         batches: &[(BatchRowId, TimeRange)],
         shards: &[LinkIndex],
         numbers: &mut ReplaySequence,
@@ -83,7 +84,7 @@ impl SpoolTransaction<'_> {
 
         let mut shares: Vec<ShardBatches> = shards.iter().map(|_| ShardBatches::default()).collect();
         for &(id, accepted_at) in batches {
-            let body = self.records.body_readers.general.read_by_id(self.tx, id)?;
+            let body = self.table_cache.body_readers.general.read_by_id(self.tx, id)?;
             let Some(content) = body.and_then(|body| body.decode_content()) else {
                 self.drop_batch(from, id, DropReason::Corrupt, now)?;
                 continue;
@@ -148,7 +149,7 @@ fn distribute_to_shards(
         for (shard, share) in shares.iter_mut().enumerate() {
             if has_shard(shards, shard) {
                 // The timestamps are read from the lines before the batch is sealed.
-                share.add(line, 1, accepted_at, (0, 0));
+                share.add(line, 1, accepted_at, TimestampBounds::default());
             }
         }
     }
@@ -165,11 +166,14 @@ impl ShardBatches {
         raw: &[u8],
         lines: u32,
         accepted_at: TimeRange,
-        timestamps: (i64, i64),
+        timestamps: TimestampBounds,
     ) -> &mut RawBatch {
         if !self.fits_in_last_batch(raw, lines, accepted_at) {
-            self.0
-                .push(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+            self.0.push(RawBatch {
+                accepted_at,
+                timestamps: timestamps.into(),
+                ..RawBatch::default()
+            });
         }
 
         let last_index = self.0.len() - 1;
@@ -177,10 +181,7 @@ impl ShardBatches {
         batch.raw.extend_from_slice(raw);
         batch.lines += lines;
         batch.accepted_at = batch.accepted_at.union(accepted_at);
-
-        let (earliest, latest) = timestamps;
-        batch.timestamps.0 = batch.timestamps.0.min(earliest);
-        batch.timestamps.1 = batch.timestamps.1.max(latest);
+        batch.timestamps = timestamps.union(batch.timestamps.into()).into();
         batch
     }
 
@@ -208,7 +209,12 @@ mod tests {
         let periods = [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)];
 
         for (first, last) in periods {
-            share.add(b"a 1 1\n", 1, TimeRange::from_ms(first, last), (1, 1));
+            share.add(
+                b"a 1 1\n",
+                1,
+                TimeRange::from_ms(first, last),
+                TimestampBounds { earliest: 1, latest: 1 },
+            );
         }
 
         let line_counts: Vec<_> = share.0.iter().map(|batch| batch.lines).collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::ids::DeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::sql::sql;
 
@@ -25,7 +25,7 @@ pub(crate) fn has_all_batch_rows(corrupt_db: &Connection) -> bool {
 pub(crate) fn has_delivery(
     corrupt_db: &Connection,
     links: &[LinkRowId],
-    state: DeliveryState,
+    state: BatchDeliveryState,
     id: BatchRowId,
 ) -> Result<bool, rusqlite::Error> {
     let sql = "SELECT 1 FROM main.delivery WHERE link = ?1 AND state = ?2 AND batch = ?3";
@@ -64,7 +64,7 @@ pub(crate) fn read_identity(corrupt_db: &Connection, id: i64) -> Result<(Arc<str
 /// A delivery to create in the new file.
 pub(crate) struct DeliveryRow {
     pub(crate) link: LinkRowId,
-    pub(crate) state: DeliveryState,
+    pub(crate) state: BatchDeliveryState,
     /// Why the batch is set aside.
     pub(crate) reason: Option<String>,
 }

@@ -1,7 +1,7 @@
 //! Defines the Prometheus metrics and their help texts. Only this module uses the `prometheus` crate. Each node has its
 //! own registry, because the demo runs several nodes in one process.
 //!
-//! These metrics are updated as events happen. Gauges that are computed at scrape time are in `status/gauges.rs`.
+//! These metrics are updated as events happen. Gauges that are computed at scrape time are in `status/gauges/`.
 
 mod links;
 mod usage;

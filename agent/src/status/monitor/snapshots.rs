@@ -1,0 +1,268 @@
+//! Gathers the state of all components for `/metrics` and `/status.json`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use forwarder::{ClockReading, LinkState, WallTime};
+use spool::{ReadConsistency, Spool, SpoolReport};
+
+use super::{MonitoredComponents, NodeMonitor, StatusResponseError};
+use crate::clients::client_errors::ClientErrorKind;
+use crate::clients::send_pattern::AnomalousProducer;
+use crate::delivery::watermark::WatermarkView;
+use crate::status::gauges::ScrapeSnapshot;
+use crate::status::health::HealthReport;
+use crate::status::inputs::InputView;
+use crate::status::next_hop::NextHopCertificate;
+use crate::status::{
+    ForecastView, NodeStatus, OutageView, REVISION, StaleTopology, catch_up, health, problems,
+};
+
+/// Rejected producers may take this long to reconnect.
+const PRODUCER_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
+
+impl NodeMonitor {
+    /// All metrics in the Prometheus text format.
+    pub(crate) async fn render_metrics(&self) -> Result<Bytes, StatusResponseError> {
+        let mut report = self.0.spool.report().await?;
+        let forecast = self.lock_state().forecast.clone();
+        let now = self.adjust_for_clock_steps(&mut report);
+        let MonitoredComponents { node, links, users, .. } = &*self.components();
+
+        let mut peers = self.0.peers.views(now);
+        peers.retain(|peer| !self.has_paused_link_to(&peer.name));
+
+        let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
+        let is_reload_overdue = topology
+            .as_ref()
+            .is_some_and(|topology| topology.changed_ms.is_some());
+        let is_topology_stale = self.lock_state().stale_topology.is_some() || is_reload_overdue;
+
+        let mut databases = Vec::new();
+        for link in links {
+            if let Some(database) = link
+                .next_hops
+                .iter()
+                .find_map(|next_hop| next_hop.database.as_deref())
+            {
+                databases.push((link.watch.name(), database));
+            }
+        }
+
+        let snapshot = ScrapeSnapshot {
+            now: now.wall,
+            mesh_name: &node.mesh,
+            node_name: &node.name,
+            node_kind: node.kind,
+            spool: &report,
+            forecast: &forecast,
+            links: links
+                .iter()
+                .map(|link| (link.watch.name(), link.watch.status()))
+                .collect(),
+            next_hop_certificates: NextHopCertificate::for_endpoints(
+                self.components().tls_endpoints(),
+                now.wall,
+            ),
+            databases,
+            carbon: self.0.carbon.counters(),
+            database_restarts: self.0.delivery.replays.state().restarts,
+            watermarks: self.site_watermarks(&report, now),
+            unverified: self.0.delivery.watermarks.unverified_ranges(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            acks: self.0.delivery.acks.view(),
+            peers,
+            peer_health: self.peer_health_reports(now),
+            topology_fingerprint: topology.map(|topology| topology.fingerprint),
+            clocks: self.0.peers.clocks().views(now),
+            clients: &self.0.clients,
+            inputs_with_expected_silence: self.inputs_with_expected_silence(),
+            anomalous_producers: self.anomalous_producers(now),
+            cardinality: self.0.intake.cardinality().view(),
+            rules: self.0.intake.rules().views(),
+            locked_out_users: users.locked_out_users().len(),
+            is_draining: self.is_draining(),
+            is_topology_stale,
+        };
+
+        self.0.persistent_metrics.update(&snapshot);
+        let registry = snapshot.build_registry()?;
+        Ok(self.0.intake.metrics().encode_text_with(&registry)?.into())
+    }
+
+    /// The node's full status, including its problems.
+    pub(crate) async fn read_status(
+        &self,
+        consistency: ReadConsistency,
+    ) -> Result<NodeStatus, StatusResponseError> {
+        let read = |spool: &mut Spool| {
+            let report = spool.report()?;
+            let losses = spool.losses(WallTime::MIN)?;
+            let outages = spool.outages()?;
+            Ok((report, losses, outages, spool.dir().to_owned()))
+        };
+        let (mut spool, losses, outages, spool_dir) =
+            self.0.spool.read_with_consistency(consistency, read).await?;
+
+        if self.is_draining() && spool.unacknowledged_lines() == 0 {
+            // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
+            let unverified_ranges = self.0.spool.read(|spool| spool.unverified_metrics()).await?;
+            self.0
+                .delivery
+                .watermarks
+                .set_evicted_metrics(unverified_ranges, Vec::new());
+        }
+
+        let now = self.adjust_for_clock_steps(&mut spool);
+        let node = self.components().node.clone();
+        let forecast = ForecastView::new(&self.lock_state().forecast, &spool, now);
+        let links = self
+            .link_views(now.wall)
+            .into_iter()
+            .map(|link| link.with_outage_history(&spool, &forecast, &outages))
+            .collect();
+
+        let stale_topology = self.incomplete_reload(now);
+        let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
+
+        let clients = self.0.intake.client_errors().current_errors();
+        let (otlp_collisions, client_errors) = clients
+            .into_iter()
+            .partition(|client| client.kind == ClientErrorKind::Collisions);
+        let replay_state = self.0.delivery.replays.state();
+
+        let mut status = NodeStatus {
+            mesh: node.mesh,
+            name: node.name,
+            kind: node.kind,
+            systemd_unit: node.systemd_unit,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            revision: Some(REVISION.to_owned()),
+            now_ms: now.wall,
+            problems: Vec::new(),
+            links,
+            forecast,
+            outages: OutageView::attribute_losses(outages, &losses),
+            losses,
+            watermarks: self.site_watermarks(&spool, now),
+            unverified: self.0.delivery.watermarks.unverified_ranges(),
+            duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
+            spool_created_ms: self.0.delivery.watermarks.spool_created_at(),
+            gaps: self.0.delivery.watermarks.gaps(),
+            database_restarts: replay_state.restarts,
+            replays: replay_state.replays,
+            carbon: self.0.carbon.counters(),
+            acks: self.0.delivery.acks.view(),
+            peers: self.0.peers.views(now),
+            peer_health: self.peer_health_reports(now),
+            topology,
+            inputs: self.input_views(now),
+            clocks: self.0.peers.clocks().views(now),
+            producers: self.0.intake.producers().top_producers(now.steady()),
+            anomalous_producers: self.anomalous_producers(now),
+            series: self.0.intake.cardinality().view(),
+            rules: self.0.intake.rules().most_matched_rules(),
+            draining_since_ms: self.components().draining_since_ms,
+            stale_topology,
+            locked_out_users: self.components().users.locked_out_users(),
+            certificates: self.0.intake.metrics().certificates(),
+            next_hop_certificates: NextHopCertificate::for_endpoints(
+                self.components().tls_endpoints(),
+                now.wall,
+            ),
+            client_errors,
+            otlp_collisions,
+            spool_dir,
+            spool,
+        };
+
+        status.problems = problems::diagnose_node(&status);
+        Ok(status)
+    }
+
+    /// The last reload, if it did not fully apply the topology file.
+    fn incomplete_reload(&self, now: ClockReading) -> Option<StaleTopology> {
+        let (mut reload, reloaded_at) = self.lock_state().stale_topology.clone()?;
+        reload.since_ms = now.to_wall(reloaded_at);
+        Some(reload)
+    }
+
+    fn peer_health_reports(&self, now: ClockReading) -> Vec<HealthReport> {
+        let reports = self.0.peers.health_reports(now.steady());
+        let components = self.components();
+        reports
+            .into_iter()
+            .filter_map(|(peer, json)| HealthReport::parse(peer, &json, &components.node.name))
+            .collect()
+    }
+
+    /// The watermark and the state of each site whose metrics this node writes.
+    fn site_watermarks(&self, spool: &SpoolReport, now: ClockReading) -> Vec<WatermarkView> {
+        let forecast = ForecastView::new(&self.lock_state().forecast, spool, now);
+        let drain_seconds =
+            health::longest_drain_seconds(spool, &forecast, &self.link_views(now.wall), now.wall);
+
+        // This node's own backlog can block a site too.
+        let mut reports = self.peer_health_reports(now);
+        reports.push(HealthReport {
+            name: self.components().node.name.clone(),
+            now_ms: now.wall,
+            drain_seconds,
+            ..HealthReport::default()
+        });
+
+        self.0.delivery.watermarks.adjust_for_clock_steps(now);
+        let mut sites = self.0.delivery.watermarks.views(now.wall);
+        catch_up::fill_missing_etas(&mut sites, &reports, now.wall);
+        sites
+    }
+
+    /// Whether the agent rejected metrics recently enough to explain why producers are silent.
+    fn has_rejected_recently(&self, now: ClockReading) -> bool {
+        self.lock_state()
+            .last_rejected_at
+            .is_some_and(|rejected_at| now.steady().since(rejected_at) < PRODUCER_RECONNECT_GRACE_PERIOD)
+    }
+
+    fn anomalous_producers(&self, now: ClockReading) -> Vec<AnomalousProducer> {
+        let mut producers = self.0.intake.producers().anomalous_producers(now);
+        if self.has_rejected_recently(now) {
+            // Only skewed timestamps are still unexplained.
+            producers.retain(|producer| producer.ahead_seconds.is_some());
+        }
+        producers
+    }
+
+    /// The names of the inputs whose clients are all expected to stop.
+    fn inputs_with_expected_silence(&self) -> Vec<&'static str> {
+        let inputs: Vec<_> = self.lock_state().inputs.last_arrival_times().collect();
+        inputs
+            .into_iter()
+            .filter(|&(input, received_at)| self.0.intake.producers().is_silence_expected(input, received_at))
+            .map(|(input, _)| input.as_str())
+            .collect()
+    }
+
+    fn input_views(&self, now: ClockReading) -> Vec<InputView> {
+        let has_rejected_metrics = self.has_rejected_recently(now);
+        let stopped_inputs = self.inputs_with_expected_silence();
+
+        let mut inputs = self.lock_state().inputs.views(now);
+        for input in &mut inputs {
+            if has_rejected_metrics || stopped_inputs.contains(&input.name.as_str()) {
+                input.is_quiet = false;
+            }
+        }
+        inputs
+    }
+
+    /// Whether a link to the node `name` is paused, in which case its silence is expected.
+    fn has_paused_link_to(&self, name: &str) -> bool {
+        self.components()
+            .links
+            .iter()
+            .filter(|link| link.watch.status().state == LinkState::Paused)
+            .flat_map(|link| &link.next_hops)
+            .any(|next_hop| next_hop.name == name)
+    }
+}

@@ -1,0 +1,155 @@
+//! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
+
+use std::time::Duration;
+
+use forwarder::{ClockReading, WallTime};
+use line::InputKind;
+use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
+
+use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
+use crate::ingest::intake::DEFAULT_QUEUE;
+use crate::status::outages::OutageTracker;
+use crate::status::{NodeKind, NodeStatus, losses};
+
+/// The backlog of a link is late once its oldest metric has waited for this long.
+const LATE_BACKLOG_THRESHOLD: Duration = Duration::from_secs(10);
+
+impl NodeMonitor {
+    /// Updates the forecasts, reports the backlog downstream, and logs losses and stalled links. Called about once per
+    /// second.
+    pub(crate) async fn tick(&self) -> Result<(), SpoolClosedError> {
+        let now = self.0.clock.read();
+        self.0.intake.producers().tick(now);
+        self.0.intake.cardinality().tick(now);
+
+        if self.is_draining() || self.0.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
+            self.lock_state().last_rejected_at = Some(now.steady());
+        }
+
+        self.update(false).await
+    }
+
+    /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
+    pub(crate) async fn tick_before_shutdown(&self) -> Result<(), SpoolClosedError> {
+        self.update(true).await
+    }
+
+    async fn update(&self, is_last: bool) -> Result<(), SpoolClosedError> {
+        let since = self.0.clock.now() - losses::WARNING_LOOKBACK;
+        let read =
+            move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
+        // Read errors are not logged here, because the HTTP endpoints return them.
+        let (mut report, losses, dir) = match self
+            .0
+            .spool
+            .read_with_consistency(ReadConsistency::Recent, read)
+            .await
+        {
+            Ok(state) => state,
+            Err(SpoolReadError::Failed(_)) => return Ok(()),
+            Err(SpoolReadError::Closed(closed)) => return Err(closed),
+        };
+
+        let now = self.adjust_for_clock_steps(&mut report);
+        self.0
+            .peers
+            .publish_backlog(report.sender_backlog(now.wall), now.wall);
+        self.tick_links(&report, now.wall);
+        self.record_sample(&report, now);
+
+        for loss in self
+            .lock_state()
+            .loss_warnings
+            .take_due_losses(&losses, now.steady(), is_last)
+        {
+            losses::log_loss(loss, &dir);
+        }
+
+        // The links stop first during shutdown, which is not an outage.
+        if is_last {
+            return Ok(());
+        }
+        self.record_outages(&report, now).await
+    }
+
+    fn tick_links(&self, report: &SpoolReport, now: WallTime) {
+        let paced_links = self.0.delivery.acks.view().paced_links;
+        for MonitoredLink { watch, .. } in &self.components().links {
+            let mut late_lines = 0;
+            if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {
+                let is_late = link
+                    .oldest_ms
+                    .is_some_and(|oldest| now.since(oldest) >= LATE_BACKLOG_THRESHOLD);
+                // A link that waits for the consumers is not stalled at its next hop.
+                if is_late && !paced_links.contains(&link.name) {
+                    late_lines = link.backlog.lines.unsigned_abs();
+                }
+            }
+
+            watch.tick(late_lines);
+        }
+    }
+
+    /// Updates the forecasts and the history, and records which inputs received metrics.
+    fn record_sample(&self, report: &SpoolReport, now: ClockReading) {
+        let MonitoredComponents { node, links, .. } = &*self.components();
+        let confirmed_by_link = links
+            .iter()
+            .map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
+        let mut accepted_by_input = self.0.intake.metrics().accepted_by_input();
+        let mut sent_lines = report.links.iter().map(|link| link.delivered.lines).sum();
+
+        // A consumer's metrics bypass its spool.
+        if node.kind == NodeKind::Consumer {
+            let lines: u64 = confirmed_by_link.clone().map(|(_, lines)| lines).sum();
+            accepted_by_input[InputKind::Queue as usize] += lines;
+            sent_lines = lines.cast_signed();
+        }
+
+        let mut state = self.lock_state();
+        state.inputs.record_counters(accepted_by_input, now.steady());
+        state.forecast.update(report, confirmed_by_link, now);
+        state
+            .history
+            .record_sample(report, report.accepted.lines, sent_lines, now.steady());
+    }
+
+    /// Records in the spool the outages that have started, changed or ended.
+    async fn record_outages(&self, report: &SpoolReport, now: ClockReading) -> Result<(), SpoolClosedError> {
+        if self.lock_state().outages.is_none() {
+            let stored_outages = match self.0.spool.read(|spool| spool.outages()).await {
+                Ok(outages) => outages,
+                Err(SpoolReadError::Failed(_)) => return Ok(()),
+                Err(SpoolReadError::Closed(closed)) => return Err(closed),
+            };
+            self.lock_state().outages = Some(OutageTracker::new(&stored_outages, now));
+        }
+
+        let links = self.link_views(now.wall);
+        let is_draining = self.is_draining();
+        let due_outages = match &mut self.lock_state().outages {
+            Some(tracker) => tracker.tick(&links, report, is_draining, now),
+            None => Vec::new(),
+        };
+        if due_outages.is_empty() {
+            return Ok(());
+        }
+
+        let is_persisted = self.0.spool.write_outages(due_outages).await?;
+        if is_persisted && let Some(tracker) = &mut self.lock_state().outages {
+            tracker.mark_persisted(now);
+        }
+        Ok(())
+    }
+
+    /// Logs new problems, and sends a health report downstream if one is due.
+    pub(crate) fn report_problems(&self, status: &NodeStatus) {
+        let mut state = self.lock_state();
+        let now = self.0.clock.steady();
+        state.problem_log.log_new_or_worse(&status.problems, now);
+
+        if let Some(report) = state.health_reporter.report_if_due(status, now) {
+            self.0.peers.set_own_health(report);
+        }
+    }
+}

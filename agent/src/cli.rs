@@ -6,6 +6,7 @@
 mod admin;
 mod audit;
 mod completions;
+mod control;
 #[cfg(feature = "demo")]
 mod demo;
 mod emit;

@@ -9,12 +9,11 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::{LinkState, WallTime};
-use serde::de::DeserializeOwned;
-use spool::{DropReason, LossEntry, is_spool_locked};
-use tokio::time::{Instant, sleep};
+use spool::{DropReason, LossEntry};
+use tokio::time::Instant;
 
+use crate::cli::control::{may_be_running, poll_status, query_agent_with_retry};
 use crate::cli::query::block_on;
-use crate::cli::spool::query_agent;
 use crate::cli::status::problems::format_problem_with_remedy;
 use crate::cli::status::screen::OutputScreen;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
@@ -25,9 +24,8 @@ use crate::status::NodeStatus;
 use crate::status::losses;
 use crate::status::problems::{Problem, ProblemSubject, Severity};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time for an agent to apply an admin command or to restart.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for an agent to apply an admin command.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between progress lines during a drain.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Without `--timeout`, a drain fails if it is waiting for end-to-end acknowledgements, and none arrives for this long.
@@ -193,7 +191,7 @@ impl AgentArguments {
             "persists across restarts"
         };
 
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let deadline = Instant::now() + APPLY_TIMEOUT;
         loop {
             let status = poll_status(dir).await?;
             if has_taken_effect(&command, &status) {
@@ -206,12 +204,6 @@ impl AgentArguments {
             }
         }
     }
-}
-
-/// Whether an agent might be running with this spool. A permission error counts as yes, so that the request that
-/// follows reports it.
-pub(super) fn may_be_running(dir: &Path) -> bool {
-    is_spool_locked(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
@@ -229,33 +221,6 @@ fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
         AdminCommand::Pause(name) => all_links_match(name, true),
         AdminCommand::Resume(name) => all_links_match(name, false),
     }
-}
-
-/// Retries until the agent responds. It is unavailable while it applies an admin command, reloads or restarts.
-pub(super) async fn query_agent_with_retry<T: DeserializeOwned>(
-    dir: &Path,
-    request: &ControlRequest,
-) -> Result<T> {
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    loop {
-        match query_agent(dir, request) {
-            Ok(Some(response)) => return Ok(response),
-            Err(error) if !is_io_error(&error) => return Err(error),
-            _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            Ok(None) => bail!("the agent has stopped; start it, and run this command again"),
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-fn is_io_error(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| cause.is::<io::Error>())
-}
-
-/// Waits for one poll interval, then queries the agent's status.
-async fn poll_status(dir: &Path) -> Result<NodeStatus> {
-    sleep(POLL_INTERVAL).await;
-    query_agent_with_retry(dir, &ControlRequest::Status).await
 }
 
 /// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.

@@ -10,7 +10,7 @@ use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::admin::{may_be_running, query_agent_with_retry};
+use crate::cli::control::{may_be_running, query_agent_with_retry};
 use crate::cli::query::block_on;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology};

@@ -14,9 +14,9 @@ use forwarder::{Clock, WallTime};
 use spool::{BatchFilter, BatchInBackoff, ChangeError, DeadLetter, ReadOnlySpool, StoredBatch};
 
 use crate::cli::CliError;
+use crate::cli::control::query_agent;
 use crate::cli::escape::EscapedLine;
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
-pub(super) use crate::cli::spool::change::{query_agent, unpack_response};
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::node::control::ControlRequest;
 
@@ -184,13 +184,12 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
 
     let mut out = io::BufWriter::new(io::stdout().lock());
     let mut unreadable_batches = 0_u64;
-    let result = spool_file.visit_batches(
-        &filter,
-        |StoredBatch { global_id: number, queue, lines, .. }| match lines {
+    let result =
+        spool_file.visit_batches(&filter, |StoredBatch { global_id, queue, lines, .. }| match lines {
             Ok(lines) if *numbers => {
-                let number = number.to_public_string();
+                let global_id = global_id.to_public_string();
                 for line in lines.split_inclusive(|&byte| byte == b'\n') {
-                    write!(out, "{number}\t{queue}\t")?;
+                    write!(out, "{global_id}\t{queue}\t")?;
                     out.write_all(line)?;
                 }
                 Ok(())
@@ -199,11 +198,14 @@ fn export(arguments: &ExportArguments) -> Result<(), CliError> {
             Err(error) => {
                 unreadable_batches += 1;
                 // If standard error is closed, the exit code still reports the failure.
-                drop(writeln!(io::stderr(), "batch {} cannot be read: {error}", number.to_public_string()));
+                drop(writeln!(
+                    io::stderr(),
+                    "batch {} cannot be read: {error}",
+                    global_id.to_public_string()
+                ));
                 Ok(())
             }
-        },
-    );
+        });
 
     // Report corruption even if writing has failed too.
     if unreadable_batches > 0 {

@@ -177,18 +177,18 @@ fn fetch_mesh_status(topology: &Path, arguments: &StatusArguments) -> Result<Mes
     let mesh = load_topology(topology)?;
     let roster = mesh.roster();
 
-    let mut urls = Vec::new();
+    let mut url_overrides = Vec::new();
     for url in &arguments.url {
         let (name, url) =
             parse_url_override(url).map_err(|error| anyhow!("--url {url}: with -t, {error}"))?;
         if roster.members.iter().all(|member| member.name != name) {
             return Err(anyhow!("--url {name}={url}: {} has no such node", topology.display()).into());
         }
-        urls.push((name, url));
+        url_overrides.push((name, url));
     }
 
     let timeouts = QueryTimeouts { liveness: arguments.timeout, ..survey::STATUS_TIMEOUTS };
-    let client = NodeQueryOptions { timeouts, url_overrides: &urls, tls: &arguments.tls }
+    let client = NodeQueryOptions { timeouts, url_overrides: &url_overrides, tls: &arguments.tls }
         .build_client(&mesh, &roster.members);
 
     let mut responses = SurveyResults::new(&roster);

@@ -13,8 +13,8 @@ use topology::model::NamePattern;
 
 use crate::cli::CliError;
 use crate::cli::admin::AgentArguments;
+use crate::cli::control::unpack_response;
 use crate::cli::escape::EscapedLine;
-use crate::cli::spool::unpack_response;
 use crate::ingest::taps::TapRecordHeader;
 use crate::node::control::{self, ControlRequest};
 

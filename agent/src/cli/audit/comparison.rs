@@ -68,37 +68,37 @@ impl<'a> AuditComparison<'a> {
         sender_records: &'a AuditRecordsByNode,
         receiver_records: &'a AuditRecordsByNode,
     ) -> Self {
-        let mut fetchers: HashMap<&str, BTreeSet<&str>> = mesh
+        let mut readers_by_broker: HashMap<&str, BTreeSet<&str>> = mesh
             .brokers
             .iter()
             .map(|broker| (broker.name.as_str(), BTreeSet::new()))
             .collect();
         for agent in &mesh.agents {
             for source in &agent.collect {
-                if let Some(readers) = fetchers.get_mut(source.from.as_str()) {
+                if let Some(readers) = readers_by_broker.get_mut(source.from.as_str()) {
                     readers.insert(&agent.name);
                 }
             }
         }
         for consumer in &mesh.consumers {
-            if let Some(readers) = fetchers.get_mut(consumer.from.as_str()) {
+            if let Some(readers) = readers_by_broker.get_mut(consumer.from.as_str()) {
                 readers.insert(&consumer.name);
             }
         }
 
         let mut receivers = HashMap::new();
-        for (name, account) in receiver_records {
+        for (name, audit) in receiver_records {
             let receiver = ReceiverAuditRecords {
-                records: account,
-                accepted: collect_seqs(records_in_category(account, AuditRecordCategory::Received)),
-                evicted: collect_seqs(evicted_records(account, AuditRecordCategory::Received)),
+                records: audit,
+                accepted: collect_seqs(records_in_category(audit, AuditRecordCategory::Received)),
+                evicted: collect_seqs(evicted_records(audit, AuditRecordCategory::Received)),
             };
             receivers.insert(name.as_str(), receiver);
         }
 
         Self {
             paths: LinkGraph::from_mesh(mesh),
-            readers_by_broker: fetchers,
+            readers_by_broker,
             sender_records,
             receivers,
         }
@@ -110,19 +110,19 @@ impl<'a> AuditComparison<'a> {
         let mut complete_origins = CompleteOriginsCache::new();
 
         for agent in &self.paths.mesh().agents {
-            let Some(account) = self.sender_records.get(&agent.name) else {
+            let Some(audit) = self.sender_records.get(&agent.name) else {
                 findings.extend(self.audit_unreachable_agent(agent, &mut complete_origins));
                 continue;
             };
-            findings.push(audit_agent(&agent.name, account));
+            findings.push(audit_agent(&agent.name, audit));
 
             let mut next_hops = self.next_hops(agent);
-            for name in account.records.keys() {
+            for name in audit.records.keys() {
                 if let SeqRecordKind::ConfirmedBy(to) = SeqRecordKind::parse(name) {
                     next_hops.insert(to.to_owned());
                 }
             }
-            findings.extend(next_hops.iter().map(|to| self.audit_link(&agent.name, to, account)));
+            findings.extend(next_hops.iter().map(|to| self.audit_link(&agent.name, to, audit)));
         }
 
         findings
@@ -146,8 +146,8 @@ impl<'a> AuditComparison<'a> {
     }
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
-    fn audit_link(&self, agent: &str, to: &str, account: &AuditRecords) -> AuditFinding {
-        let confirmed = collect_seqs(account.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
+    fn audit_link(&self, agent: &str, to: &str, audit: &AuditRecords) -> AuditFinding {
+        let confirmed = collect_seqs(audit.records.get(&SeqRecordKind::ConfirmedBy(to).to_string()));
         let mut finding = AuditFinding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
@@ -171,7 +171,7 @@ impl<'a> AuditComparison<'a> {
         let (receivers, all_responded) = self.find_receivers(agent, &receiver_names);
         let accepted = confirmed.intersection_with_any(receivers.iter().map(|receiver| &receiver.accepted));
         let missing = confirmed.difference(&accepted);
-        let too_old = seqs_in_evicted_epochs(&missing, account, &receivers);
+        let too_old = seqs_in_evicted_epochs(&missing, audit, &receivers);
         let missing = missing.difference(&too_old);
 
         // Consumers from older releases keep records only while they have a ring.
@@ -329,20 +329,20 @@ fn seqs_in_evicted_epochs(
 }
 
 /// Checks that every batch that an agent accepted has a known outcome.
-fn audit_agent(name: &str, account: &AuditRecords) -> AuditFinding {
-    let received = collect_seqs(records_in_category(account, AuditRecordCategory::Received));
-    let numbered = collect_seqs(records_in_category(account, AuditRecordCategory::Numbered));
-    let departed = collect_seqs(records_in_category(account, AuditRecordCategory::Departed));
-    let in_spool = collect_seqs([&account.kept]);
+fn audit_agent(name: &str, audit: &AuditRecords) -> AuditFinding {
+    let received = collect_seqs(records_in_category(audit, AuditRecordCategory::Received));
+    let numbered = collect_seqs(records_in_category(audit, AuditRecordCategory::Numbered));
+    let departed = collect_seqs(records_in_category(audit, AuditRecordCategory::Departed));
+    let in_spool = collect_seqs([&audit.kept]);
     // A batch can stay queued after its epoch has been evicted from the records.
     let accepted = received.union(&numbered).union(&in_spool);
 
     let dropped = collect_seqs(
         [SeqRecordKind::Dropped, SeqRecordKind::Lost]
             .iter()
-            .filter_map(|record| account.records.get(&record.to_string())),
+            .filter_map(|record| audit.records.get(&record.to_string())),
     );
-    let renumbered = collect_seqs(account.records.get(&SeqRecordKind::Renumbered.to_string()));
+    let renumbered = collect_seqs(audit.records.get(&SeqRecordKind::Renumbered.to_string()));
     let merged = numbered.intersection(&renumbered).difference(&dropped);
     let forwarded = accepted
         .intersection(&departed)
@@ -351,10 +351,10 @@ fn audit_agent(name: &str, account: &AuditRecords) -> AuditFinding {
         .difference(&merged);
 
     let missing = accepted.difference(&in_spool).difference(&departed);
-    let (reason, unprovable) = if account.is_salvaging {
+    let (reason, unprovable) = if audit.is_salvaging {
         ("not provable until its corrupt spool is salvaged", missing.clone())
     } else {
-        ("no longer provable", collect_seqs(evicted_records(account, AuditRecordCategory::Departed)))
+        ("no longer provable", collect_seqs(evicted_records(audit, AuditRecordCategory::Departed)))
     };
     let not_provable = missing.intersection(&unprovable);
     let unexplained = missing.difference(&unprovable);
@@ -382,7 +382,7 @@ pub(super) fn origins_by_epoch<'a>(
     accounts: impl IntoIterator<Item = &'a AuditRecords>,
 ) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
-    for (record, numbers) in accounts.into_iter().flat_map(|account| &account.records) {
+    for (record, numbers) in accounts.into_iter().flat_map(|audit| &audit.records) {
         if let Some(SeqRecordKind::Origin(name)) =
             SeqRecordKind::source_name(record).map(SeqRecordKind::parse)
         {
@@ -415,10 +415,10 @@ fn record_category(record: &str) -> Option<AuditRecordCategory> {
 }
 
 fn records_in_category(
-    account: &AuditRecords,
+    audit: &AuditRecords,
     wanted_kind: AuditRecordCategory,
 ) -> impl Iterator<Item = &SeqsByEpoch> {
-    account
+    audit
         .records
         .iter()
         .filter(move |(record, _)| record_category(record) == Some(wanted_kind))
@@ -427,7 +427,7 @@ fn records_in_category(
 
 /// Returns the sequence numbers that may have been evicted from records of this kind. Corruption affects every kind.
 fn evicted_records(
-    account: &AuditRecords,
+    audit: &AuditRecords,
     wanted_kind: AuditRecordCategory,
 ) -> impl Iterator<Item = &SeqsByEpoch> {
     let is_wanted = move |record: &str| match SeqRecordKind::parse(record) {
@@ -436,7 +436,7 @@ fn evicted_records(
         }
         _ => false,
     };
-    account
+    audit
         .records
         .iter()
         .filter(move |(record, _)| is_wanted(record))

@@ -8,12 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::format_thousands;
 use rustix::process::geteuid;
-use serde::de::DeserializeOwned;
 use spool::{
     AffectedBatches, BatchSelection, ChangeAction, ReadOnlySpool, Spool, SpoolChange, SpoolHandle,
     SpoolOpenError, is_spool_locked,
@@ -22,10 +21,10 @@ use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 use crate::cli::CliError;
+use crate::cli::control::query_agent;
 use crate::cli::query::block_on;
 use crate::cli::spool::SpoolArguments;
 use crate::metrics::NodeMetrics;
-use crate::node::control;
 use crate::node::control::ControlRequest;
 use crate::status::losses::format_time_range;
 
@@ -257,28 +256,6 @@ pub(super) fn submit_change(dir: &Path, change: &SpoolChange) -> Result<Vec<Affe
     match query_agent(dir, &ControlRequest::Change(change.clone()))? {
         Some(affected) => Ok(affected),
         None => apply_offline(dir, change.clone()),
-    }
-}
-
-/// Returns the agent's response, or `None` if it is not running.
-pub(in crate::cli) fn query_agent<T: DeserializeOwned>(
-    dir: &Path,
-    request: &ControlRequest,
-) -> Result<Option<T>> {
-    unpack_response(dir, control::send_request(dir, request))
-}
-
-/// Converts the result of a control request to the agent of `dir`, adding a readable message on failure.
-pub(in crate::cli) fn unpack_response<T>(dir: &Path, result: control::ControlResult<T>) -> Result<Option<T>> {
-    match result {
-        Ok(response) => response.transpose().map_err(anyhow::Error::msg),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            bail!(
-                "permission denied: only root and the agent's user can access the agent for {}",
-                dir.display()
-            )
-        }
-        Err(error) => Err(error).with_context(|| format!("cannot query the agent for {}", dir.display())),
     }
 }
 

@@ -467,7 +467,7 @@ mod tests {
             backlog_oldest_ms: None,
         };
         let full_seconds = Some(5 * 3600);
-        let holds_seconds = Some(13 * 3600);
+        let capacity_seconds = Some(13 * 3600);
         let status = NodeStatus {
             problems: vec![problem],
             links: vec![link_view("eu", "down", Some(62)), link_view("archive", "up", Some(0))],
@@ -485,11 +485,7 @@ mod tests {
                 is_quiet: false,
             }],
             spool_dir: "/spool".into(),
-            forecast: ForecastView {
-                full_seconds,
-                capacity_seconds: holds_seconds,
-                ..ForecastView::default()
-            },
+            forecast: ForecastView { full_seconds, capacity_seconds, ..ForecastView::default() },
             spool,
             ..empty_status("agent")
         };

@@ -31,7 +31,7 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), CliError> {
     }
 
     let width = changes.iter().map(|change| change.node.len()).max().unwrap_or(0);
-    for PlannedChange { effect, node, description: text, limit } in changes {
+    for PlannedChange { effect, node, description, limit } in changes {
         let mut impact = String::new();
         if let Some(limit) = limit {
             impact = match spools::describe_limit_impact(&old_mesh, effect, &limit, now_ms) {
@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), CliError> {
                 Err(error) => format!("; cannot count metrics: {}", EscapedLine(format_args!("{error:#}"))),
             };
         }
-        writeln!(out, "{effect:7}  {node:width$}  {text}{impact}")?;
+        writeln!(out, "{effect:7}  {node:width$}  {description}{impact}")?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 /// Switches to the alternate screen, hides the cursor, disables line wrapping and clears the screen.
 const ENTER_FULL_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[2J";
-/// Undoes `BEGIN`.
+/// Undoes [`ENTER_FULL_SCREEN`].
 const LEAVE_FULL_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Capacity of the key command queue.
 const KEY_QUEUE_CAPACITY: usize = 16;

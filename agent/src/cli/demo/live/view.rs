@@ -29,10 +29,10 @@ pub(super) struct DemoView {
 }
 
 impl DemoView {
-    pub(super) fn new(rate: u32, http: SocketAddr, snapshot: DemoSnapshot) -> Self {
+    pub(super) fn new(metrics_per_second: u32, http_address: SocketAddr, snapshot: DemoSnapshot) -> Self {
         Self {
-            metrics_per_second: rate,
-            http_address: http,
+            metrics_per_second,
+            http_address,
             is_finishing: false,
             link_is_cut: false,
             started_at: snapshot.at,

@@ -24,17 +24,17 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
     }
 
     pub(super) fn prompt_for_settings(&mut self, flags: &InitArguments) -> Result<StarterTopology> {
-        let to = self.prompt(NEXT_HOP_PROMPT, "127.0.0.1:2003", NextHop::parse)?;
+        let next_hop = self.prompt(NEXT_HOP_PROMPT, "127.0.0.1:2003", NextHop::parse)?;
 
         let mut login = flags.login.clone();
-        if login.is_none() && to.protocol != NextHopProtocol::Graphite {
+        if login.is_none() && next_hop.protocol != NextHopProtocol::Graphite {
             login = self.prompt_optional("User name for that destination", |text| Ok(text.to_owned()))?;
         }
 
-        let mut consumer = flags.consumer.clone();
-        if consumer.is_none() && to.protocol == NextHopProtocol::Stomp {
+        let mut consumer_database = flags.consumer.clone();
+        if consumer_database.is_none() && next_hop.protocol == NextHopProtocol::Stomp {
             let question = "Graphite address, to run a consumer for the broker on this host";
-            consumer = self.prompt_optional(question, NextHop::parse_database)?;
+            consumer_database = self.prompt_optional(question, NextHop::parse_database)?;
         }
 
         let open = if flags.open {
@@ -52,14 +52,7 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         };
 
         writeln!(self.output)?;
-        Ok(StarterTopology {
-            mesh,
-            agent,
-            next_hop: to,
-            login,
-            consumer_database: consumer,
-            open,
-        })
+        Ok(StarterTopology { mesh, agent, next_hop, login, consumer_database, open })
     }
 
     /// The default is no.

@@ -128,7 +128,7 @@ pub(crate) struct NodeStatus {
     /// The clients whose lines or sessions were rejected recently.
     #[serde(rename = "troubled_clients")]
     pub(crate) client_errors: Vec<ClientErrorView>,
-    /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in `troubled_clients`.
+    /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in [`Self::client_errors`].
     #[serde(default)]
     pub(crate) otlp_collisions: Vec<ClientErrorView>,
     /// The spool directory.

@@ -171,8 +171,8 @@ mod tests {
 
     use super::*;
 
-    fn counts(metrics: u64, copies: u64, odd: u64) -> LedgerCounts {
-        LedgerCounts { metrics, duplicates: copies, malformed: odd }
+    fn counts(metrics: u64, duplicates: u64, malformed: u64) -> LedgerCounts {
+        LedgerCounts { metrics, duplicates, malformed }
     }
 
     #[test]

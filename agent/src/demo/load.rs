@@ -151,7 +151,7 @@ mod tests {
     fn a_line_looks_like_that_of_a_real_host() {
         let load = load_generator(1234..1235);
         let lines = (0..u64::from(load.slots_per_second))
-            .map(|next| LoadGenerator { next_slot: next, series: 1234..1235, ..load }.generate_lines());
+            .map(|next_slot| LoadGenerator { next_slot, series: 1234..1235, ..load }.generate_lines());
         let lines = String::from_utf8(lines.collect::<Vec<_>>().concat()).unwrap();
 
         let value: f64 = lines

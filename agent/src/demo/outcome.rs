@@ -21,12 +21,12 @@ impl DemoOutcome {
     /// Compares what was accepted with what has arrived.
     pub(super) fn from_ledgers(accepted: &MetricLedger, arrived: &MetricLedger) -> Self {
         let missing = accepted.count_missing_in(arrived);
-        let LedgerCounts { metrics, duplicates: copies, .. } = arrived.counts();
+        let LedgerCounts { metrics, duplicates, .. } = arrived.counts();
         Self {
             accepted: accepted.counts().metrics,
             arrived: metrics,
             missing,
-            duplicates: copies,
+            duplicates,
         }
     }
 

@@ -48,9 +48,11 @@ impl HttpConnectionLimiter {
         let max_client_connections = (max_connections / 4).max(1);
 
         if network.is_some() && client_connections >= max_client_connections {
-            self.evict_longest_idle(is_same_client)?;
+            let index = self.find_longest_idle(is_same_client)?;
+            self.evict(index);
         } else if self.0.len() >= max_connections {
-            self.evict_longest_idle(|_| true)?;
+            let index = self.find_longest_idle(|_| true)?;
+            self.evict(index);
         }
 
         let activity = Mutex::new(RequestActivity { requests_in_progress: 0, idle_since: Instant::now() });
@@ -60,8 +62,8 @@ impl HttpConnectionLimiter {
         Some(connection)
     }
 
-    /// Evicts the candidate that has been idle the longest. Returns `None` if no candidate is idle.
-    fn evict_longest_idle(&mut self, is_candidate: impl Fn(&TrackedConnection) -> bool) -> Option<()> {
+    /// Returns the index of the candidate that has been idle the longest, or `None` if no candidate is idle.
+    fn find_longest_idle(&self, is_candidate: impl Fn(&TrackedConnection) -> bool) -> Option<usize> {
         let (oldest_index, _) = self
             .0
             .iter()
@@ -69,9 +71,11 @@ impl HttpConnectionLimiter {
             .filter(|(_, connection)| is_candidate(connection))
             .filter_map(|(index, connection)| Some((index, connection.idle_since()?)))
             .min_by_key(|&(_, idle_since)| idle_since)?;
+        Some(oldest_index)
+    }
 
-        self.0.swap_remove(oldest_index).eviction.cancel();
-        Some(())
+    fn evict(&mut self, index: usize) {
+        self.0.swap_remove(index).eviction.cancel();
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::tls::tests::TlsFixture as Tls;
+use crate::tls::tests::TlsFixture;
 use crate::tls::{ClientCertPolicy, TcpListeners};
 
 /// No test takes this long.
@@ -86,7 +86,7 @@ async fn silent_clients_do_not_block_others() {
 
 #[tokio::test]
 async fn silent_tls_handshakes_do_not_block_others() {
-    let tls = Tls::new();
+    let tls = TlsFixture::new();
     let (listener, address) = bind_listener().await;
     let acceptor = tls
         .load_certificates(&tls.server_settings())

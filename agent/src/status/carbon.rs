@@ -246,9 +246,13 @@ impl PolledGraphiteWeb {
 
 async fn fetch_counter_series(web: &GraphiteWeb) -> Result<Vec<RenderApiSeries>> {
     let mut url = format!("{}/render?format=json&noCache=true&from=-{QUERY_RANGE}", web.url);
-    for CarbonDropCounter { name, is_cache_counter: is_of_cache, .. } in &DROP_COUNTERS {
+    for CarbonDropCounter { name, is_cache_counter, .. } in &DROP_COUNTERS {
         // Both carbon-relay and carbon-aggregator have destinations.
-        let instances = if *is_of_cache { "agents.*" } else { "*.*.destinations.*" };
+        let instances = if *is_cache_counter {
+            "agents.*"
+        } else {
+            "*.*.destinations.*"
+        };
         url += &format!("&target={}.{instances}.{name}", web.prefix);
     }
     let url: Uri = url.parse()?;

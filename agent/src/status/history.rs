@@ -46,9 +46,15 @@ impl GraphHistory {
         json!({ "links": self.links, "points": rows })
     }
 
-    /// Records the sample at `now`, replacing earlier samples from the same minute. `received` and `sent` are
+    /// Records the sample at `now`, replacing earlier samples from the same minute. `received_metrics` and `confirmed_metrics` are
     /// cumulative counts with an arbitrary starting point.
-    pub(super) fn record_sample(&mut self, report: &SpoolReport, received: i64, sent: i64, now: SteadyTime) {
+    pub(super) fn record_sample(
+        &mut self,
+        report: &SpoolReport,
+        received_metrics: i64,
+        confirmed_metrics: i64,
+        now: SteadyTime,
+    ) {
         let links: Vec<String> = report.links.iter().map(|link| link.name.clone()).collect();
         if !links.starts_with(&self.links) {
             // A corrupt spool file was replaced, and the new file has different links.
@@ -71,8 +77,8 @@ impl GraphHistory {
         let used_bytes = report.used_bytes + report.wal_bytes;
         self.points.push_back(HistoryPoint {
             sampled_at: now,
-            received_metrics: received,
-            confirmed_metrics: sent,
+            received_metrics,
+            confirmed_metrics,
             used_bytes,
             backlogs,
         });

@@ -23,7 +23,7 @@ pub(crate) struct InputActivityTracker([InputActivity; InputKind::ALL.len()]);
 struct InputActivity {
     accepted_metrics: u64,
     last_received_at: Option<SteadyTime>,
-    /// A bitmap of the minutes in which metrics arrived. The lowest bit is the minute of `last`.
+    /// A bitmap of the minutes in which metrics arrived. The lowest bit is the minute of `last_received_at`.
     active_minutes: u64,
 }
 

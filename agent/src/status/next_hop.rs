@@ -92,11 +92,11 @@ impl NextHop {
         };
 
         let database = RosterDatabase::from_link(link, host).map(|database| database.name);
-        let is_plain = database.is_none() && link.encoding == LinkEncoding::Plain;
+        let is_uncompressed = database.is_none() && link.encoding == LinkEncoding::Plain;
         Self {
             max_rate: link.pacing.max_rate,
             database,
-            is_uncompressed: is_plain,
+            is_uncompressed,
             ..next_hop
         }
     }

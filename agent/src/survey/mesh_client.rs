@@ -59,10 +59,10 @@ struct ResponderIdentity {
 
 impl MeshClient {
     /// Queries one node at a time unless [`Self::with_fd_budget`] raises the concurrency.
-    pub(crate) fn new(mesh: &str, place: VantagePoint, fetcher: EndpointFetcher) -> Self {
+    pub(crate) fn new(mesh: &str, vantage_point: VantagePoint, fetcher: EndpointFetcher) -> Self {
         Self {
             mesh: mesh.to_owned(),
-            vantage_point: place,
+            vantage_point,
             fetcher,
             max_concurrency: 1,
         }
@@ -263,8 +263,8 @@ mod tests {
             .members
     }
 
-    fn mesh_client(place: VantagePoint) -> MeshClient {
-        MeshClient::new("m", place, EndpointFetcher::new(STATUS_TIMEOUTS, Default::default()))
+    fn mesh_client(vantage_point: VantagePoint) -> MeshClient {
+        MeshClient::new("m", vantage_point, EndpointFetcher::new(STATUS_TIMEOUTS, Default::default()))
     }
 
     fn cli_client(prefers_tls: bool) -> MeshClient {

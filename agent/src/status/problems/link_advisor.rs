@@ -33,7 +33,7 @@ impl LinkAdvisor {
         let host = host.trim_matches(['[', ']']).to_owned();
 
         // `nc` would not go through a proxy.
-        let probe = if next_hop.is_behind_proxy {
+        let probe_command = if next_hop.is_behind_proxy {
             format!("`packetboat topology check --node {node}`")
         } else {
             format!("`nc -vz {host} {port}`")
@@ -44,14 +44,14 @@ impl LinkAdvisor {
             next_hop,
             host,
             port: port.to_owned(),
-            probe_command: probe,
+            probe_command,
             address,
         }
     }
 
     /// Advice for a disconnected link. It follows the link's error, which usually explains the cause.
     pub(super) fn advice_when_down(&self) -> String {
-        let Self { cause, next_hop, host, port, probe_command: probe, .. } = self;
+        let Self { cause, next_hop, host, port, probe_command, .. } = self;
         let reread_advice = "The link rereads its files on every attempt; no restart is needed";
 
         match *cause {
@@ -66,7 +66,7 @@ impl LinkAdvisor {
             // With TLS 1.3, a server rejects the client certificate only after the handshake.
             LinkErrorKind::ClosedWithoutResponse if next_hop.has_tls => reread_advice.to_owned(),
             LinkErrorKind::ClosedWithoutResponse if next_hop.kind == NextHopKind::Prometheus => {
-                format!("Is the database running on {host}? Try {probe}. {TLS_SCHEME_ADVICE}")
+                format!("Is the database running on {host}? Try {probe_command}. {TLS_SCHEME_ADVICE}")
             }
             LinkErrorKind::SpoolFull => {
                 "Metrics stay queued at the source until this node's spool has free space. The source itself \
@@ -82,7 +82,7 @@ impl LinkAdvisor {
             LinkErrorKind::WrongPort => format!("Check that {port} is the STOMP port; the default is 61613"),
             LinkErrorKind::NameResolution => format!("Check name resolution with `getent hosts {host}`"),
             LinkErrorKind::Unresponsive | LinkErrorKind::Unreachable => {
-                format!("The network or a firewall is dropping packets: try {probe}")
+                format!("The network or a firewall is dropping packets: try {probe_command}")
             }
             LinkErrorKind::ClosedWithoutResponse | LinkErrorKind::Other => match next_hop.kind {
                 NextHopKind::Agent => {
@@ -91,11 +91,11 @@ impl LinkAdvisor {
                         self.agent_name()
                     )
                 }
-                NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe}"),
+                NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe_command}"),
                 NextHopKind::Graphite => {
                     format!("Is carbon running? On {host}: `systemctl status carbon-cache`")
                 }
-                NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe}"),
+                NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe_command}"),
             },
         }
     }
@@ -137,7 +137,7 @@ impl LinkAdvisor {
             self.address.clone()
         };
         let host = if is_ambiguous { "its host" } else { &self.host };
-        let probe = if is_ambiguous {
+        let probe_hint = if is_ambiguous {
             String::new()
         } else {
             format!(": try {}", self.probe_command)
@@ -160,7 +160,7 @@ impl LinkAdvisor {
 
         format!(
             "{endpoint} is not confirming the metrics sent to it. {advice}. Otherwise, the network is dropping \
-             packets{probe}"
+             packets{probe_hint}"
         )
     }
 

@@ -72,7 +72,7 @@ fn with_error_kind(kind: LinkErrorKind, mut status: NodeStatus) -> NodeStatus {
     status
 }
 
-/// Like `with_link`, for a link that has failed with `error`.
+/// Like `status_with_link`, for a link that has failed with `error`.
 fn status_with_failed_link(state: &str, error: &dyn ClassifyLinkError, next_hop: NextHop) -> NodeStatus {
     let mut status = status_with_link(state, 5 * MINUTE_MS, &error.to_string(), next_hop);
     status.links[0].error_cause = error.classify();
@@ -381,8 +381,8 @@ fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
         limit_bytes: 4 * GIB,
         ..SpoolReport::default()
     };
-    let filling = |disk_room_bytes, full_seconds| NodeStatus {
-        spool: SpoolReport { disk_available_bytes: disk_room_bytes, ..spool.clone() },
+    let filling = |disk_available_bytes, full_seconds| NodeStatus {
+        spool: SpoolReport { disk_available_bytes, ..spool.clone() },
         forecast: ForecastView { full_seconds, ..ForecastView::default() },
         ..NodeStatus::default()
     };
@@ -531,14 +531,14 @@ fn clients_that_send_garbage_or_the_old_passcode() {
 
     let wrong_login = &AuthenticationError::InvalidCredentials.to_string();
     let throttled_login = &AuthenticationError::TooManyFailures { seconds: 3 }.to_string();
-    let mut troubled_clients = vec![client("192.0.2.9", ClientErrorKind::Lines, "fields")];
-    troubled_clients.push(client("metrics", ClientErrorKind::Samples, "name_too_long"));
-    troubled_clients.push(client("192.0.2.8", ClientErrorKind::Sessions, throttled_login));
-    troubled_clients
+    let mut client_errors = vec![client("192.0.2.9", ClientErrorKind::Lines, "fields")];
+    client_errors.push(client("metrics", ClientErrorKind::Samples, "name_too_long"));
+    client_errors.push(client("192.0.2.8", ClientErrorKind::Sessions, throttled_login));
+    client_errors
         .extend((1..5).map(|n| client(&format!("192.0.2.{n}"), ClientErrorKind::Sessions, wrong_login)));
 
     assert_problems(
-        NodeStatus { client_errors: troubled_clients, ..NodeStatus::default() },
+        NodeStatus { client_errors, ..NodeStatus::default() },
         &[
             "Warning client 192.0.2.9: sending invalid lines: 1,200 rejected, reason fields | inspect them with \
              `packetboat spool dead-letters --dir /spool`; fix the sender",
@@ -771,9 +771,8 @@ fn an_expired_certificate_is_one_problem() {
 
 #[test]
 fn the_remedy_for_a_slow_plain_link_suggests_compression() {
-    let remedy = |is_plain| {
-        let status =
-            status_with_link("up", HOUR_MS, "", NextHop { is_uncompressed: is_plain, ..broker_next_hop() });
+    let remedy = |is_uncompressed| {
+        let status = status_with_link("up", HOUR_MS, "", NextHop { is_uncompressed, ..broker_next_hop() });
         diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), ..status })
             .swap_remove(0)
             .remedy
@@ -792,7 +791,7 @@ fn producers_that_have_stopped_or_have_skewed_timestamps() {
         since_ms: WallTime(NOW_MS - minutes * MINUTE_MS),
         ahead_seconds,
     };
-    let odd_producers = vec![
+    let anomalous_producers = vec![
         producer("a", 2, Some(7199)),
         producer("e", 3, Some(-7200)),
         producer("f", 4, Some(-3600)),
@@ -803,7 +802,7 @@ fn producers_that_have_stopped_or_have_skewed_timestamps() {
 
     let problems = diagnose_node(&NodeStatus {
         now_ms: WallTime(NOW_MS),
-        anomalous_producers: odd_producers,
+        anomalous_producers,
         ..NodeStatus::default()
     });
 

@@ -79,19 +79,19 @@ fn merge_causes(
     Some(MeshProblem { problem, nodes: writer_names, scope: ProblemScope::Database })
 }
 
-/// Whether `problem` explains why `node` is not writing to `database`.
-fn is_cause_of_database_outage(problem: &MeshProblem, node: &NodeView, database: &String) -> bool {
-    if problem.nodes != [node.name.as_str()] {
+/// Whether `candidate` explains why `node` is not writing to `database`.
+fn is_cause_of_database_outage(candidate: &MeshProblem, node: &NodeView, database: &String) -> bool {
+    if candidate.nodes != [node.name.as_str()] {
         return false;
     }
 
-    match (&problem.problem.subject, problem.problem.phase) {
+    match (&candidate.problem.subject, candidate.problem.phase) {
         (ProblemSubject::Link(name), ImpactPhase::Present) => {
             let links = &node.stats.links;
             links
                 .iter()
                 .any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
         }
-        _ => problem.scope == ProblemScope::Node,
+        _ => candidate.scope == ProblemScope::Node,
     }
 }

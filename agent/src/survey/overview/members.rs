@@ -110,7 +110,7 @@ fn rate_by_problems(view: &mut NodeView, problems: Vec<Problem>) -> Vec<MeshProb
 
 /// Rates a node that cannot be queried, using the health report that it sent to a peer.
 fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<MeshProblem> {
-    let PeerContactReport { reporter, age_seconds: ago_seconds, health, .. } = report;
+    let PeerContactReport { reporter, age_seconds, health, .. } = report;
 
     let mut reported_problems = Vec::new();
     if let Some(health) = health {
@@ -126,7 +126,7 @@ fn rate_by_peer_report(view: &mut NodeView, report: &PeerContactReport) -> Vec<M
     let problems = rate_by_problems(view, reported_problems);
     if problems.is_empty() {
         let description =
-            format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*ago_seconds));
+            format!("unreachable from here; {reporter} heard from it {} ago", rounded_duration(*age_seconds));
         view.set_state(HealthLevel::Ok, NodeState::Heard, description);
     }
 
@@ -168,8 +168,8 @@ fn rate_unresponsive_node(
         (QueryErrorKind::ConnectionRefused, _) => {
             (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), dead_node_remedy(member))
         }
-        (_, Some(PeerContactReport { reporter, age_seconds: ago_seconds, is_silent: true, .. })) => {
-            let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*ago_seconds));
+        (_, Some(PeerContactReport { reporter, age_seconds, is_silent: true, .. })) => {
+            let text = format!("{reporter} has heard nothing from it for {}", rounded_duration(*age_seconds));
             (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
         (QueryErrorKind::Unresponsive, _) => {

@@ -49,11 +49,11 @@ impl<'s> RootCauseAnalysis<'s> {
         clocks.sort_unstable();
         let lower_median = clocks[(clocks.len() - 1) / 2];
         let upper_median = clocks[clocks.len() / 2];
-        let median = now.clamp(lower_median, upper_median);
+        let median_clock = now.clamp(lower_median, upper_median);
 
         Self {
             results,
-            median_clock: median,
+            median_clock,
             uncollected_agents,
             nodes_with_expired_cert: expired_nodes,
         }

@@ -44,8 +44,8 @@ fn record_status(results: &mut SurveyResults<'_>, name: &str, mut status: Value)
     results.record_response(name, Ok(&serde_json::from_value(status).unwrap()));
 }
 
-fn record_failure(results: &mut SurveyResults<'_>, name: &str, cause: QueryErrorKind) {
-    results.record_response(name, Err(&NodeQueryError { kind: cause, text: "why".to_owned() }));
+fn record_failure(results: &mut SurveyResults<'_>, name: &str, kind: QueryErrorKind) {
+    results.record_response(name, Err(&NodeQueryError { kind, text: "why".to_owned() }));
 }
 
 fn problem_json(severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
@@ -173,19 +173,19 @@ fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
 #[test]
 fn an_unreachable_node_is_not_a_problem_until_a_peer_reports_it_silent() {
     let roster = roster();
-    let check = |cause, peer_status: Value, expected: &[&str]| {
+    let check = |kind, peer_status: Value, expected: &[&str]| {
         let mut results = healthy_results(&roster);
         results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));
-        record_failure(&mut results, "dmz", cause);
+        record_failure(&mut results, "dmz", kind);
         record_status(&mut results, "eu", peer_status);
-        assert_eq!(overview_lines(results), expected, "{cause:?}");
+        assert_eq!(overview_lines(results), expected, "{kind:?}");
     };
 
-    for cause in [QueryErrorKind::NotExposed, QueryErrorKind::Unreachable] {
-        check(cause, json!({}), &["dmz unknown"]);
-        check(cause, status_with_dmz_contact(1), &["dmz heard"]);
+    for kind in [QueryErrorKind::NotExposed, QueryErrorKind::Unreachable] {
+        check(kind, json!({}), &["dmz unknown"]);
+        check(kind, status_with_dmz_contact(1), &["dmz heard"]);
         check(
-            cause,
+            kind,
             status_with_dmz_contact(10),
             &["agent dmz is silent: eu has heard nothing from it for 10m", "dmz silent"],
         );
@@ -268,9 +268,9 @@ fn a_node_that_has_responded_before_is_missed_for_a_day() {
     let level_after = |minutes| {
         let history = SurveyHistory::default();
         history.record_and_supplement(&mut healthy_results(&roster), WallTime(0));
-        let survey = |cause, now_ms| {
+        let survey = |kind, now_ms| {
             let mut results = healthy_results(&roster);
-            record_failure(&mut results, "dmz", cause);
+            record_failure(&mut results, "dmz", kind);
             history.record_and_supplement(&mut results, now_ms);
             MeshOverview::from_results("m", results, now_ms)
                 .nodes
@@ -282,7 +282,7 @@ fn a_node_that_has_responded_before_is_missed_for_a_day() {
 
         survey(QueryErrorKind::Unreachable, WallTime(0));
         [QueryErrorKind::Unreachable, QueryErrorKind::Skipped]
-            .map(|cause| survey(cause, WallTime(minutes * MINUTE_MS)))
+            .map(|kind| survey(kind, WallTime(minutes * MINUTE_MS)))
     };
 
     assert_eq!(level_after(1), [HealthLevel::Warning; 2]);

@@ -78,7 +78,10 @@ pub(crate) async fn run(
 
     // Address and certificate errors must be detected before the spool is opened.
     let sockets = BoundSockets::bind_all(&setup.listen, is_draining).await?;
-    let auth = ListenerAuth::disabled().reload(None, &setup, &clock).await?;
+    let previous_setup = None;
+    let auth = ListenerAuth::disabled()
+        .reload(previous_setup, &setup, &clock)
+        .await?;
 
     let metrics = Arc::new(NodeMetrics::new()?);
     let is_new_spool = !has_database(&setup.spool.dir);

@@ -59,7 +59,7 @@ pub(crate) use progress::{BEHIND_THRESHOLD, STALL_TIMEOUT, SiteState, WrittenMes
 use progress::{SiteKey, SiteProgressTracker};
 pub(crate) use reader_spools::ReaderSpool;
 use reader_spools::ReaderSpoolTracker;
-pub(crate) use reconcile::{OverdueMessages, RecordLookup};
+pub(crate) use reconcile::{OverdueMessages, OverdueOutcome, RecordLookup};
 use reconcile::{QueuesToVerify, ReconciliationState};
 pub(crate) use report::WatermarkView;
 pub(crate) use unverified::{UnverifiedRange, UnverifiedReason};
@@ -72,8 +72,10 @@ const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs(
 pub(crate) const SNAPSHOT_FILE: &str = "marks.json";
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
 const MAX_TOTAL_RANGES: usize = 32 * 1024;
-/// The minimum number of ranges that each feed may keep, and the number that it saves to disk.
+/// The minimum number of ranges that each feed may keep.
 const MIN_RANGES_PER_FEED: usize = 256;
+/// Maximum number of ranges per run that a feed saves to disk.
+const MAX_SAVED_RANGES: usize = MIN_RANGES_PER_FEED;
 
 /// The watermark configuration derived from the topology.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -567,7 +569,7 @@ impl WatermarkTracker {
 
     /// Returns the state to persist across restarts.
     pub(crate) fn snapshot_for_file(&self) -> WatermarkSnapshot {
-        let snapshot = self.snapshot_feeds(|feed| Some(feed.checkpoint_for_file(MIN_RANGES_PER_FEED)));
+        let snapshot = self.snapshot_feeds(|feed| Some(feed.checkpoint_for_file(MAX_SAVED_RANGES)));
 
         let state = self.0.lock();
         WatermarkSnapshot {

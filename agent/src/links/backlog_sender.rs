@@ -129,7 +129,8 @@ impl BacklogSender {
             loop {
                 if let Ok(connection) = failover.connect_to_endpoint(index).await {
                     // The sink sends the watermarks while it is polled.
-                    let settings = self.stomp_settings(upstream, Lane::Fresh, None);
+                    let send_seqs = None;
+                    let settings = self.stomp_settings(upstream, Lane::Fresh, send_seqs);
                     let mut sink = StompSink::new(connection, settings);
                     while sink.next_event().await.is_ok() {}
                 }

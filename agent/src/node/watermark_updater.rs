@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Clock, WallTime};
-use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle};
+use spool::{BacklogScan, ReadConsistency, Spool, SpoolError, SpoolHandle, SpoolReadError};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -118,13 +118,15 @@ impl WatermarkUpdater {
 
         let plan = self.watermark_tracker.plan();
         self.long_backlogs.retain(|backlog, _| plan.has_outlet(backlog));
+
+        // The status already reports spool errors, and the next update tries again.
         for outlet in &plan.outlets {
-            self.advance_outlet(outlet).await;
+            self.advance_outlet(outlet).await.ok();
         }
 
-        self.load_evicted_metrics().await;
+        self.load_evicted_metrics().await.ok();
         if !plan.spools_all_metrics
-            && let Some(report) = self.read_spool(|spool| spool.report()).await
+            && let Ok(report) = self.read_spool(|spool| spool.report()).await
         {
             self.watermark_tracker.set_has_backlog(report.unsent_lines() > 0);
         }
@@ -137,24 +139,26 @@ impl WatermarkUpdater {
         self.watermark_tracker.finish_update(now.wall);
     }
 
-    /// Reports to the tracker what the spool has evicted without an acknowledgement. Returns `None` on a spool error.
-    async fn load_evicted_metrics(&self) -> Option<()> {
+    /// Reports to the tracker what the spool has evicted without an acknowledgement.
+    async fn load_evicted_metrics(&self) -> Result<(), SpoolReadError> {
         let (abandoned_metrics, awaited_metrics) = self
             .read_spool(|spool| Ok((spool.unverified_metrics()?, spool.evicted_metrics()?)))
             .await?;
         self.watermark_tracker
             .set_evicted_metrics(abandoned_metrics, awaited_metrics);
-        Some(())
+        Ok(())
     }
 
-    /// Advances the watermarks of `outlet`. Returns `None` if they are left unchanged.
-    async fn advance_outlet(&mut self, outlet: &MetricOutlet) -> Option<()> {
+    /// Advances the watermarks of `outlet` and publishes them. Does nothing if its backlog is not scanned in this update.
+    async fn advance_outlet(&mut self, outlet: &MetricOutlet) -> Result<(), SpoolReadError> {
         // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
         let mut watermarks = self
             .watermark_tracker
             .input_watermarks(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
-            let scan = self.scan_backlog(&outlet.backlog).await?;
+            let Some(scan) = self.scan_backlog(&outlet.backlog).await? else {
+                return Ok(());
+            };
             self.watermark_tracker
                 .cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
         }
@@ -187,41 +191,46 @@ impl WatermarkUpdater {
         }
         self.watermark_tracker
             .advance_and_publish(outlet, watermarks, sent_messages, self.clock.now());
-        Some(())
+        Ok(())
     }
 
-    /// Scans the unsent batches of `backlog`, unless it is long and was scanned recently.
-    async fn scan_backlog(&mut self, backlog: &str) -> Option<BacklogScan> {
+    /// Scans the unsent batches of `backlog`.
+    ///
+    /// Returns `None` if the spool cannot complete the scan, or if the backlog is long and not worth scanning: it was
+    /// scanned recently, or it has only grown since the last scan.
+    async fn scan_backlog(&mut self, backlog: &str) -> Result<Option<BacklogScan>, SpoolReadError> {
         if let Some(long_backlog) = self.long_backlogs.get_mut(backlog)
             && long_backlog.updates_to_skip > 0
         {
             long_backlog.updates_to_skip -= 1;
-            return None;
+            return Ok(None);
         }
 
         let name = backlog.to_owned();
-        let mut scan = self
-            .read_spool(move |spool| spool.begin_backlog_scan(&name))
-            .await??;
+        let Some(mut scan) = self.read_spool(move |spool| spool.begin_backlog_scan(&name)).await? else {
+            return Ok(None);
+        };
 
         // If the backlog is unchanged, reuse the last scan. If it has only grown, the watermarks cannot advance.
         if let Some(CachedBacklogScan { last_scan, .. }) = self.long_backlogs.get(backlog)
             && scan.finished_lines == last_scan.finished_lines
         {
             if scan.accepted_lines == last_scan.accepted_lines {
-                return Some(last_scan.clone());
+                return Ok(Some(last_scan.clone()));
             }
             if scan.accepted_lines > last_scan.accepted_lines {
-                return None;
+                return Ok(None);
             }
         }
         self.long_backlogs.remove(backlog);
 
         let mut slices = 0;
         while !scan.is_complete() {
-            scan = self
-                .read_spool(move |spool| spool.continue_backlog_scan(scan.clone()))
-                .await??;
+            let next_slice = self.read_spool(move |spool| spool.continue_backlog_scan(scan.clone()));
+            scan = match next_slice.await? {
+                Some(scan) => scan,
+                None => return Ok(None),
+            };
             slices += 1;
         }
 
@@ -230,18 +239,14 @@ impl WatermarkUpdater {
             let long_backlog = CachedBacklogScan { updates_to_skip, last_scan: scan.clone() };
             self.long_backlogs.insert(backlog.to_owned(), long_backlog);
         }
-        Some(scan)
+        Ok(Some(scan))
     }
 
-    /// Returns `None` on a spool error, which the status already reports.
     async fn read_spool<T: Send + 'static>(
         &self,
         query: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
-    ) -> Option<T> {
-        self.spool
-            .read_with_consistency(ReadConsistency::Recent, query)
-            .await
-            .ok()
+    ) -> Result<T, SpoolReadError> {
+        self.spool.read_with_consistency(ReadConsistency::Recent, query).await
     }
 }
 

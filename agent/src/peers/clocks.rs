@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 const MAX_SKEW_AHEAD: Duration = Duration::from_secs(30);
 /// Skew threshold for a clock that is behind. It exceeds the delay of a slow link.
 const MAX_SKEW_BEHIND: Duration = Duration::from_secs(120);
+/// A frame from a broker is on time if its timestamp is this close to the local clock.
+const ON_TIME_TOLERANCE: Duration = MAX_SKEW_AHEAD;
 /// The estimate covers two periods of at least this length. An idle agent sends one frame per minute.
 const SAMPLING_PERIOD: Duration = Duration::from_secs(45);
 /// After a frame arrives on time, its broker is assumed to have no delay for this long.
@@ -91,7 +93,7 @@ impl ClockSkewEstimator {
     ) {
         let mut state = self.0.lock();
         let offset = sent_at.offset_from(now.wall);
-        let is_on_time = offset.abs() <= MAX_SKEW_AHEAD;
+        let is_on_time = offset.abs() <= ON_TIME_TOLERANCE;
         let may_be_delayed = offset.is_behind() && !is_on_time;
 
         // A broker may let fresh batches overtake the others, so a prompt broker rules out a delay only in that lane.

@@ -45,8 +45,10 @@ const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
 const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A hung disk must not stop the replies.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of repeated ranges per run, and of new acknowledgements per reply.
+/// Maximum number of repeated ranges per run.
 const MAX_ACK_RANGES: usize = 4096;
+/// Maximum number of new acknowledgements per reply.
+const MAX_NEW_ACKS_PER_REPLY: usize = 4096;
 /// Maximum number of runs per reply.
 const MAX_RUNS_PER_REPLY: usize = 64;
 /// Maximum number of runs that an otherwise empty reply echoes.
@@ -223,7 +225,7 @@ impl AckReplier {
         let Some(state) = senders.get_mut(sender) else { return };
 
         // Beyond the limit, a later reply repeats the acknowledgement from the spool's records.
-        if state.processed_seqs.len() < MAX_ACK_RANGES {
+        if state.processed_seqs.len() < MAX_NEW_ACKS_PER_REPLY {
             state.processed_seqs.push(send_seq);
         }
 

@@ -32,6 +32,12 @@ const MAX_MESSAGES_PER_LANE: usize = 32 * 1024;
 
 /// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// A link is reported as blocked for this long after a poll last found it blocked.
+const BLOCKED_REPORT_DURATION: Duration = READER_STALL_TIMEOUT;
+/// A message of this age leaves the window if an idle reader has received a later message.
+const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
+/// The bounds of the interval between the single batches that probe stalled readers.
+const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 /// Readers that cannot acknowledge look like stopped readers, so the window is no longer enforced once it has been closed
 /// for this long without a reply.
@@ -120,7 +126,7 @@ impl AckWindow {
     /// Whether the readers have recently kept the link from sending.
     pub(super) fn is_blocking(&self, now: Instant) -> bool {
         self.last_blocked_at
-            .is_some_and(|time| now - time < READER_STALL_TIMEOUT)
+            .is_some_and(|time| now - time < BLOCKED_REPORT_DURATION)
             && !self.has_timed_out()
     }
 
@@ -186,7 +192,7 @@ impl AckWindow {
 
         // Each probe becomes the newest message, which lengthens the next interval.
         let unacked_span = newest.confirmed_at - oldest_confirmed_at;
-        let interval = (2 * unacked_span).clamp(READER_STALL_TIMEOUT, MAX_PROBE_INTERVAL);
+        let interval = (2 * unacked_span).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
 
         let has_arrived = number <= self.latest_arrivals[newest.priority as usize];
         let is_sending = self.lanes.iter().any(|lane| lane.unconfirmed_bytes > 0);
@@ -245,7 +251,7 @@ impl AckWindow {
             if !reply.is_busy {
                 self.lanes[index].remove_while(|number, message| {
                     let is_overtaken = number < latest_arrivals[message.priority as usize];
-                    is_overtaken && now - message.confirmed_at >= READER_STALL_TIMEOUT
+                    is_overtaken && now - message.confirmed_at >= OVERTAKEN_MESSAGE_TIMEOUT
                 });
             }
         }

@@ -3,6 +3,9 @@
 //! The clocks of two nodes may differ, and a reply may wait in its queue. A request therefore gives its range as ages,
 //! together with a lower bound on the agent's own clock, which the writer derives from a watermark. The time of arrival is
 //! an upper bound. The agent widens the range to both bounds, so a delay can only make it replay more.
+//!
+//! For example, a request for "10 minutes ago until 1 minute ago" has the lower bound 12:00:00, and arrives at 12:00:20 on
+//! the agent's clock. The start counts back from the lower bound and the end from the arrival: 11:50:00 to 11:59:20.
 
 use std::time::Duration;
 

@@ -35,8 +35,8 @@ use super::feed::{FeedKey, FeedState};
 use super::{MetricOutlet, UnverifiedRange};
 #[cfg(test)]
 pub(super) use overdue::OVERDUE_TIMEOUT_WATERMARKS;
-pub(crate) use overdue::OverdueMessages;
 use overdue::{MessageTotals, OverdueDetector};
+pub(crate) use overdue::{OverdueMessages, OverdueOutcome};
 pub(crate) use pending::RecordLookup;
 pub(super) use routes::QueuesToVerify;
 

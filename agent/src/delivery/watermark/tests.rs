@@ -342,7 +342,7 @@ fn simulate_missing_messages(
     let lost_lines = c1
         .overdue
         .iter()
-        .filter(|overdue| overdue.is_lost)
+        .filter(|overdue| overdue.outcome == OverdueOutcome::Lost)
         .map(|overdue| overdue.lines)
         .sum();
     let unverified_lines = c1

@@ -81,7 +81,8 @@ impl WatermarkUpdater {
 
             let key = FeedKey::new(&feed.sender, &feed.backlog);
             if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {
-                self.load_processed_seqs(lookup).await;
+                // After a spool error, hand over the records that are already in memory.
+                self.load_processed_seqs(lookup).await.ok();
             }
         }
         !shared_feeds.is_empty()

@@ -1,8 +1,10 @@
 //! The spool I/O for feeds with `acks: broker`: reads which messages this node has processed, and records those that the
 //! broker has lost. `delivery/watermark/reconcile.rs` has the overview.
 
+use spool::SpoolReadError;
+
 use super::WatermarkUpdater;
-use crate::delivery::watermark::{OverdueMessages, RecordLookup};
+use crate::delivery::watermark::{OverdueMessages, OverdueOutcome, RecordLookup};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
@@ -10,7 +12,7 @@ impl WatermarkUpdater {
         let feed = lookup.feed.clone();
 
         // Without this node's own records, messages that it has processed would look overdue.
-        if self.load_processed_seqs(lookup).await.is_none() {
+        if self.load_processed_seqs(lookup).await.is_err() {
             return;
         }
         let Some(overdue) = self.watermark_tracker.detect_overdue(&feed, self.clock.now()) else {
@@ -18,14 +20,17 @@ impl WatermarkUpdater {
         };
 
         // I30: the watermark may pass lost messages only once they are listed.
-        if overdue.is_lost {
+        if overdue.outcome == OverdueOutcome::Lost {
             let is_recorded = self.record_broker_loss(&feed.sender, &overdue).await;
             if !is_recorded {
                 return;
             }
         }
 
-        let outcome = if overdue.is_lost { "lost" } else { "unverified" };
+        let outcome = match overdue.outcome {
+            OverdueOutcome::Lost => "lost",
+            OverdueOutcome::Unverified => "unverified",
+        };
         tracing::debug!(
             sender = feed.sender,
             lines = overdue.lines,
@@ -36,8 +41,8 @@ impl WatermarkUpdater {
             .mark_processed(&feed, &overdue.send_seqs, self.clock.now());
     }
 
-    /// Reports to the tracker which messages of the `lookup` this node has processed. Returns `None` on a spool error.
-    pub(super) async fn load_processed_seqs(&self, lookup: RecordLookup) -> Option<()> {
+    /// Reports to the tracker which messages of the `lookup` this node has processed.
+    pub(super) async fn load_processed_seqs(&self, lookup: RecordLookup) -> Result<(), SpoolReadError> {
         let RecordLookup { feed, send_seqs, max_ranges } = lookup;
         let sender = feed.sender.clone();
         let processed_seqs = self
@@ -46,7 +51,7 @@ impl WatermarkUpdater {
 
         self.watermark_tracker
             .mark_processed(&feed, &processed_seqs, self.clock.now());
-        Some(())
+        Ok(())
     }
 
     /// Records `overdue` messages from `sender` as lost. Returns false if this must be retried.

@@ -1,7 +1,28 @@
-//! Detects the messages that a broker has lost.
+//! Decides when to stop waiting for messages that a broker has not delivered.
 //!
-//! A message is overdue if no reader has it although later watermarks keep arriving. The watermark then advances, and
-//! the message is reported as lost, or as unverified if a reader with unavailable records may have written it.
+//! A watermark stays pending until the readers of the queue have processed every message that it lists. The readers are
+//! this node and its competitors, the other nodes that read the same queue. A single lost message would block the
+//! watermark forever, so this module eventually gives up on it. A message goes through these stages:
+//!
+//! 1. It is *missing* if a pending watermark lists it, and no reader is known to have processed it.
+//! 2. It is *unaccounted* if it is missing, and no reader is working on it either.
+//! 3. It is *overdue* once the timer of that watermark has expired. A timer counts newer watermarks instead of seconds,
+//!    because their arrival shows that the broker is delivering.
+//! 4. It is then reported as *lost* or as *unverified* (see [`OverdueOutcome`]), and the watermark takes effect.
+//!
+//! # Example
+//!
+//! The readers have processed messages 1-6 and 13-29, and are working on message 30. Three watermarks are pending:
+//!
+//! | watermark | lists | missing  | timer                           |
+//! |-----------|-------|----------|---------------------------------|
+//! | A         | 1-10  | 7-10     | expired                         |
+//! | B         | 1-20  | 7-12     | running                         |
+//! | C         | 1-30  | 7-12, 30 | none, because 30 is in progress |
+//!
+//! Messages 7-12 are unaccounted. Of these, 7-10 are overdue now, and 11-12 follow when the timer of B expires. All six
+//! belong to one *incident*. They are consecutive, so they count as lost if the records of all readers are available.
+//! If only 7, 9 and 11 were unaccounted, an unknown reader might have received them, and they would be unverified.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,8 +38,10 @@ use crate::delivery::watermark::feed::{FeedCheckpoint, FeedKey, FeedState};
 pub(crate) const OVERDUE_TIMEOUT_WATERMARKS: u64 = 6;
 /// The number of watermarks, at one per 10 s, for which a reader can keep a message.
 const MAX_IN_PROGRESS_WATERMARKS: u64 = UNACKED_MESSAGE_TIMEOUT.as_secs() / 10;
-/// A broker loses consecutive messages, whereas an unknown reader takes turns with the known ones. Messages count as lost
-/// only if they are missing in ranges of at least this average length.
+/// Messages count as lost only if they are missing in ranges of at least this average length.
+///
+/// A broker loses consecutive messages. Scattered gaps suggest a reader that is not in the topology, because the broker
+/// hands messages to its readers in turn.
 const MIN_LOST_RANGE_LENGTH: u64 = 4;
 /// Maximum number of send sequence ranges per run that are remembered of an ongoing incident.
 const MAX_INCIDENT_RANGES: usize = 16;
@@ -29,18 +52,27 @@ pub(crate) struct OverdueMessages {
     pub(crate) send_seqs: SeqRangeSet,
     /// When their metrics were accepted.
     pub(crate) accepted_at: TimeRange,
-    /// An estimate of their metrics.
+    /// The estimated number of lines in the messages.
     pub(crate) lines: u64,
-    /// False if a node with inaccessible records may have written them.
-    pub(crate) is_lost: bool,
+    pub(crate) outcome: OverdueOutcome,
+}
+
+/// How overdue messages are reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OverdueOutcome {
+    /// The records of all readers show that the broker never delivered the messages.
+    Lost,
+    /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone.
+    Unverified,
 }
 
 /// Decides when the missing messages of one feed are no longer expected to arrive.
 #[derive(Debug, Default)]
 pub(super) struct OverdueDetector {
-    /// One timer for each of the oldest pending watermarks, by send time.
+    /// The timers of the oldest pending watermarks, keyed by send time like [`FeedCheckpoint::pending`].
     timers: BTreeMap<WallTime, OverdueTimer>,
-    /// The latest overdue messages of an incident that spans several watermarks.
+    /// The messages of the current incident that are already overdue. Without them, the last few messages of a long
+    /// range would look like a scattered gap. Cleared once all unaccounted messages are overdue.
     ongoing_incident: SeqRangeSet,
 }
 
@@ -55,7 +87,7 @@ struct OverdueTimer {
     counted_until: WallTime,
 }
 
-/// A pending watermark whose timer has expired.
+/// A pending watermark whose timer has expired, so that its missing messages are overdue.
 struct ExpiredWatermark {
     sent_at: WallTime,
     missing_seqs: SeqRangeSet,
@@ -68,7 +100,7 @@ struct ExpiredWatermark {
 struct QueueReadersState {
     /// The messages that they are working on. `None` if a reader runs 0.2.0, which does not report them.
     in_progress: Option<SeqRangeSet>,
-    /// Whether every competing consumer responded to the last query.
+    /// Whether every competitor responded to the last query.
     are_all_reachable: bool,
 }
 
@@ -92,8 +124,10 @@ impl WatermarkTracker {
         totals.lines += lines;
     }
 
-    /// Gives up on the overdue messages of a feed, and lists them as unverified unless they are lost. The caller records
-    /// lost messages in the spool, and then marks the overdue messages as processed.
+    /// Gives up on the overdue messages of a feed, and returns them if there are any.
+    ///
+    /// Unverified messages are recorded here, whereas the caller must record lost messages in the spool. In both cases,
+    /// the watermark stays pending until the caller passes the messages to [`Self::mark_processed`].
     pub(crate) fn detect_overdue(&self, key: &FeedKey, now: WallTime) -> Option<OverdueMessages> {
         let state = &mut *self.0.lock();
         let feed = state.feeds.get_mut(key)?;
@@ -117,7 +151,7 @@ impl WatermarkTracker {
 
         let detector = state.reconciliation.overdue_detectors.entry(key.clone()).or_default();
         let overdue = detector.detect_overdue(feed, &readers, average_lines, now)?;
-        if !overdue.is_lost {
+        if overdue.outcome == OverdueOutcome::Unverified {
             feed.record_unverified(overdue.accepted_at, overdue.lines, now);
         }
         Some(overdue)
@@ -154,26 +188,32 @@ impl OverdueDetector {
         };
         let watermark = self.newest_expired_watermark(checkpoint, timeout_watermarks, average_lines)?;
 
-        // An unreachable consumer is still running if newer messages are missing too. Its records are worth waiting for.
+        // If newer messages are unaccounted too, an unreachable competitor is probably still running and receiving its
+        // share of the queue. Keep waiting, because its records will account for them once it responds again.
+        let overdue_seqs = watermark.missing_seqs;
         let unaccounted_seqs = feed.missing_seqs().difference(&in_progress);
-        let are_others_missing = watermark.missing_seqs != unaccounted_seqs;
-        if are_others_missing && !readers.are_all_reachable {
+        let is_incident_ongoing = overdue_seqs != unaccounted_seqs;
+        if is_incident_ongoing && !readers.are_all_reachable {
             return None;
         }
 
-        let is_lost = readers.are_all_reachable
-            && has_complete_records(checkpoint)
-            && self.is_incident_consecutive(&unaccounted_seqs);
+        let has_all_records = readers.are_all_reachable && has_complete_records(checkpoint);
+        let outcome = if has_all_records && self.is_incident_consecutive(&unaccounted_seqs) {
+            OverdueOutcome::Lost
+        } else {
+            OverdueOutcome::Unverified
+        };
 
-        self.exclude_from_timers(checkpoint, &watermark.missing_seqs);
-        self.ongoing_incident = if are_others_missing {
+        self.exclude_from_timers(checkpoint, &overdue_seqs);
+        self.ongoing_incident = if is_incident_ongoing {
             self.ongoing_incident
-                .union(&watermark.missing_seqs)
+                .union(&overdue_seqs)
                 .highest_ranges(MAX_INCIDENT_RANGES)
         } else {
             SeqRangeSet::default()
         };
 
+        // The metrics were accepted between the watermark that is in effect and the sending of the overdue one.
         let effective_watermark = checkpoint
             .watermarks
             .values()
@@ -181,11 +221,11 @@ impl OverdueDetector {
             .copied()
             .unwrap_or(WallTime::EPOCH);
         Some(OverdueMessages {
-            send_seqs: watermark.missing_seqs,
+            send_seqs: overdue_seqs,
             accepted_at: TimeRange::from_instant(effective_watermark)
                 .union(TimeRange::from_instant(watermark.sent_at)),
             lines: watermark.missing_lines,
-            is_lost,
+            outcome,
         })
     }
 
@@ -228,7 +268,11 @@ impl OverdueDetector {
         let mut total_lines = 0_u64;
         let mut previous_claim = &checkpoint.effective_claim;
 
-        for (timer, (&sent_at, claim)) in self.timers.values().zip(&checkpoint.pending) {
+        for (&sent_at, claim) in &checkpoint.pending {
+            // If a watermark has no timer, the later ones have none either.
+            let Some(timer) = self.timers.get(&sent_at) else { break };
+
+            // Successive watermarks list overlapping messages, so each adds only the lines sent since the previous one.
             let missing_seqs = claim.send_seqs.difference(&checkpoint.processed_seqs);
             let new_lines = claim.estimate_lines(&missing_seqs, previous_claim, average_lines);
             total_lines = total_lines.saturating_add(new_lines);
@@ -249,22 +293,28 @@ impl OverdueDetector {
         incident.count() >= MIN_LOST_RANGE_LENGTH * incident.range_count() as u64
     }
 
-    /// Stops counting `overdue_seqs` as missing. Giving up on them must not count as progress for the remaining messages.
+    /// Removes `overdue_seqs` from the missing count of each timer.
+    ///
+    /// They are about to be marked as processed. The later timers would otherwise see fewer missing messages, conclude
+    /// that some have turned up, and restart.
     fn exclude_from_timers(&mut self, checkpoint: &FeedCheckpoint, overdue_seqs: &SeqRangeSet) {
         let settled_seqs = checkpoint.processed_seqs.union(overdue_seqs);
-        for (timer, claim) in self.timers.values_mut().zip(checkpoint.pending.values()) {
-            timer.missing_count = claim.send_seqs.difference(&settled_seqs).count();
+        for (sent_at, claim) in &checkpoint.pending {
+            if let Some(timer) = self.timers.get_mut(sent_at) {
+                timer.missing_count = claim.send_seqs.difference(&settled_seqs).count();
+            }
         }
     }
 }
 
-/// Whether the known readers have a record of everything that was consumed since the effective watermark.
+/// Whether the known readers have a record of every message that they have processed since the effective watermark.
 fn has_complete_records(checkpoint: &FeedCheckpoint) -> bool {
     // Messages from before the first watermark may be older than the records.
     if checkpoint.watermarks.is_empty() {
         return false;
     }
 
+    // If a reader's records are gone, the effective watermark must have passed the period that they covered.
     match (checkpoint.effective_sent_at, checkpoint.unrecorded_until) {
         (_, None) => true,
         (None, Some(_)) => false,
@@ -272,8 +322,10 @@ fn has_complete_records(checkpoint: &FeedCheckpoint) -> bool {
     }
 }
 
-/// The messages that this node or its `competitors` are working on, according to their `reports`. `None` if a report
-/// does not say.
+/// The messages that this node or its `competitors` are working on, according to their `reports`.
+///
+/// Returns `None` if a competitor has responded without listing its messages. A competitor that has not responded has no
+/// entry in `reports`, and is skipped.
 fn in_progress_at_any_reader(
     own_messages: SeqRangeSet,
     competitors: &[String],

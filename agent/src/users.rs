@@ -1,8 +1,8 @@
 //! Authentication and authorization of an agent's users, independent of STOMP.
 //!
-//! At CONNECT a session presents a [`LoginAttempt`]: a login and passcode, or a client certificate. [`Users::authenticate`] returns
-//! its [`Permissions`], which the session checks on each SEND and SUBSCRIBE. [`DeclaredPeers`] decides whether its
-//! `packetboat-*` headers are trusted.
+//! At CONNECT a session presents a [`LoginAttempt`]: a login and passcode, or a client certificate.
+//! [`Users::authenticate`] returns its [`Permissions`], which the session checks on each SEND and SUBSCRIBE.
+//! [`DeclaredPeers`] decides whether its `packetboat-*` headers are trusted.
 //!
 //! Passcodes are stored as argon2 hashes (`stored_hash`, `hash_file`), which are deliberately slow to verify. `checker`
 //! limits the number of running and queued checks, `passcode_cache` avoids most checks, and `login_backoff` delays
@@ -309,12 +309,12 @@ impl Authenticator {
         passcode: &[u8],
         network: IpAddr,
     ) -> Result<AuthenticatedUser, AuthenticationError> {
-        let login_source = LoginSource::from_login(network, self.key.compute_tag(&[b"login", login]));
-        let network_source = LoginSource::from_network(network);
-        let sources = [login_source, network_source];
+        let login_scope = LoginSource::from_login(network, self.key.compute_tag(&[b"login", login]));
+        let network_scope = LoginSource::from_network(network);
+        let scopes = [login_scope, network_scope];
 
         // A cached result needs no check, and bypasses the backoff.
-        let may_be_guess = self.backoff.has_recent_failures(&login_source);
+        let may_be_guess = self.backoff.has_recent_failures(&login_scope);
         if let Some(candidate) = self.load_candidate(login, passcode).await {
             if let Some(user) = candidate.user {
                 let is_cached = if may_be_guess {
@@ -333,15 +333,15 @@ impl Authenticator {
             }
         }
 
-        self.backoff.wait_for_next_attempt(&sources).await?;
+        self.backoff.wait_for_next_attempt(&scopes).await?;
 
         // The hash may have changed during the wait.
         let Some(candidate) = self.load_candidate(login, passcode).await else {
-            self.backoff.record_failure(&sources);
+            self.backoff.record_failure(&scopes);
             return Err(AuthenticationError::InvalidCredentials);
         };
 
-        let has_recent_failures = self.backoff.has_recent_failures(&network_source);
+        let has_recent_failures = self.backoff.has_recent_failures(&network_scope);
         let is_match = self
             .checker
             .check(candidate.tag, network, has_recent_failures, &candidate.hash, passcode)
@@ -349,12 +349,12 @@ impl Authenticator {
         match candidate.user {
             Some(user) if is_match => {
                 user.passcode_cache.insert(candidate.tag);
-                self.backoff.record_success(&sources);
+                self.backoff.record_success(&scopes);
                 Ok(user.to_authenticated(Some(candidate.hash)))
             }
             _ => {
                 self.wrong_passcodes.insert(candidate.tag);
-                self.backoff.record_failure(&sources);
+                self.backoff.record_failure(&scopes);
                 Err(AuthenticationError::InvalidCredentials)
             }
         }

@@ -42,7 +42,7 @@ pub(super) enum DispatchedContent {
 /// A session's handle to its dispatcher. The dispatcher starts lazily with the first subscription, because most clients
 /// never subscribe and thousands of sessions must stay cheap.
 pub(super) struct SubscriptionDispatcher {
-    /// Where to send the task.
+    /// Where to send the task. The first subscription takes it and sets `feeds`.
     task_sender: Option<oneshot::Sender<DispatcherTask>>,
     feeds: Option<Box<SubscriptionFeeds>>,
 }
@@ -60,6 +60,9 @@ struct SubscriptionFeeds {
     /// block each other.
     ordered_subscribers: HashMap<usize, QueueSubscribers>,
 }
+
+/// A feed cannot continue, because its session or its queue is gone.
+struct FeedClosedError;
 
 /// Drives the feeds. Must be polled concurrently with the session.
 pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
@@ -170,21 +173,22 @@ impl SubscriptionFeeds {
             let window = PrefetchWindow::new(prefetch);
             let dispatch_batch = || async {
                 window.wait_for_capacity().await;
-                let _queue_lock = queue_locks.get(queue)?.acquire().await.ok()?;
+                let queue_lock = queue_locks.get(queue).ok_or(FeedClosedError)?;
+                let _queue_permit = queue_lock.acquire().await.map_err(|_| FeedClosedError)?;
                 // Reserve the slot first, so that a client that is not reading leases no further batches.
-                let slot = item_sender.reserve().await.ok()?;
+                let slot = item_sender.reserve().await.map_err(|_| FeedClosedError)?;
 
-                let (delivery, batch) = subscribers.lease().await.ok()?;
+                let (delivery, batch) = subscribers.lease().await.map_err(|_| FeedClosedError)?;
                 let delivery = delivery.with_prefetch_permit(window.acquire_permit(&batch));
                 slot.send(DispatchedItem {
                     subscription,
                     content: DispatchedContent::Batch(delivery, batch),
                 });
-                Some(())
+                Ok::<(), FeedClosedError>(())
             };
 
             // The feed ends when the subscription, the session or the spool is closed.
-            while let Some(Some(())) = close_token.run_until_cancelled(dispatch_batch()).await {}
+            while let Some(Ok(())) = close_token.run_until_cancelled(dispatch_batch()).await {}
         };
 
         self.start_feed(Box::pin(feed)).await;

@@ -10,8 +10,8 @@ use crate::ingest::transit::check_for_routing_loop;
 
 /// Returns the batch in `frame`, or `None` if the frame contains ordinary producer lines.
 ///
-/// [`StompServerError::UnsupportedWireVersion`] persists until this node is upgraded. [`StompServerError::BatchRejected`] is permanent, and the sender sets the
-/// batch aside.
+/// [`StompServerError::UnsupportedWireVersion`] persists until this node is upgraded.
+/// [`StompServerError::BatchRejected`] is permanent, and the sender sets the batch aside.
 pub(super) fn decode_batch(
     frame: &ClientFrame<'_>,
     settings: &StompServerSettings,

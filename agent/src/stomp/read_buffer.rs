@@ -7,8 +7,10 @@ use crate::clients::budget::BudgetShare;
 
 /// The read size of a new or idle session.
 const MIN_READ_SIZE: usize = 1024;
-/// Maximum read size for a busy session. A larger buffer is charged to the shared budget.
+/// Maximum read size for a busy session.
 const MAX_READ_SIZE: usize = 64 * 1024;
+/// The capacity that every session may have. A larger buffer is charged to the shared budget in full.
+const MAX_UNCHARGED_CAPACITY: usize = MAX_READ_SIZE;
 /// An empty buffer with more capacity than this is worth freeing.
 const MAX_IDLE_CAPACITY: usize = 2 * MIN_READ_SIZE;
 
@@ -54,20 +56,20 @@ impl ReadBuffer {
         let doubled_size = (2 * self.bytes.len()).min(self.max_frame_bytes);
         let mut capacity = needed_capacity.max(doubled_size);
 
-        let is_granted = if capacity > MAX_READ_SIZE {
+        let is_granted = if capacity > MAX_UNCHARGED_CAPACITY {
             self.memory_share.try_resize(capacity)
         } else {
             true
         };
         if !is_granted {
-            if self.bytes.len() >= MAX_READ_SIZE {
+            if self.bytes.len() >= MAX_UNCHARGED_CAPACITY {
                 // The session is about to close. Free its memory now, because another session may need it.
                 self.bytes = Vec::new();
                 self.memory_share.try_resize(0);
                 return Err(StompServerError::MemoryExhausted);
             }
             // A normal-sized frame always fits, even if other sessions have exhausted the budget.
-            capacity = MAX_READ_SIZE;
+            capacity = MAX_UNCHARGED_CAPACITY;
         }
 
         self.bytes.reserve_exact(capacity - self.bytes.len());
@@ -91,7 +93,7 @@ impl ReadBuffer {
         self.bytes.is_empty() && self.bytes.capacity() > MAX_IDLE_CAPACITY
     }
 
-    /// Frees the memory, unless there are unread bytes.
+    /// Frees the memory, unless there are unparsed bytes.
     pub(super) fn release_memory(&mut self) {
         if self.bytes.is_empty() {
             self.bytes = Vec::new();
@@ -104,7 +106,7 @@ impl ReadBuffer {
         &self.bytes
     }
 
-    /// Removes the first `bytes` unread bytes.
+    /// Removes the first `bytes` unparsed bytes.
     pub(super) fn consume(&mut self, bytes: usize) {
         self.bytes.drain(..bytes);
     }

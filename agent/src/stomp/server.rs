@@ -190,10 +190,10 @@ impl StompServer {
 /// Returns the error to report for a closed session, if any.
 fn session_error_message(
     peer: SocketAddr,
-    reader_end: ReaderStopReason,
-    writer_end: WriterStopReason,
+    reader_stop_reason: ReaderStopReason,
+    writer_stop_reason: WriterStopReason,
 ) -> Option<String> {
-    match writer_end {
+    match writer_stop_reason {
         WriterStopReason::CommitFailed(error) => {
             return Some(StompServerError::CommitFailed(error.to_string()).to_string());
         }
@@ -201,7 +201,7 @@ fn session_error_message(
         WriterStopReason::Done => {}
     }
 
-    match reader_end {
+    match reader_stop_reason {
         // A shutdown, a reload and a drain close sessions on purpose.
         ReaderStopReason::Rejected(error)
             if !matches!(
@@ -290,7 +290,7 @@ async fn run_session(
     let (commands, command_queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
 
     let mut writing = std::pin::pin!(session_writer.run(command_queue));
-    let (reader_end, writer_end) = tokio::select! {
+    let (reader_stop_reason, writer_stop_reason) = tokio::select! {
         biased;
         end = &mut writing => (ReaderStopReason::WriterStopped, Some(end)),
         // Polled before the reader, which might otherwise starve it.
@@ -301,17 +301,19 @@ async fn run_session(
     // Drop the session before the remaining output is written, so that its leased batches go to other subscribers
     // immediately and it blocks no one.
     let (mut reader, _permit) = session_reader.into_reader();
-    let writer_end = match writer_end {
+    let writer_stop_reason = match writer_stop_reason {
         Some(end) => end,
         None => writing.await,
     };
 
-    let is_client_gone =
-        matches!(reader_end, ReaderStopReason::ClientClosed { .. } | ReaderStopReason::ConnectionLost(_));
+    let is_client_gone = matches!(
+        reader_stop_reason,
+        ReaderStopReason::ClientClosed { .. } | ReaderStopReason::ConnectionLost(_)
+    );
     if !is_client_gone {
         discard_until_closed(&mut reader).await;
     }
-    session_error_message(peer, reader_end, writer_end).map(|error| (peer, error))
+    session_error_message(peer, reader_stop_reason, writer_stop_reason).map(|error| (peer, error))
 }
 
 /// Runs the dispatcher once there is a subscription. Never returns before the session ends.

@@ -4,6 +4,14 @@
 //! The session buffers the lines from SEND frames until the caller hands them to the intake, along with the RECEIPTs to
 //! send once the lines are on disk. Replies that do not depend on the disk are buffered separately. For subscribers,
 //! the caller supplies batches and the session turns them into MESSAGE frames.
+//!
+//! There are three levels of trust in a client that presents itself as another agent:
+//!
+//! - It *claims* a node name by sending `packetboat-node` with CONNECT. Its lines get the lenient validator.
+//! - It is a *node* if its user belongs to a node or, on an agent without users, if it claims a name. It may then
+//!   subscribe to batches in the wire format.
+//! - It is a *peer* if the topology also declares its link to this agent. Only a peer's SENDs are decoded as batches,
+//!   and only its watermarks are applied.
 
 mod connect;
 mod receipts;
@@ -77,7 +85,7 @@ pub(super) struct BufferedLines {
 /// The line buffer capacity that an idle session may retain, in bytes.
 const MAX_IDLE_BUFFER_CAPACITY: usize = 4096;
 
-/// A transaction that was committed.
+/// A transaction for which the client has sent COMMIT. It is not on disk yet.
 #[derive(Debug)]
 pub(super) struct CommittedTransaction {
     pub(super) lines: BufferedLines,
@@ -301,7 +309,8 @@ impl ServerSession {
         self.close_with_error(error, receipt_id.as_deref())
     }
 
-    /// Closes the session with an ERROR. `receipt_id` is the `receipt` header of the offending frame.
+    /// Returns the action that closes the session with an ERROR. `receipt_id` is the `receipt` header of the offending
+    /// frame.
     pub(super) fn close_with_error(
         &self,
         error: StompServerError,
@@ -549,7 +558,7 @@ impl ServerSession {
     ) -> Result<SessionAction, StompServerError> {
         let name = required_header(frame, "transaction")?;
         self.transactions.begin(&name, context.now)?;
-        self.queue_immediate_receipt(frame, None, 0);
+        self.queue_plain_receipt(frame);
         Ok(SessionAction::Continue)
     }
 
@@ -596,12 +605,12 @@ impl ServerSession {
     fn on_abort(&mut self, frame: &ClientFrame<'_>) -> Result<SessionAction, StompServerError> {
         let name = required_header(frame, "transaction")?;
         self.transactions.end(&name)?;
-        self.queue_immediate_receipt(frame, None, 0);
+        self.queue_plain_receipt(frame);
         Ok(SessionAction::Continue)
     }
 }
 
-/// A line validator.
+/// Validates the lines of a body into a buffer. The number is the Unix time for lines without a timestamp.
 type LineValidatorFn = fn(&[u8], i64, &mut ValidatedLines);
 
 /// Validates the lines in `body` and checks their names against the sender's permissions. Returns the number of

@@ -182,15 +182,15 @@ impl<R: ConnectionReader> SessionReader<R> {
                     self.session.buffered_lines.release_memory();
                     Ok(())
                 }
-                Err(SessionReadError::Ended(end)) => Err(end),
+                Err(SessionReadError::Ended(reason)) => Err(reason),
                 Err(SessionReadError::Rejected(error)) => {
                     self.execute_action(self.session.close_with_error(error, None), &commands)
                         .await
                 }
             };
 
-            if let Err(end) = result {
-                return end;
+            if let Err(reason) = result {
+                return reason;
             }
         }
     }
@@ -220,18 +220,18 @@ impl<R: ConnectionReader> SessionReader<R> {
         }
         self.backend = new_backend;
 
-        if let Some(old_admission) = &self.admission {
-            let admission = self
+        if let Some(old_user) = &self.admission {
+            let user = self
                 .backend
                 .users
-                .reauthenticate(old_admission, &self.client.certificate_names)
+                .reauthenticate(old_user, &self.client.certificate_names)
                 .await?;
-            self.admission = Some(admission);
+            self.admission = Some(user);
         }
 
         // The queue of a waiting frame may have a different index now.
         self.blocking_queue = None;
-        let permissions = self.admission.as_ref().map(|admission| admission.permissions.clone());
+        let permissions = self.admission.as_ref().map(|user| user.permissions.clone());
         self.session
             .on_reload(Arc::clone(&self.backend.settings), permissions)
     }
@@ -453,11 +453,11 @@ impl<R: ConnectionReader> SessionReader<R> {
 
     /// Checks the client's credentials, and opens or rejects the session.
     async fn authenticate(&mut self, credentials: Credentials) -> SessionAction {
-        let claim = credentials.as_login_attempt(&self.client.certificate_names, self.client.address);
-        match self.backend.users.authenticate(claim).await {
-            Ok(admission) => {
-                let permissions = admission.permissions.clone();
-                self.admission = Some(admission);
+        let attempt = credentials.as_login_attempt(&self.client.certificate_names, self.client.address);
+        match self.backend.users.authenticate(attempt).await {
+            Ok(user) => {
+                let permissions = user.permissions.clone();
+                self.admission = Some(user);
                 self.session.on_authenticated(permissions)
             }
             Err(error) => self.session.close_with_error(error.into(), None),
@@ -526,7 +526,7 @@ impl<R: ConnectionReader> SessionReader<R> {
         commands: &WriteCommandSender,
     ) -> Result<(), ReaderStopReason> {
         let DispatchedItem { subscription, content } = item;
-        let outgoing = match content {
+        let action = match content {
             DispatchedContent::Batch(delivery, batch) => {
                 self.session.deliver_batch(subscription, delivery, batch)
             }
@@ -536,7 +536,7 @@ impl<R: ConnectionReader> SessionReader<R> {
             }
         };
 
-        match outgoing {
+        match action {
             DeliveryAction::Message { frame, needs_encoded_frame, auto_ack, omitted_samples } => {
                 self.backend.intake.metrics().record_omitted(omitted_samples);
                 let bytes = frame.len();

@@ -17,7 +17,7 @@ use super::decode::SharedFrameCodec;
 use super::encode;
 use super::error::StompServerError;
 use super::session::ReceiptFrames;
-use super::writer::{ConnectionWriter, write_all_with_timeout};
+use super::writer::{ConnectionWriter, WriteTimeoutError, write_all_with_timeout};
 use crate::ingest::intake::PendingCommit;
 
 /// A command from the reading side.
@@ -134,7 +134,7 @@ impl<W: ConnectionWriter> SessionWriter<W> {
                     commit_error = self.on_commit_result(result).err();
                 }
 
-                if !self.flush().await {
+                if let Err(WriteTimeoutError) = self.flush().await {
                     return WriterStopReason::WriteTimeout;
                 }
             }
@@ -284,18 +284,17 @@ impl<W: ConnectionWriter> SessionWriter<W> {
         merge_permits(&mut self.output_permit, permit);
     }
 
-    /// Writes the frames that are ready. Returns `false` if the client has stopped reading.
-    async fn flush(&mut self) -> bool {
+    /// Writes the frames that are ready. If the connection is broken, discards them and still succeeds.
+    async fn flush(&mut self) -> Result<(), WriteTimeoutError> {
         if self.is_writable && !self.output.is_empty() {
-            let result = write_all_with_timeout(&mut self.writer, &self.output, self.write_timeout).await;
+            let result = write_all_with_timeout(&mut self.writer, &self.output, self.write_timeout).await?;
             match result {
-                Some(Ok(())) => {
+                Ok(()) => {
                     self.last_write_at = Instant::now();
                     self.confirm_written_deliveries();
                 }
                 // The reader will also see the failure, after it has read the remaining data.
-                Some(Err(_)) => self.is_writable = false,
-                None => return false,
+                Err(_) => self.is_writable = false,
             }
         }
 
@@ -303,7 +302,7 @@ impl<W: ConnectionWriter> SessionWriter<W> {
         self.output_permit = None;
         // Batches that were not written are released.
         self.auto_acks.clear();
-        true
+        Ok(())
     }
 
     fn confirm_written_deliveries(&mut self) {

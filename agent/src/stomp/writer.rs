@@ -21,12 +21,17 @@ pub(super) trait ConnectionWriter {
     }
 }
 
-/// Writes and flushes `bytes`. Returns `None` if the client reads nothing for `write_timeout`.
+/// The client has stopped reading, although its connection is still open.
+#[derive(Debug)]
+pub(super) struct WriteTimeoutError;
+
+/// Writes and flushes `bytes`. The outer result is an error if the client reads nothing for `write_timeout`, and the
+/// inner one if the connection fails.
 pub(super) async fn write_all_with_timeout(
     writer: &mut impl ConnectionWriter,
     mut bytes: &[u8],
     write_timeout: Duration,
-) -> Option<io::Result<()>> {
+) -> Result<io::Result<()>, WriteTimeoutError> {
     loop {
         let write = async {
             writer.stream().write_all_buf(&mut bytes).await?;
@@ -34,7 +39,7 @@ pub(super) async fn write_all_with_timeout(
             writer.stream().flush().await
         };
         if let Ok(result) = timeout(write_timeout, write).await {
-            return Some(result);
+            return Ok(result);
         }
 
         // Check only the second half of the timeout, because the first bytes are sent even if the client is not
@@ -44,7 +49,7 @@ pub(super) async fn write_all_with_timeout(
             .socket()
             .is_some_and(|socket| has_sent_within(socket, progress_window));
         if !is_making_progress {
-            return None;
+            return Err(WriteTimeoutError);
         }
     }
 }

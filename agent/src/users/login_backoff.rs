@@ -30,10 +30,10 @@ const MAX_DOUBLINGS: u32 = 16;
 const MAX_BACKOFF_WAIT: Duration = Duration::from_secs(5);
 /// Delay before responding to an attempt that is rejected without a check.
 pub(super) const REJECTION_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of tracked sources. A client could evict its own entry by failing with other logins, but those checks
+/// Maximum number of tracked scopes. A client could evict its own entry by failing with other logins, but those checks
 /// would take longer than the delay it avoids.
 const MAX_TRACKED_SOURCES: usize = 4096;
-/// An entry expires if its source makes no attempt for this long after its delay ends.
+/// An entry expires if its scope makes no attempt for this long after its delay ends.
 const PENALTY_TTL: Duration = Duration::from_secs(600);
 
 /// The key under which failed logins are counted and delayed.
@@ -44,7 +44,7 @@ pub(super) struct LoginSource {
     login: Option<HmacTag>,
 }
 
-/// The sources with recent failed logins.
+/// The scopes with recent failed logins.
 #[derive(Debug, Default)]
 pub(super) struct LoginBackoff(Mutex<HashMap<LoginSource, LoginPenalty>>);
 
@@ -76,13 +76,13 @@ impl LoginSource {
 }
 
 impl LoginBackoff {
-    /// Waits until all `sources` may make their next attempt. The call reserves that attempt, so concurrent attempts
+    /// Waits until all `scopes` may make their next attempt. The call reserves that attempt, so concurrent attempts
     /// queue behind each other.
     pub(super) async fn wait_for_next_attempt(
         &self,
-        sources: &[LoginSource],
+        scopes: &[LoginSource],
     ) -> Result<(), AuthenticationError> {
-        match self.reserve_next_attempt(sources) {
+        match self.reserve_next_attempt(scopes) {
             Ok(None) => Ok(()),
             Ok(Some(attempt_at)) => {
                 sleep_until(attempt_at).await;
@@ -95,27 +95,27 @@ impl LoginBackoff {
         }
     }
 
-    /// Whether `source` has recent failed logins.
-    pub(super) fn has_recent_failures(&self, source: &LoginSource) -> bool {
+    /// Whether `scope` has recent failed logins.
+    pub(super) fn has_recent_failures(&self, scope: &LoginSource) -> bool {
         let now = Instant::now();
         self.0
             .lock()
-            .get(source)
+            .get(scope)
             .is_some_and(|penalty| !penalty.is_expired(now))
     }
 
-    /// Records a failed attempt for `sources`.
-    pub(super) fn record_failure(&self, sources: &[LoginSource]) {
+    /// Records a failed attempt for `scopes`.
+    pub(super) fn record_failure(&self, scopes: &[LoginSource]) {
         let now = Instant::now();
         let mut penalties = self.0.lock();
 
-        for &source in sources {
-            if penalties.len() >= MAX_TRACKED_SOURCES && !penalties.contains_key(&source) {
+        for &scope in scopes {
+            if penalties.len() >= MAX_TRACKED_SOURCES && !penalties.contains_key(&scope) {
                 evict_penalties(&mut penalties, now);
             }
 
             let penalty = penalties
-                .entry(source)
+                .entry(scope)
                 .or_insert(LoginPenalty { failures: 0, next_attempt_at: now });
             if penalty.is_expired(now) {
                 penalty.failures = 0;
@@ -123,26 +123,26 @@ impl LoginBackoff {
             penalty.failures = penalty.failures.saturating_add(1);
             penalty.next_attempt_at = penalty
                 .next_attempt_at
-                .max(now + source.backoff_delay(penalty.failures));
+                .max(now + scope.backoff_delay(penalty.failures));
         }
     }
 
-    /// Records a successful attempt, which resets the backoff for `sources`.
-    pub(super) fn record_success(&self, sources: &[LoginSource]) {
+    /// Records a successful attempt, which resets the backoff for `scopes`.
+    pub(super) fn record_success(&self, scopes: &[LoginSource]) {
         let mut penalties = self.0.lock();
-        for source in sources {
-            penalties.remove(source);
+        for scope in scopes {
+            penalties.remove(scope);
         }
     }
 
     /// Reserves the next attempt and returns its time, or `None` if it may be made at once.
-    fn reserve_next_attempt(&self, sources: &[LoginSource]) -> Result<Option<Instant>, AuthenticationError> {
+    fn reserve_next_attempt(&self, scopes: &[LoginSource]) -> Result<Option<Instant>, AuthenticationError> {
         let now = Instant::now();
         let mut penalties = self.0.lock();
 
-        let latest_deadline = sources
+        let latest_deadline = scopes
             .iter()
-            .filter_map(|source| penalties.get(source))
+            .filter_map(|scope| penalties.get(scope))
             .filter(|penalty| !penalty.is_expired(now))
             .map(|penalty| penalty.next_attempt_at)
             .max();
@@ -156,12 +156,12 @@ impl LoginBackoff {
             return Err(AuthenticationError::TooManyFailures { seconds: wait.as_secs() + 1 });
         }
 
-        for source in sources {
-            if let Some(penalty) = penalties.get_mut(source) {
-                // Each source advances from its own deadline, so a long delay for one login does not delay the whole
+        for scope in scopes {
+            if let Some(penalty) = penalties.get_mut(scope) {
+                // Each scope advances from its own deadline, so a long delay for one login does not delay the whole
                 // network.
                 penalty.next_attempt_at =
-                    penalty.next_attempt_at.max(now) + source.backoff_delay(penalty.failures);
+                    penalty.next_attempt_at.max(now) + scope.backoff_delay(penalty.failures);
             }
         }
         Ok(Some(attempt_at))
@@ -175,8 +175,8 @@ fn evict_penalties(penalties: &mut HashMap<LoginSource, LoginPenalty>, now: Inst
         return;
     }
 
-    if let Some((&source, _)) = penalties.iter().min_by_key(|(_, penalty)| penalty.next_attempt_at) {
-        penalties.remove(&source);
+    if let Some((&scope, _)) = penalties.iter().min_by_key(|(_, penalty)| penalty.next_attempt_at) {
+        penalties.remove(&scope);
     }
 }
 
@@ -203,30 +203,30 @@ mod tests {
     /// How long the next attempt waits.
     async fn measure_wait(
         penalties: &LoginBackoff,
-        sources: &[LoginSource],
+        scopes: &[LoginSource],
     ) -> Result<Duration, AuthenticationError> {
         let start = Instant::now();
-        penalties.wait_for_next_attempt(sources).await?;
+        penalties.wait_for_next_attempt(scopes).await?;
         Ok(start.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_up_to_its_limit_and_a_success_resets_it() {
         let penalties = LoginBackoff::default();
-        let source = login_source(1);
-        assert_eq!(measure_wait(&penalties, &[source]).await, Ok(Duration::ZERO));
+        let scope = login_source(1);
+        assert_eq!(measure_wait(&penalties, &[scope]).await, Ok(Duration::ZERO));
 
         for expected_ms in [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000] {
-            penalties.record_failure(&[source]);
-            assert_eq!(measure_wait(&penalties, &[source]).await, Ok(Duration::from_millis(expected_ms)));
+            penalties.record_failure(&[scope]);
+            assert_eq!(measure_wait(&penalties, &[scope]).await, Ok(Duration::from_millis(expected_ms)));
         }
 
-        penalties.record_success(&[source]);
-        assert_eq!(measure_wait(&penalties, &[source]).await, Ok(Duration::ZERO));
+        penalties.record_success(&[scope]);
+        assert_eq!(measure_wait(&penalties, &[scope]).await, Ok(Duration::ZERO));
 
-        penalties.record_failure(&[source]);
+        penalties.record_failure(&[scope]);
         assert_eq!(
-            measure_wait(&penalties, &[source]).await,
+            measure_wait(&penalties, &[scope]).await,
             Ok(MIN_LOGIN_DELAY),
             "the delay starts from its minimum again"
         );
@@ -268,14 +268,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn attempts_at_the_same_time_wait_for_each_other_and_too_many_are_rejected() {
         let penalties = LoginBackoff::default();
-        let sources = [login_source(1)];
+        let scopes = [login_source(1)];
         for _ in 0..4 {
-            penalties.record_failure(&sources);
+            penalties.record_failure(&scopes);
         }
 
         // The attempts are 0.8 s apart, and the first one also waits for 0.8 s.
-        let waits =
-            futures_util::future::join_all((0..100).map(|_| measure_wait(&penalties, &sources))).await;
+        let waits = futures_util::future::join_all((0..100).map(|_| measure_wait(&penalties, &scopes))).await;
         let expected = (1..=6).map(|number| Ok(Duration::from_millis(800 * number)));
         assert_eq!(waits[..6], expected.collect::<Vec<_>>());
         assert!(
@@ -290,29 +289,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_penalty_expires_after_ten_minutes() {
         let penalties = LoginBackoff::default();
-        let source = login_source(1);
+        let scope = login_source(1);
         for _ in 0..10 {
-            penalties.record_failure(&[source]);
+            penalties.record_failure(&[scope]);
         }
 
         tokio::time::advance(MAX_LOGIN_DELAY + PENALTY_TTL).await;
-        assert_eq!(measure_wait(&penalties, &[source]).await, Ok(Duration::ZERO));
+        assert_eq!(measure_wait(&penalties, &[scope]).await, Ok(Duration::ZERO));
 
-        penalties.record_failure(&[source]);
-        assert_eq!(measure_wait(&penalties, &[source]).await, Ok(MIN_LOGIN_DELAY));
+        penalties.record_failure(&[scope]);
+        assert_eq!(measure_wait(&penalties, &[scope]).await, Ok(MIN_LOGIN_DELAY));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_list_of_penalties_is_bounded() {
         let penalties = LoginBackoff::default();
-        let sources: Vec<LoginSource> = (0..5000).map(login_source).collect();
+        let scopes: Vec<LoginSource> = (0..5000).map(login_source).collect();
 
-        penalties.record_failure(&sources[..1]);
+        penalties.record_failure(&scopes[..1]);
         tokio::time::advance(Duration::from_millis(1)).await;
-        penalties.record_failure(&sources[1..]);
+        penalties.record_failure(&scopes[1..]);
         assert_eq!(penalties.0.lock().len(), MAX_TRACKED_SOURCES);
         assert_eq!(
-            measure_wait(&penalties, &sources[..1]).await,
+            measure_wait(&penalties, &scopes[..1]).await,
             Ok(Duration::ZERO),
             "the oldest penalty is deleted"
         );

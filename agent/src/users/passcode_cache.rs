@@ -33,6 +33,9 @@ pub(super) struct PasscodeCache(Mutex<PasscodeCacheState>);
 struct PasscodeCacheState {
     correct_tag: Option<HmacTag>,
     /// Rate limiter state. Each lookup of a possible guess advances it by [`MIN_LOOKUP_INTERVAL`].
+    ///
+    /// It may run ahead of the clock by at most [`LOOKUP_BURST_WINDOW`]. After a quiet second, 100 lookups can
+    /// therefore be made at once, and then one every 10 ms.
     next_lookup_at: Option<Instant>,
 }
 

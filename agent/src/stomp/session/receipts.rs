@@ -22,6 +22,9 @@ pub(in crate::stomp) struct ReceiptFrames {
 
 impl ReceiptFrames {
     /// Adds `rejected_lines` to the count that the first RECEIPT reports.
+    ///
+    /// The intake applies the cardinality limit after the RECEIPT has been built. While there is such a limit, the
+    /// reader flushes after every frame, so the first RECEIPT is the one that these lines belong to.
     pub(in crate::stomp) fn add_rejected_lines(&mut self, version: StompVersion, rejected_lines: u64) {
         if rejected_lines == 0 {
             return;
@@ -65,6 +68,13 @@ impl ReceiptFrames {
 }
 
 impl ServerSession {
+    /// Queues an immediate RECEIPT with no header but `receipt-id`, if `frame` requests one.
+    pub(super) fn queue_plain_receipt(&mut self, frame: &ClientFrame<'_>) {
+        let extra_header = None;
+        let rejected_lines = 0;
+        self.queue_immediate_receipt(frame, extra_header, rejected_lines);
+    }
+
     /// Queues an immediate RECEIPT if `frame` requests one.
     pub(super) fn queue_immediate_receipt(
         &mut self,

@@ -38,7 +38,7 @@ impl ServerSession {
         let subscription =
             self.subscriptions
                 .subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
-        self.queue_immediate_receipt(frame, None, 0);
+        self.queue_plain_receipt(frame);
         Ok(SessionAction::Subscribe(subscription))
     }
 
@@ -53,7 +53,7 @@ impl ServerSession {
             self.subscriber_slot.try_resize(0);
         }
 
-        self.queue_immediate_receipt(frame, None, 0);
+        self.queue_plain_receipt(frame);
         Ok(SessionAction::Unsubscribe(number))
     }
 
@@ -76,7 +76,7 @@ impl ServerSession {
             return Ok(SessionAction::Confirm { deliveries, receipts: self.build_receipt(frame, 0) });
         }
 
-        self.queue_immediate_receipt(frame, None, 0);
+        self.queue_plain_receipt(frame);
         // A NACK with a reason from a node is a permanent rejection.
         if self.is_node
             && let Some(header) = frame.header("packetboat-reason")
@@ -106,7 +106,7 @@ impl ServerSession {
         Some(self.settings.delivery.watermarks.subscribe(&backlog))
     }
 
-    /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.
+    /// Appends one MESSAGE per watermark to the replies. The session ignores ACKs for these messages.
     pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription_number: u32, watermarks: &[Bytes]) {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
             return;

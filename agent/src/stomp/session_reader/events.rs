@@ -21,13 +21,17 @@ use crate::stomp::reader::ConnectionReader;
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The total time limit for those final reads.
 const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// A session that closes with unprocessed SENDs reads on to count their lines, until no data arrives for this long.
+const LOSS_COUNT_IDLE_TIMEOUT: Duration = SHUTDOWN_IDLE_TIMEOUT;
+/// The total time limit for counting those lines.
+const LOSS_COUNT_TIMEOUT: Duration = SHUTDOWN_READ_TIMEOUT;
 /// How long a session may be idle before it frees unused memory.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// The next event for the reading side.
 #[expect(clippy::large_enum_variant, reason = "each session holds one at a time, and a box would cost more")]
 pub(super) enum SessionReaderEvent {
-    /// Something was read.
+    /// Something was read, or a buffered SEND can proceed because its queue has free space again.
     DataAvailable,
     /// A batch for a subscription.
     Dispatched(DispatchedItem),
@@ -158,7 +162,7 @@ impl<R: ConnectionReader> SessionReader<R> {
     /// Counts the lines in all unprocessed SENDs that requested no receipt as lost. The session is closing, and the
     /// producer will not resend them.
     async fn record_unread_as_lost(&mut self, reason: DropReason) {
-        let deadline = Instant::now() + SHUTDOWN_READ_TIMEOUT;
+        let deadline = Instant::now() + LOSS_COUNT_TIMEOUT;
         let mut lost_lines = 0;
         loop {
             lost_lines += self.discard_buffered_frames();
@@ -166,7 +170,7 @@ impl<R: ConnectionReader> SessionReader<R> {
             let Ok(buffer) = self.buffer.prepare_for_read() else {
                 break;
             };
-            match timeout(SHUTDOWN_IDLE_TIMEOUT, self.reader.read_buf(buffer)).await {
+            match timeout(LOSS_COUNT_IDLE_TIMEOUT, self.reader.read_buf(buffer)).await {
                 Ok(Ok(bytes_read @ 1..)) if Instant::now() < deadline => self.buffer.on_read(bytes_read),
                 _ => break,
             }

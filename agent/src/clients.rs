@@ -3,6 +3,11 @@
 //!
 //! Connections are counted per protocol. Otherwise producers blocked by a full spool could lock out the subscriber that
 //! would empty it. When file descriptors are scarce, the inputs share them (see [`InputFdBudget`]).
+//!
+//! The rate limit keeps a *finish time*: when the lines received so far would have arrived at the allowed rate. Reading
+//! stops while that time is more than [`BURST_ALLOWANCE`] ahead. At 1000 lines per second, a burst of 3000 lines puts
+//! the finish time three seconds ahead, so reading resumes after two. Each connection also has a finish time for its
+//! equal share of the rate. The earlier of the two applies, so a quiet connection does not wait for a busy one.
 
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
@@ -90,9 +95,9 @@ impl ClientLimiter {
         *self.0.limits.write() = limits;
     }
 
-    /// Limits connections to the file descriptor budget `files`.
-    pub(crate) fn set_fd_budget(&self, files: InputFdBudget) {
-        *self.0.fd_budget.write() = files;
+    /// Limits connections to the file descriptors in `budget`.
+    pub(crate) fn set_fd_budget(&self, budget: InputFdBudget) {
+        *self.0.fd_budget.write() = budget;
     }
 
     fn limits(&self) -> model::ClientLimits {

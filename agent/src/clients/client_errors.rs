@@ -14,6 +14,8 @@ use crate::clients::recurring_event::{MAX_EVENT_GAP, RecurringEvent};
 
 /// Maximum number of entries. The least recently updated entry is evicted first.
 const MAX_ERROR_HISTORIES: usize = 100;
+/// A history is kept only while another rejection could still continue its sequence.
+const HISTORY_RETENTION: Duration = MAX_EVENT_GAP;
 /// A problem clears once two expected rejections have not occurred, but no sooner than this.
 const MIN_CLEAR_DELAY: Duration = Duration::from_secs(2 * 60);
 
@@ -175,7 +177,7 @@ impl ClientErrorTracker {
 
 impl ClientErrorHistory {
     fn has_expired(&self, now: SteadyTime) -> bool {
-        now.since(self.rejections.last_at) >= MAX_EVENT_GAP
+        now.since(self.rejections.last_at) >= HISTORY_RETENTION
     }
 
     fn is_ongoing(&self, now: SteadyTime) -> bool {
@@ -192,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    const RETENTION_MS: i64 = MAX_EVENT_GAP.as_secs().cast_signed() * 1000;
+    const RETENTION_MS: i64 = HISTORY_RETENTION.as_secs().cast_signed() * 1000;
 
     #[test]
     fn a_client_has_one_entry_until_it_is_quiet_for_ten_minutes() {

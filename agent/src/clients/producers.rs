@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::ExpectedSenders;
 
-use crate::clients::send_pattern::{AnomalousProducer, SendAnomaly, SendPattern};
+use crate::clients::send_pattern::{AnomalousProducer, ProducerAnomalyKind, SendAnomaly, SendPattern};
 
 const MAX_PRODUCERS_SHOWN: usize = 10;
 const MAX_ANOMALIES_SHOWN: usize = 100;
@@ -175,19 +175,22 @@ impl ProducerTracker {
                 continue;
             }
 
-            // A client may have moved to another input.
-            let has_stopped = anomaly.ahead_seconds.is_none();
-            if has_stopped && table.has_sent_after(&from.peer, anomaly.since) {
-                continue;
-            }
-
-            producers.push(AnomalousProducer {
+            let producer = AnomalousProducer {
                 client: from.peer.to_string(),
                 input: from.input.as_str().to_owned(),
                 example: stats.example.clone(),
                 since_ms: now.to_wall(anomaly.since),
-                ahead_seconds: anomaly.ahead_seconds,
-            });
+                ahead_seconds: match anomaly.kind {
+                    ProducerAnomalyKind::Stopped => None,
+                    ProducerAnomalyKind::Skewed { ahead_seconds } => Some(ahead_seconds),
+                },
+            };
+
+            // A client may have moved to another input.
+            if producer.has_stopped() && table.has_sent_after(&from.peer, anomaly.since) {
+                continue;
+            }
+            producers.push(producer);
         }
 
         producers.sort_unstable_by(|a, b| b.since_ms.cmp(&a.since_ms).then_with(|| a.client.cmp(&b.client)));
@@ -229,10 +232,10 @@ impl ProducerTable {
 
     /// Whether `expected_senders` suppresses this kind of `anomaly` for `client`.
     fn is_anomaly_expected(&self, client: &str, anomaly: &SendAnomaly) -> bool {
-        let expected_clients = match anomaly.ahead_seconds {
-            None => &self.expected.stopped,
-            Some(..0) => &self.expected.old_timestamps,
-            Some(0..) => &self.expected.future_timestamps,
+        let expected_clients = match anomaly.kind {
+            ProducerAnomalyKind::Stopped => &self.expected.stopped,
+            ProducerAnomalyKind::Skewed { ahead_seconds: ..0 } => &self.expected.old_timestamps,
+            ProducerAnomalyKind::Skewed { ahead_seconds: 0.. } => &self.expected.future_timestamps,
         };
         expected_clients.contains(client)
     }

@@ -1,4 +1,9 @@
 //! Detects producers that have stopped sending or whose timestamps are off by hours. No I/O.
+//!
+//! Only a *regular* producer can count as stopped, so that a manual test or an hourly job is not reported when it ends.
+//! A producer becomes regular by sending for half an hour without a gap longer than [`MAX_EVENT_GAP`]. With *churn*, it
+//! takes a day instead. Churn means that several new hosts have appeared recently, or that this producer has itself
+//! disappeared and returned more than once.
 
 use std::time::Duration;
 
@@ -10,9 +15,22 @@ use super::recurring_event::{MAX_EVENT_GAP, RecurringEvent};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A producer counts as regular once it has been sending for this long.
 const MIN_REGULAR_DURATION: Duration = Duration::from_secs(30 * 60);
-/// This many new producers within a day indicate short-lived hosts. A producer must then send for a day to count as
-/// regular.
+/// Replaces [`MIN_REGULAR_DURATION`] where hosts come and go.
+const MIN_REGULAR_DURATION_WITH_CHURN: Duration = DAY;
+/// This many new hosts indicate churn.
 const MIN_NEW_HOSTS_FOR_CHURN: usize = 3;
+/// A host counts as new for this long after it was first seen.
+const MAX_NEW_HOST_AGE: Duration = DAY;
+/// Right after the agent starts, every producer looks new. Those first seen within this period do not count as new.
+const STARTUP_DISCOVERY_PERIOD: Duration = MAX_EVENT_GAP;
+
+/// A producer that has sent for this long is established, as opposed to a one-off job.
+const MIN_ESTABLISHED_DURATION: Duration = MAX_EVENT_GAP;
+/// How long an established producer is remembered after its last send.
+const ESTABLISHED_RETENTION: Duration = DAY;
+/// Any other producer is remembered only while another send could still continue its sequence.
+const ONE_OFF_RETENTION: Duration = MAX_EVENT_GAP;
+
 /// A shorter silence may be a reboot.
 const MIN_SILENCE_TO_REPORT: Duration = Duration::from_secs(5 * 60);
 /// Minimum timestamp skew to report. An incorrect time zone shifts timestamps by an hour, minus the delivery delay.
@@ -45,8 +63,17 @@ struct TimestampSkew {
 /// A producer has stopped, or its timestamps are skewed.
 pub(super) struct SendAnomaly {
     pub(super) since: SteadyTime,
-    /// See [`AnomalousProducer::ahead_seconds`].
-    pub(super) ahead_seconds: Option<i64>,
+    pub(super) kind: ProducerAnomalyKind,
+}
+
+/// What is wrong with a producer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProducerAnomalyKind {
+    Stopped,
+    /// `ahead_seconds` is negative if the timestamps are behind.
+    Skewed {
+        ahead_seconds: i64,
+    },
 }
 
 /// A producer that has stopped or has skewed timestamps, in `/status.json`.
@@ -58,8 +85,15 @@ pub(crate) struct AnomalousProducer {
     /// The name of one of its metrics.
     pub(crate) example: String,
     pub(crate) since_ms: WallTime,
-    /// How far its timestamps are ahead. `None` if it has stopped.
+    /// How far its timestamps are ahead; negative if they are behind. `None` if it [has stopped](Self::has_stopped).
     pub(crate) ahead_seconds: Option<i64>,
+}
+
+impl AnomalousProducer {
+    /// Whether it has stopped sending. Otherwise its timestamps are skewed.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.ahead_seconds.is_none()
+    }
 }
 
 impl SendPattern {
@@ -104,12 +138,16 @@ impl SendPattern {
         self.sends.last_at
     }
 
+    fn is_established(&self) -> bool {
+        self.sends.duration() >= MIN_ESTABLISHED_DURATION
+    }
+
     /// Whether this history may still be needed to detect a problem.
     pub(super) fn is_worth_keeping(&self, now: SteadyTime) -> bool {
-        let retention = if self.sends.duration() >= MAX_EVENT_GAP {
-            DAY
+        let retention = if self.is_established() {
+            ESTABLISHED_RETENTION
         } else {
-            MAX_EVENT_GAP
+            ONE_OFF_RETENTION
         };
         now.since(self.sends.last_at) < retention
     }
@@ -124,7 +162,7 @@ impl SendPattern {
             .filter(|pattern| pattern.is_new_host(agent_started_at, now))
             .count();
         if new_hosts >= MIN_NEW_HOSTS_FOR_CHURN {
-            DAY
+            MIN_REGULAR_DURATION_WITH_CHURN
         } else {
             MIN_REGULAR_DURATION
         }
@@ -132,18 +170,24 @@ impl SendPattern {
 
     /// Whether the producer has appeared within the last day, and has kept sending for a while.
     fn is_new_host(&self, agent_started_at: SteadyTime, now: SteadyTime) -> bool {
-        // Right after startup, every producer looks new.
-        let arrived_after_startup = self.first_seen_at > agent_started_at + MAX_EVENT_GAP;
-        arrived_after_startup && now.since(self.first_seen_at) < DAY && self.sends.duration() >= MAX_EVENT_GAP
+        let arrived_after_startup = self.first_seen_at > agent_started_at + STARTUP_DISCOVERY_PERIOD;
+        arrived_after_startup && now.since(self.first_seen_at) < MAX_NEW_HOST_AGE && self.is_established()
     }
 
     /// Returns the anomaly if the producer has stopped or its timestamps are skewed.
     pub(super) fn detect_anomaly(&self, regular_after: Duration, now: SteadyTime) -> Option<SendAnomaly> {
         // A single gap may have been a network outage.
-        let regular_after = if self.resume_count > 1 { DAY } else { regular_after };
+        let regular_after = if self.resume_count > 1 {
+            MIN_REGULAR_DURATION_WITH_CHURN
+        } else {
+            regular_after
+        };
         let is_regular = self.sends.duration() >= regular_after;
         if is_regular && self.sends.has_stopped(MIN_SILENCE_TO_REPORT, now) {
-            return Some(SendAnomaly { since: self.sends.last_at, ahead_seconds: None });
+            return Some(SendAnomaly {
+                since: self.sends.last_at,
+                kind: ProducerAnomalyKind::Stopped,
+            });
         }
 
         let TimestampSkew { ahead_seconds, observations } = self.skew?;
@@ -153,7 +197,7 @@ impl SendPattern {
         }
         Some(SendAnomaly {
             since: observations.first_at,
-            ahead_seconds: Some(ahead_seconds),
+            kind: ProducerAnomalyKind::Skewed { ahead_seconds },
         })
     }
 }
@@ -188,10 +232,10 @@ mod tests {
         pattern.unwrap()
     }
 
-    fn anomaly_at(pattern: &SendPattern, second: i64) -> Option<Option<i64>> {
+    fn anomaly_at(pattern: &SendPattern, second: i64) -> Option<ProducerAnomalyKind> {
         pattern
             .detect_anomaly(MIN_REGULAR_DURATION, reading_at(second).steady())
-            .map(|anomaly| anomaly.ahead_seconds)
+            .map(|anomaly| anomaly.kind)
     }
 
     #[test]
@@ -200,7 +244,7 @@ mod tests {
             let pattern = pattern_from_sends((0..=3600).step_by(interval), |second| second);
 
             assert_eq!(anomaly_at(&pattern, 3600 + stopped_after - 1), None);
-            assert_eq!(anomaly_at(&pattern, 3600 + stopped_after), Some(None));
+            assert_eq!(anomaly_at(&pattern, 3600 + stopped_after), Some(ProducerAnomalyKind::Stopped));
         }
     }
 
@@ -244,7 +288,7 @@ mod tests {
             reading_at(9000).steady(),
         );
         assert_eq!(regular_after, MIN_REGULAR_DURATION);
-        assert_eq!(anomaly_at(&one_gap, 20_000), Some(None));
+        assert_eq!(anomaly_at(&one_gap, 20_000), Some(ProducerAnomalyKind::Stopped));
         assert_eq!(anomaly_at(&two_gaps, 20_000), None);
     }
 
@@ -254,8 +298,8 @@ mod tests {
             assert_eq!(anomaly_at(&pattern_from_sends((0..=600).step_by(10), timestamp_at), 600), expected);
         };
 
-        check(|second| second + 7200, Some(Some(7200)));
-        check(|second| second - 3600, Some(Some(-3600)));
+        check(|second| second + 7200, Some(ProducerAnomalyKind::Skewed { ahead_seconds: 7200 }));
+        check(|second| second - 3600, Some(ProducerAnomalyKind::Skewed { ahead_seconds: -3600 }));
         check(|second| second - 900, None);
         check(|_| -40_000, None);
         check(|second| 20 * second - 90_000, None);

@@ -25,9 +25,9 @@ impl SessionErrorLog {
         Self { protocol, throttle: LogThrottle::default(), tracker: None }
     }
 
-    /// Also records each error in `clients`.
-    pub(crate) fn with_tracker(self, clients: Arc<ClientErrorTracker>) -> Self {
-        Self { tracker: Some(clients), ..self }
+    /// Also records each error in `tracker`.
+    pub(crate) fn with_tracker(self, tracker: Arc<ClientErrorTracker>) -> Self {
+        Self { tracker: Some(tracker), ..self }
     }
 
     /// Logs that the session of `peer` closed because of `error`. A new error or client is logged immediately, and
@@ -37,8 +37,8 @@ impl SessionErrorLog {
         let error = error.to_string();
         let client = peer.into();
 
-        if let Some(clients) = &self.tracker {
-            clients.on_session_error(client, &error);
+        if let Some(tracker) = &self.tracker {
+            tracker.on_session_error(client, &error);
         }
 
         let summary = self.throttle.record_failure(now, &format!("{client} {error}"));

@@ -19,7 +19,11 @@ const CHOICE_OVERHEAD_BYTES: usize = 64;
 /// A full cache is cleared after this many failed insertions, which evicts names that are no longer in use.
 const MAX_FAILED_INSERTIONS: usize = 16 * MAX_CACHED_NAMES;
 
-/// The cache. A decision consists of a choice (a list of indexes, such as rule numbers) and a text, such as a new name.
+/// Maps each metric name to a decision, which consists of a *choice* (a list of indexes) and a *text*.
+///
+/// The cache interprets neither. For rules, the choice lists the rules that applied, and the text holds the new name.
+/// For routes, the choice lists the link sets, and the text holds the name to use in each. The text is empty if nothing
+/// is renamed. Many names share a choice, so each choice is stored once, with a count of the metrics that it applied to.
 #[derive(Debug, Default)]
 pub(super) struct DecisionCache {
     names: NameList,

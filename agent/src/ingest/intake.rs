@@ -55,6 +55,9 @@ use crate::users::{Permissions, TrustedPeer};
 pub use self::pending_commit::PendingCommit;
 pub use spool::DEFAULT_QUEUE;
 
+/// The link set whose batches carry dead letters. They belong to no link, so any set would do.
+const DEAD_LETTER_LINK_SET: usize = 0;
+
 /// Passes validated lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
 pub struct Intake(Arc<IntakeState>);
@@ -251,8 +254,7 @@ impl Intake {
         let dead_letters = self.take_dead_letters(from, lines);
         self.record_invalidated_lines_as_lost(invalidated_count, lines);
         if !dead_letters.is_empty() {
-            // Dead letters belong to no link, so any batch can carry them.
-            commits.push(shared_batches[0].add_dead_letters(dead_letters, Instant::now()));
+            commits.push(shared_batches[DEAD_LETTER_LINK_SET].add_dead_letters(dead_letters, Instant::now()));
         }
 
         lines.clear();
@@ -377,7 +379,7 @@ impl Intake {
         };
         producers.record_lines(&origin, batch.lines(), example, None);
 
-        let transit = PeerBatchRouter {
+        let batch_router = PeerBatchRouter {
             router: &routing.routes.router,
             taps,
             origin: &origin,
@@ -385,7 +387,7 @@ impl Intake {
             peer,
             batch,
         };
-        let peer_batches = transit.route_parts(lines, clock.now_seconds(), |rejected_lines| {
+        let peer_batches = batch_router.route_parts(lines, clock.now_seconds(), |rejected_lines| {
             peer_rejection_log.log_rejections(peer.name(), rejected_lines);
             self.seal_dead_letters(from, 0, rejected_lines)
         });

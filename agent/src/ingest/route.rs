@@ -349,6 +349,9 @@ impl<'a> LineRoutingState<'a> {
 
 /// Returns a function that selects the link sets for a name. If any set renames the metric, the text lists the name for
 /// every set, each followed by a space.
+///
+/// For example, the sets `[0, 2]` with the text `"web.load eu.web.load "` send `web.load` unchanged to set 0, and
+/// renamed to set 2. [`LineRouter::decode_destinations`] reads this format.
 fn link_set_selector(routes: &RoutingTable) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
         let (sets, new_names): (_, Vec<_>) = routes.link_sets_for_name(name).into_iter().unzip();

@@ -35,6 +35,8 @@ pub struct NodeRules {
 struct RuleMatcher {
     patterns: PatternList,
     /// Caches the rules that apply to each name, and the new name followed by a space.
+    ///
+    /// The space distinguishes a rename to an empty name from no rename, for which the text is empty.
     cache: DecisionCache,
 }
 
@@ -223,7 +225,10 @@ impl RuleMatcher {
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
     ) -> DecisionLookup<'_> {
-        self.cache.look_up(0, names, metrics, |name, text| {
+        // The rules are the same for every queue, so all queues share the cached decisions.
+        const ANY_QUEUE: usize = 0;
+
+        self.cache.look_up(ANY_QUEUE, names, metrics, |name, text| {
             let (outcome, applied_rules) =
                 apply_rules(rules, name, |start, name| self.patterns.first_match(start, name));
             if let RuleOutcome::Passed(Cow::Owned(new_name)) = outcome {

@@ -73,16 +73,17 @@ impl SelfMetricsReporter {
         let mut tick = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut minute = 0;
-        let mut stamps = ReportSkewCorrector::default();
+        let mut skew_corrector = ReportSkewCorrector::default();
 
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             minute = next_report_minute(minute, self.clock.now_seconds());
-            stop.run_until_cancelled(self.send_report(minute, &mut stamps)).await;
+            stop.run_until_cancelled(self.send_report(minute, &mut skew_corrector))
+                .await;
         }
     }
 
     /// Sends one report, unless the spool is full. In that case the next report also covers this minute.
-    async fn send_report(&mut self, minute: i64, stamps: &mut ReportSkewCorrector) {
+    async fn send_report(&mut self, minute: i64, skew_corrector: &mut ReportSkewCorrector) {
         if self.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
             return;
         }
@@ -90,7 +91,7 @@ impl SelfMetricsReporter {
         let Ok(mut report) = self.spool.report().await else {
             return;
         };
-        stamps.correct_timestamps(&mut report, self.clock.read());
+        skew_corrector.correct_timestamps(&mut report, self.clock.read());
         let totals = LineTotals::from_report(&report, self.metrics.total_rejected_lines());
         if would_displace_metrics(&report, &totals, &self.last_totals) {
             return;

@@ -6,7 +6,7 @@ use line::{RejectionReason, SenderIdentity, ValidatedLines};
 use spool::{CommitError, CommitStatus, DropReason, NewDeadLetter, RawBatch, SealedBatch};
 use tokio::time::Instant;
 
-use super::{Intake, PendingCommit};
+use super::{DEAD_LETTER_LINK_SET, Intake, PendingCommit};
 
 impl Intake {
     /// Counts the rejected lines, and returns the dead letters to store.
@@ -66,7 +66,7 @@ impl Intake {
         }
 
         let batch = RawBatch { dead_letters, ..RawBatch::default() };
-        Some(batch.seal(0))
+        Some(batch.seal(DEAD_LETTER_LINK_SET))
     }
 
     /// Stores dead letters, even if some queues are at their limit. Waits for free space if the disk is full.
@@ -102,6 +102,7 @@ impl Intake {
 
     /// Adds dead letters to an open batch. They belong to no link, so they need not wait for a reload.
     fn add_dead_letters_to_batch(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<CommitStatus> {
-        self.0.routes.borrow().shared_batches[0].add_dead_letters(dead_letters, Instant::now())
+        self.0.routes.borrow().shared_batches[DEAD_LETTER_LINK_SET]
+            .add_dead_letters(dead_letters, Instant::now())
     }
 }

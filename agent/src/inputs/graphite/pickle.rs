@@ -21,7 +21,7 @@ use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::ingest::intake::Intake;
 use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState, configure_socket};
-use crate::inputs::graphite::transport::LineTransport;
+use crate::inputs::graphite::transport::{ClientStreamState, LineTransport};
 use crate::tls::TcpListeners;
 use decode::PickleError;
 
@@ -108,10 +108,10 @@ struct PickleTransport {
 }
 
 impl PickleTransport {
-    /// Reads until `message` is complete. Returns `false` if the stream ends between two messages. Cancel-safe.
-    async fn receive_message(&mut self) -> io::Result<bool> {
+    /// Reads until `message` is complete. Returns `Ended` if the stream ends between two messages. Cancel-safe.
+    async fn receive_message(&mut self) -> io::Result<ClientStreamState> {
         let Some(length) = self.read_length_prefix().await? else {
-            return Ok(false);
+            return Ok(ClientStreamState::Ended);
         };
 
         // A valid length starts with a zero byte. Plaintext and TLS do not.
@@ -140,7 +140,7 @@ impl PickleTransport {
                 return Err(PickleError::Truncated.into());
             }
         }
-        Ok(true)
+        Ok(ClientStreamState::Open)
     }
 
     /// Reads until the length prefix is complete. Returns `None` if the stream ends between two messages. Cancel-safe.
@@ -176,13 +176,12 @@ impl LineTransport for PickleTransport {
     }
 
     /// Appends the lines of one message, growing `buffer` as needed.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
         let Some(result) = self.receive_message().now_or_never() else {
-            return Ok(false);
+            return Ok(ClientStreamState::Open);
         };
-        let has_message = result?;
-        if !has_message {
-            return Ok(true);
+        if result? == ClientStreamState::Ended {
+            return Ok(ClientStreamState::Ended);
         }
 
         self.length_prefix.clear();
@@ -199,7 +198,7 @@ impl LineTransport for PickleTransport {
 
         // The session treats an empty read as an empty socket, so even a message without metrics must add a line.
         buffer.push(b'\n');
-        Ok(false)
+        Ok(ClientStreamState::Open)
     }
 
     async fn send_receipt(&mut self, rejected_lines: u64) -> io::Result<()> {

@@ -26,7 +26,7 @@ use crate::inputs::graphite::buffer_pool::{MAX_READ_BYTES, ReadBufferPool, ReadB
 use crate::inputs::graphite::commits::ConnectionCommits;
 use crate::inputs::graphite::pickle::decode::PickleError;
 use crate::inputs::graphite::read_delay::{ReadDelay, WAKE_THRESHOLD_BYTES};
-use crate::inputs::graphite::transport::LineTransport;
+use crate::inputs::graphite::transport::{ClientStreamState, LineTransport};
 use crate::inputs::graphite::wrong_port::ForeignProtocol;
 use crate::inputs::graphite::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_READ_TIMEOUT, wait_for_shutdown_deadline};
 
@@ -151,6 +151,7 @@ impl<W: LineTransport> GraphiteSession<W> {
         Self {
             transport,
             is_first_line: true,
+            // Charging no lines reveals a delay inherited from earlier connections.
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             read_delay: ReadDelay::default(),
             read_delay_timer: None,
@@ -206,8 +207,8 @@ impl<W: LineTransport> GraphiteSession<W> {
                 () = &mut shutdown => break,
             }
 
-            let is_end = self.read_and_ingest().await?;
-            if is_end {
+            let stream_state = self.read_and_ingest().await?;
+            if stream_state == ClientStreamState::Ended {
                 self.commits.wait_for_all().await?;
                 return Ok(());
             }
@@ -293,7 +294,7 @@ impl<W: LineTransport> GraphiteSession<W> {
                 break;
             };
             result?;
-            is_end = self.read_and_ingest().await?;
+            is_end = self.read_and_ingest().await? == ClientStreamState::Ended;
         }
 
         if !is_end && self.shared.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
@@ -310,12 +311,12 @@ impl<W: LineTransport> GraphiteSession<W> {
 
     /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
     /// without LF. Returns whether the stream has ended.
-    async fn read_and_ingest(&mut self) -> Result<bool, GraphiteSessionError> {
+    async fn read_and_ingest(&mut self) -> Result<ClientStreamState, GraphiteSessionError> {
         let mut guard = self.shared.buffer_pool.acquire().await;
         let ReadBuffers { input: buffer, lines } = &mut guard.buffers;
         self.partial_line.move_into(buffer);
         buffer.reserve(MAX_READ_BYTES);
-        let is_end = self.transport.read_available(buffer)?;
+        let stream_state = self.transport.read_available(buffer)?;
 
         if self.is_first_line {
             if let Some(protocol) = ForeignProtocol::detect(buffer) {
@@ -330,7 +331,7 @@ impl<W: LineTransport> GraphiteSession<W> {
         let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
         self.partial_line.validate_complete_lines(buffer, now_seconds, lines);
-        if is_end {
+        if stream_state == ClientStreamState::Ended {
             line::validate_unterminated_line(&self.partial_line.finish(), now_seconds, lines);
         }
 
@@ -358,7 +359,7 @@ impl<W: LineTransport> GraphiteSession<W> {
         }
 
         self.yield_budget.consume(buffered_bytes).await;
-        Ok(is_end)
+        Ok(stream_state)
     }
 }
 

@@ -17,6 +17,15 @@ use crate::tls::{ServerTlsStream, discard_until_closed};
 /// The timeout for sending a final response or `close_notify` to the client.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Whether the client may send more data after a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientStreamState {
+    /// More data may follow, even if the read found none.
+    Open,
+    /// The client has closed its side of the connection.
+    Ended,
+}
+
 /// The operations that a session needs from its stream.
 pub(super) trait LineTransport: Send {
     /// Waits until there is something to read. Cancel-safe.
@@ -28,7 +37,7 @@ pub(super) trait LineTransport: Send {
 
     /// Reads available bytes into the spare capacity of `buffer`, which must not be zero. Returns whether the
     /// client has ended its stream.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool>;
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState>;
 
     /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
     /// Returns whether this is supported.
@@ -62,11 +71,12 @@ pub(super) async fn send_final_response(stream: &mut (impl AsyncRead + AsyncWrit
 pub(super) fn read_available(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
-) -> io::Result<bool> {
+) -> io::Result<ClientStreamState> {
     // Unlike `try_read_buf`, this infers from a short read that the socket is empty, which saves a system call.
     match stream.read_buf(buffer).now_or_never() {
-        Some(result) => Ok(result? == 0),
-        None => Ok(false),
+        Some(Ok(0)) => Ok(ClientStreamState::Ended),
+        Some(Ok(_)) | None => Ok(ClientStreamState::Open),
+        Some(Err(error)) => Err(error),
     }
 }
 
@@ -124,7 +134,7 @@ impl LineTransport for TcpStream {
         Self::readable(self).await
     }
 
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
         read_available(self, buffer)
     }
 
@@ -186,21 +196,21 @@ impl LineTransport for TlsLineTransport {
 
     /// The stream ends with the client's `close_notify`. A close without it is an error, because an attacker could have
     /// truncated the stream, even in the middle of a number.
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
         let initial_length = buffer.len();
         if self.deferred_error.is_some() {
             self.read_buffered_plaintext(buffer);
         } else {
             match self.stream.read_buf(buffer).now_or_never() {
-                Some(Ok(bytes)) => return Ok(bytes == 0),
+                Some(Ok(0)) => return Ok(ClientStreamState::Ended),
+                Some(Ok(_)) | None => return Ok(ClientStreamState::Open),
                 Some(Err(error)) => self.deferred_error = Some(error),
-                None => return Ok(false),
             }
         }
 
         // Report the error only once everything before it has been read.
         if buffer.len() != initial_length {
-            return Ok(false);
+            return Ok(ClientStreamState::Open);
         }
 
         match self.deferred_error.take() {
@@ -209,7 +219,7 @@ impl LineTransport for TlsLineTransport {
                 "closed without a TLS close_notify, so the data may be truncated",
             )),
             Some(error) => Err(error),
-            None => Ok(false),
+            None => Ok(ClientStreamState::Open),
         }
     }
 

@@ -17,7 +17,9 @@ use crate::clients::{ClientLimiter, ConnectionPermit};
 use crate::inputs::graphite::buffer_pool::MAX_READ_BYTES;
 use crate::inputs::graphite::server::{IncomingConnection, serve_connections};
 use crate::inputs::graphite::session::{self, GraphiteListenerState};
-use crate::inputs::graphite::transport::{LineTransport, read_available, send_final_response};
+use crate::inputs::graphite::transport::{
+    ClientStreamState, LineTransport, read_available, send_final_response,
+};
 
 /// Every local user may connect, as to a port on loopback.
 const SOCKET_FILE_MODE: u32 = 0o666;
@@ -148,7 +150,7 @@ impl LineTransport for UnixStream {
         Self::readable(self).await
     }
 
-    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<ClientStreamState> {
         read_available(self, buffer)
     }
 

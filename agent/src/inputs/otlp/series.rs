@@ -32,6 +32,8 @@ const MAX_POINT_SERIES_BYTES: usize = 1 << 20;
 /// The maximum number of points per request that are checked for duplicate paths.
 const MAX_TRACKED_PATHS: usize = 50_000;
 const METRIC_NAME_LABEL: &str = "__name__";
+/// For points that have neither an `le` nor a `quantile` label.
+const NO_BOUND_LABEL: &str = "";
 /// How far in the future a sample of [`TARGET_INFO`] may be.
 const MAX_TARGET_INFO_AHEAD_MS: i64 = 60_000;
 /// The data point flag that becomes a staleness marker.
@@ -91,6 +93,9 @@ pub(super) struct SeriesWriter<'a> {
     /// The point's encoded labels, sorted by name, if there is no template.
     labels: Vec<u8>,
     /// The range in `labels` that the `le` or `quantile` label replaces.
+    ///
+    /// Labels must stay sorted. For a histogram point with the labels `job` and `route`, this is the empty range between
+    /// them, where each bucket inserts its `le`. It is non-empty only if the point has its own attribute of that name.
     bound_label_range: Range<usize>,
     start_ms: u64,
     pub(super) time_ms: u64,
@@ -236,7 +241,7 @@ impl<'a> SeriesWriter<'a> {
             "Target metadata",
             "",
         );
-        self.begin_point(attributes, "", 0, 0, 0);
+        self.begin_point(attributes, NO_BOUND_LABEL, 0, 0, 0);
         Some(time_range_ms)
     }
 
@@ -311,7 +316,13 @@ impl<'a> SeriesWriter<'a> {
         attributes: AttributeList,
         point: NumberDataPoint,
     ) -> Result<(), RejectionReason> {
-        self.begin_point(attributes, "", point.start_time_unix_nano, point.time_unix_nano, point.flags);
+        self.begin_point(
+            attributes,
+            NO_BOUND_LABEL,
+            point.start_time_unix_nano,
+            point.time_unix_nano,
+            point.flags,
+        );
 
         let value = match (point.as_double, point.as_int) {
             (Some(float), _) => float,
@@ -373,7 +384,13 @@ impl<'a> SeriesWriter<'a> {
         attributes: AttributeList,
         point: ExponentialHistogramDataPoint,
     ) -> Result<(), RejectionReason> {
-        self.begin_point(attributes, "", point.start_time_unix_nano, point.time_unix_nano, point.flags);
+        self.begin_point(
+            attributes,
+            NO_BOUND_LABEL,
+            point.start_time_unix_nano,
+            point.time_unix_nano,
+            point.flags,
+        );
 
         // Graphite has no native histograms.
         if self.path.is_some() {

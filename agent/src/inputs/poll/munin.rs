@@ -311,6 +311,10 @@ async fn process_response_line(
 }
 
 /// Fetches everything since the saved position. A long history needs several requests.
+///
+/// A response may advance the graphs unevenly. If `cpu` reaches 10:00 and `load` 11:00, the next request starts at
+/// 10:00, so that `cpu` has no gap, and the parser skips the repeated values of `load`. If that brings nothing new,
+/// the position jumps to 11:00. The fetch ends when a request from the newest timestamp brings nothing new.
 async fn fetch_history(
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,

@@ -74,13 +74,13 @@ impl PostRequest {
         let backend = backend_updates.borrow_and_update().clone();
 
         let (login, passcode) = parse_basic_auth(headers).unzip();
-        let claim = LoginAttempt {
+        let attempt = LoginAttempt {
             login: login.as_deref(),
             passcode: passcode.as_deref(),
             certificate_names: &client.certificate_names,
             peer: client.address,
         };
-        let admission = match backend.users.authenticate(claim).await {
+        let admission = match backend.users.authenticate(attempt).await {
             Ok(admission) => admission,
             Err(error) => {
                 if error != AuthenticationError::MissingCredentials {
@@ -104,6 +104,7 @@ impl PostRequest {
                 input,
                 peer: client.address.to_canonical().to_string().into(),
             },
+            // Charging no lines reveals a delay inherited from earlier connections.
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             backend_updates,
             intake: backend.intake,

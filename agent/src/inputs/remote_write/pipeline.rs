@@ -112,13 +112,13 @@ impl RequestPipeline {
         input: InputKind,
         backend: watch::Receiver<HttpInputBackend>,
         clients: ClientLimiter,
-        max_wait: Duration,
+        backpressure_timeout: Duration,
     ) -> Self {
         Self {
             input,
             backend,
             clients,
-            backpressure_timeout: max_wait,
+            backpressure_timeout,
             body_memory: ResourceBudget::new(MEMORY_BUDGET_BYTES),
             message_memory: ResourceBudget::new(MEMORY_BUDGET_BYTES),
             hasher: RandomState::default(),

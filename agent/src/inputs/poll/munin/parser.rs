@@ -55,7 +55,7 @@ pub(super) struct MuninParser<'a> {
     graph: String,
     /// The current graph's fields and values.
     values: Vec<(String, String)>,
-    /// By graph.
+    /// The `graph_category` of each graph.
     categories: HashMap<String, String>,
     /// By graph and field.
     field_configs: HashMap<(String, String), MuninFieldConfig>,

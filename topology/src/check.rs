@@ -59,12 +59,12 @@ const DEFAULT_QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
 pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<Diagnostic>> {
-    let YamlDocument { mut root, coercion_errors: yaml_errors } = document;
+    let YamlDocument { mut root, coercion_errors } = document;
     normalize::normalize_value(&mut root.node, ValueShape::Map(TOP_LEVEL_KEYS));
 
     let collector = ErrorCollector::default();
     let result = build_mesh(&ConfigValue::root(&root, &collector));
-    let errors = collector.into_errors(yaml_errors);
+    let errors = collector.into_errors(coercion_errors);
 
     match result {
         Ok(mesh) if errors.is_empty() => {

@@ -1,8 +1,10 @@
 //! Checks the requirements of competing consumers: nodes that read the same queue.
 //!
-//! Behind a broker, each consumer sees only some of a site's messages, so without end-to-end acknowledgements
-//! they query each other's `/marks.json` to compute the watermark. They also write a site's samples out of order, which
-//! Prometheus rejects by default.
+//! A broker gives each message to only one of them, so no consumer can tell by itself whether all of a site's messages
+//! have arrived. Without end-to-end acknowledgements, they query each other's `/marks.json` to compute the site's
+//! watermark. Each must therefore be able to reach the status listeners of the others.
+//!
+//! They also write a site's samples out of order, which Prometheus rejects by default.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -75,7 +77,7 @@ pub(crate) fn warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     warnings
 }
 
-/// Warns once about each reader that a competing reader cannot query.
+/// Returns one warning for each consumer whose status listener a competing consumer cannot query for watermarks.
 fn unreachable_reader_warnings(mesh: &Mesh) -> Vec<Diagnostic> {
     let mut warnings = Vec::new();
     let mut reported_nodes = HashSet::new();

@@ -45,9 +45,9 @@
 //! )?;
 //! assert_eq!(mesh.agent("edge")?.forward[0].name, "eu");
 //!
-//! let faults = Topology::parse("mesh: acme\nagents: { edge: { forward: { to: eu-hb } } }").unwrap_err();
+//! let errors = Topology::parse("mesh: acme\nagents: { edge: { forward: { to: eu-hb } } }").unwrap_err();
 //! assert_eq!(
-//!     faults.to_string(),
+//!     errors.to_string(),
 //!     "line 2: agents.edge.forward.to: unknown broker or agent `eu-hb`; \
 //!      declare it under `brokers` or `agents`"
 //! );

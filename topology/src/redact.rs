@@ -1,9 +1,18 @@
-//! Redacts the sections of a support bundle.
+//! Removes secrets from a support bundle: the topology, status, metrics and log that an operator shares to get help.
 //!
-//! Each section has an allowlist of fields: topology keys in `file`, and status keys, metric labels and log fields in
-//! `output`. The value of any other field is hidden, so a new field stays hidden until it is listed. Error messages
-//! have no fields. They lose their [`Untrusted`] text, the private parts of each `address`, and every value that a
-//! field has shown to be secret.
+//! Most of that data consists of named fields, such as topology keys, status keys, metric labels and log fields. A
+//! field's text is shown only if its name is on an allowlist, and is otherwise replaced with `(hidden)`. A new field
+//! therefore stays hidden until someone lists it. The `file` module has the lists for the topology, and the `output`
+//! module has the others.
+//!
+//! An allowlist cannot protect free text, such as an error message. [`Redactor`] hides three things in such text:
+//!
+//! - Quoted input, such as a server's response. The code that builds a message wraps that input in [`Untrusted`], and
+//!   the message is cut off there.
+//! - The parts of an address that may hold credentials. The `address` module turns `https://bob:pw@db/api?key=abc` into
+//!   `https://(hidden)@db/api?(hidden)`.
+//! - Known secrets. The redactor first collects the values that are hidden in the topology and in the node's poll
+//!   targets, and then searches each message for them.
 
 mod address;
 mod file;

@@ -84,14 +84,14 @@ pub(crate) fn is_extension_path(path: &str) -> bool {
 /// Parses `text`, which must contain a single document.
 pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
     check_bracket_depth(text)?;
-    let reader = YamlParseContext::new(text);
-    let convert_error = |cause| reader.diagnose_error(&cause);
+    let context = YamlParseContext::new(text);
+    let convert_error = |cause| context.diagnose_error(&cause);
 
     // The first pass builds the tree.
     let mut documents = serde_yaml::Deserializer::from_str(text);
     let mut root = match documents.next() {
         Some(document) => {
-            let first_pass = YamlTreeBuilder { context: &reader, enclosing_line: None, is_key: false };
+            let first_pass = YamlTreeBuilder { context: &context, enclosing_line: None, is_key: false };
             first_pass.deserialize(document).map_err(convert_error)?
         }
         None => LocatedYamlNode { line: None, node: YamlNode::Null },
@@ -104,12 +104,12 @@ pub(crate) fn parse_document(text: &str) -> Result<YamlDocument, Diagnostic> {
     }
 
     // The second pass compares numbers with their source text, and applies merge keys.
-    let second_pass = YamlSecondPass { context: &reader, value: &mut root, path: String::new() };
+    let second_pass = YamlSecondPass { context: &context, value: &mut root, path: String::new() };
     second_pass
         .deserialize(serde_yaml::Deserializer::from_str(text))
         .map_err(convert_error)?;
 
-    let coerced_values = reader.coerced_values.into_inner().into_values();
+    let coerced_values = context.coerced_values.into_inner().into_values();
     let coercion_errors = coerced_values
         .filter(|value| value.is_used)
         .map(|value| value.error)

@@ -12,7 +12,7 @@ use regex_automata::meta::Regex;
 use topology::model::GRAPHITE_PORT;
 use topology::names::escape_for_message;
 
-use super::condition::{NameCondition, format_regex_pattern};
+use super::condition::format_regex_pattern;
 use super::expression::{RegexDialect, TranslatedRegex};
 use super::relay::{InstalledRelay, RelayListener, RelayModel};
 use super::target::{DestinationParts, RelayTarget, split_destination};
@@ -461,7 +461,7 @@ impl<'s> CRelayReader<'s> {
                 cluster.location,
                 format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
-            relay.add_send_step(cluster.location, NameCondition::default(), targets, true);
+            relay.add_catch_all_step(cluster.location, targets);
             relays.push(RelayModel { instance: cluster.name.to_owned(), ..relay });
         }
         relays

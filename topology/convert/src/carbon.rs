@@ -235,7 +235,7 @@ impl CarbonConfigReader<'_> {
             );
         }
 
-        relay.add_send_step(&first.location, NameCondition::default(), targets, true);
+        relay.add_catch_all_step(&first.location, targets);
         RelayModel { instance: first.name.clone(), ..relay }
     }
 
@@ -299,30 +299,18 @@ impl CarbonConfigReader<'_> {
 
         match settings.get_or("RELAY_METHOD", "rules") {
             ("rules" | "relay-rules", _) => self.translate_rules(&mut relay, settings, &rules_file)?,
-            ("constant", _) => relay.add_send_step(
-                &settings.location,
-                NameCondition::default(),
-                self.translate_rule_destinations(settings, settings),
-                true,
-            ),
-            ("consistent-hashing", _) => relay.add_send_step(
-                &settings.location,
-                NameCondition::default(),
-                self.translate_ring(settings),
-                true,
-            ),
+            ("constant", _) => relay
+                .add_catch_all_step(&settings.location, self.translate_rule_destinations(settings, settings)),
+            ("consistent-hashing", _) => {
+                relay.add_catch_all_step(&settings.location, self.translate_ring(settings))
+            }
             ("aggregated-consistent-hashing", location) if !self.has_aggregation_rules(settings) => {
                 self.draft.note_for_review(
                     location,
                     "there are no aggregation rules next to this file, so the ring hashes names unchanged; \
                      make sure that the relay has none",
                 );
-                relay.add_send_step(
-                    &settings.location,
-                    NameCondition::default(),
-                    self.translate_ring(settings),
-                    true,
-                );
+                relay.add_catch_all_step(&settings.location, self.translate_ring(settings));
             }
             (method, location) if method.contains("aggregated") => self.draft.note_untranslated(
                 location,

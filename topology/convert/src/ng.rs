@@ -399,6 +399,8 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
         return;
     }
 
+    // Later routes also see the metrics that this route sends.
+    let stops = false;
     let mut route_conditions = translate_conditions(draft, route);
     if let Some(version) = kind.strip_prefix("consistentHashing") {
         let mut shards = Vec::new();
@@ -408,7 +410,7 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
 
         let ring = draft.add_ring_target(location, key, &shards, &format!("relay: carbon-relay-ng{version}"));
         for condition in route_conditions {
-            relay.add_send_step(location, condition, ring.as_slice().to_vec(), false);
+            relay.add_send_step(location, condition, ring.as_slice().to_vec(), stops);
         }
         return;
     }
@@ -425,7 +427,7 @@ fn translate_route(draft: &mut ConversionDraft, relay: &mut RelayModel, route: &
         let shard = translate_destination(draft, destination);
         let target = draft.add_graphite_target(location, key, &shard, route.destinations.len());
         for condition in intersect_alternatives(&route_conditions, &destination_conditions) {
-            relay.add_send_step(location, condition, target.as_slice().to_vec(), false);
+            relay.add_send_step(location, condition, target.as_slice().to_vec(), stops);
         }
 
         if kind == "sendFirstMatch" {

@@ -79,7 +79,11 @@ impl RelayStep {
 }
 
 impl RelayModel {
-    /// Creates a relay that receives only from a local aggregator. Also returns its listen address.
+    /// Reserves a free loopback port in `draft`, and returns a model that listens there, together with that address.
+    ///
+    /// Packetboat does not aggregate, so a relay that does must keep running. The agent goes between it and Graphite,
+    /// and the operator points the relay at the returned address. `key` selects the protocol, such as `pickle`. The
+    /// model has no steps yet.
     pub(super) fn new_behind_aggregator(
         draft: &mut ConversionDraft,
         location: &ConfigLocation,
@@ -98,6 +102,7 @@ impl RelayModel {
         self.steps.last().is_some_and(RelayStep::stops_all_metrics)
     }
 
+    /// Appends a [`RelayStep::Send`], unless it has no effect or no metric would reach it.
     pub(super) fn add_send_step(
         &mut self,
         location: &ConfigLocation,
@@ -112,8 +117,16 @@ impl RelayModel {
         }
     }
 
+    /// Sends all remaining metrics to `targets`.
+    pub(super) fn add_catch_all_step(&mut self, location: &ConfigLocation, targets: Vec<Rc<RelayTarget>>) {
+        let stops = true;
+        self.add_send_step(location, NameCondition::default(), targets, stops);
+    }
+
+    /// Drops the matching metrics, with a step that stops them and has no targets.
     pub(super) fn add_drop_step(&mut self, location: &ConfigLocation, condition: NameCondition) {
-        self.add_send_step(location, condition, Vec::new(), true);
+        let stops = true;
+        self.add_send_step(location, condition, Vec::new(), stops);
     }
 
     /// Adds the rule with these `keys`.

@@ -46,6 +46,15 @@ struct GeneratedLink<'r> {
     rules: Vec<GeneratedRule<'r>>,
 }
 
+/// What to economize on if several steps send to the same target.
+#[derive(Clone, Copy, PartialEq)]
+enum LinkLayoutGoal {
+    /// Give each target as few links as possible, even if they need long lists of rules.
+    FewLinks,
+    /// Use `match` where possible, even if a target then needs several links.
+    FewRules,
+}
+
 /// The steps that one link implements.
 struct LinkSteps<'r> {
     target: &'r RelayTarget,
@@ -73,10 +82,10 @@ pub(super) fn format_rules_and_links(relay: &RelayModel) -> String {
         link_steps.insert(0, step);
     }
 
-    let mut planned_links = build_links(&link_steps, true);
+    let mut planned_links = build_links(&link_steps, LinkLayoutGoal::FewLinks);
     let rule_count: usize = planned_links.iter().map(|link| link.rules.len()).sum();
     if rule_count > MAX_LINK_RULES {
-        planned_links = build_links(&link_steps, false);
+        planned_links = build_links(&link_steps, LinkLayoutGoal::FewRules);
     }
 
     let mut text = format_rules(&agent_rules, "    ") + "    forward:\n";
@@ -144,9 +153,9 @@ fn self_metrics_step(relay: &RelayModel, steps: &[RelayStep]) -> Option<RelaySte
     })
 }
 
-/// Converts `steps` to links. With `minimize_links`, a target gets as few links as possible.
-fn build_links(steps: &[RelayStep], minimize_links: bool) -> Vec<GeneratedLink<'_>> {
-    let (mut links, converted_count) = build_first_match_links(steps, minimize_links);
+/// Converts `steps` to links.
+fn build_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> Vec<GeneratedLink<'_>> {
+    let (mut links, converted_count) = build_first_match_links(steps, goal);
     let remaining_steps = &steps[converted_count..];
 
     // A `copy` link would also receive the names claimed by another link's `match`.
@@ -173,7 +182,7 @@ fn build_links(steps: &[RelayStep], minimize_links: bool) -> Vec<GeneratedLink<'
 
 /// Converts the leading steps that first-match routing can express. Returns the links and the number of steps
 /// converted.
-fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<GeneratedLink<'_>>, usize) {
+fn build_first_match_links(steps: &[RelayStep], goal: LinkLayoutGoal) -> (Vec<GeneratedLink<'_>>, usize) {
     let mut links: Vec<GeneratedLink<'_>> = Vec::new();
     // The link index of each converted step.
     let mut step_links = Vec::new();
@@ -197,7 +206,7 @@ fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<Ge
         });
         let link_index = match existing_link {
             Some(index) if !overlaps_later_link => index,
-            Some(_) if minimize_links => break,
+            Some(_) if goal == LinkLayoutGoal::FewLinks => break,
             _ => {
                 links.push(GeneratedLink {
                     target,
@@ -213,7 +222,7 @@ fn build_first_match_links(steps: &[RelayStep], minimize_links: bool) -> (Vec<Ge
         step_links.push(link_index);
     }
 
-    if minimize_links {
+    if goal == LinkLayoutGoal::FewLinks {
         // Backtrack where the target of a later step would need a second link.
         for (step_index, step) in steps.iter().enumerate().rev() {
             let has_target =

@@ -21,7 +21,7 @@ use crate::model::{
     LinkPacing, LinkQueue, RingShard, StompUpstream, TlsClientSettings, Upstream,
 };
 use crate::names::escape_for_message;
-use agent_endpoint::resolve_agent_endpoint;
+use agent_endpoint::{AgentStompEndpoint, resolve_agent_endpoint};
 use permissions::{LoginIndex, QueueAccess};
 
 /// Builds the model's agents and consumers, skipping invalid nodes and links.
@@ -385,7 +385,7 @@ impl DraftResolver<'_> {
         let Some(agent) = agents.get(remote.name) else {
             return Err(index.report_unknown_node(&remote.value, remote.name, client));
         };
-        let (endpoint, is_tls) = resolve_agent_endpoint(agent?, host, &remote.value)?;
+        let AgentStompEndpoint { endpoint, is_tls } = resolve_agent_endpoint(agent?, host, &remote.value)?;
 
         Ok(StompUpstream {
             endpoints: vec![endpoint],

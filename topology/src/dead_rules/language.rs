@@ -50,16 +50,25 @@ pub(super) fn literal_prefix(text: &str) -> String {
 
 /// Whether `wide` is proven to match every name that `narrow` matches.
 pub(super) fn is_proven_superset(wide: &NamePattern, narrow: &NamePattern) -> bool {
-    has_matching_name(narrow, wide, false) == Some(false)
+    let wide_must_match = false;
+    let has_counterexample = has_matching_name(narrow, wide, wide_must_match);
+    has_counterexample == Some(false)
 }
 
 /// Whether `pattern` is proven to match no name.
 pub(super) fn matches_nothing(pattern: &NamePattern) -> bool {
-    has_matching_name(pattern, pattern, true) == Some(false)
+    // The search takes two patterns, so intersect this one with itself.
+    let other_must_match = true;
+    has_matching_name(pattern, pattern, other_must_match) == Some(false)
 }
 
-/// Whether some name matches `pattern` and gives `other_result` for `other_pattern`. `None` if that is unknown.
-fn has_matching_name(pattern: &NamePattern, other_pattern: &NamePattern, other_result: bool) -> Option<bool> {
+/// Whether some name matches both patterns or, without `other_must_match`, matches `pattern` but not `other_pattern`.
+/// `None` if the search gives up.
+fn has_matching_name(
+    pattern: &NamePattern,
+    other_pattern: &NamePattern,
+    other_must_match: bool,
+) -> Option<bool> {
     let (mut first, first_start) = PatternAutomaton::new(pattern)?;
     let (mut second, second_start) = PatternAutomaton::new(other_pattern)?;
 
@@ -72,7 +81,7 @@ fn has_matching_name(pattern: &NamePattern, other_pattern: &NamePattern, other_r
     let mut seen_states = HashSet::new();
     let mut stack = vec![(first_start, second_start)];
     while let Some((first_state, second_state)) = stack.pop() {
-        if first.accepts(first_state)? && second.accepts(second_state)? == other_result {
+        if first.accepts(first_state)? && second.accepts(second_state)? == other_must_match {
             return Some(true);
         }
 
@@ -80,7 +89,7 @@ fn has_matching_name(pattern: &NamePattern, other_pattern: &NamePattern, other_r
             let first_next = first.next_state(first_state, byte)?;
             let second_next = second.next_state(second_state, byte)?;
             let is_dead_end = first_next == AutomatonState::Decided(false)
-                || second_next == AutomatonState::Decided(!other_result);
+                || second_next == AutomatonState::Decided(!other_must_match);
             if is_dead_end {
                 continue;
             }

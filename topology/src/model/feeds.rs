@@ -207,9 +207,11 @@ impl<'m> FeedGraph<'m> {
         backlogs
     }
 
-    /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no
-    /// acknowledgements. It keeps expecting them while its broker has no readers at all, so that the last consumer can
-    /// be replaced.
+    /// The nodes that acknowledge the messages that `link` sends to `queue`. `None` if the link expects no end-to-end
+    /// acknowledgements.
+    ///
+    /// An empty list means that the link expects them, but its broker has no readers at all. The agent then keeps
+    /// waiting, so that the last consumer can be replaced.
     fn acknowledging_readers(&self, link: &'m Link, queue: &'m str) -> Option<Vec<String>> {
         let broker =
             self.mesh.brokers.iter().find(|broker| {

@@ -82,8 +82,9 @@ pub fn can_inherit_backlog(links: &[LinkFilter], successor_index: usize, removed
         return successor.stored_form() == removed_filter;
     }
 
-    // Patterns contain no spaces, so only wildcards match a space. These probes represent a pattern's short and long
-    // matches.
+    // Route two example names for each pattern: one where `**` stands for one segment, and one where it stands for
+    // many. The wildcards are filled with spaces, because a glob cannot contain a space and so only another wildcard
+    // can match one. For example, the long name for `web.**` matches `**`, but not `web.*`.
     let probes = [" ".to_owned(), [" "; LONG_PROBE_SEGMENTS].join(".")];
     let removed_patterns = if removed_filter.is_empty() {
         "**"

@@ -96,6 +96,9 @@ impl RoutingTable {
     }
 
     /// Adds a link set for each combination of branches that a metric can follow, up to [`MAX_UNION_SETS`].
+    ///
+    /// For example, a default link `a` and a copy link `b` with a `match` start with the sets `[a]` and `[b]`. This
+    /// adds `[a, b]`, so that a metric for both links is stored only once.
     fn add_union_sets(&mut self) {
         let mut earlier_sets: Vec<usize> = Vec::new();
         for branch in self.branches.iter().filter(|branch| branch.ring.is_none()) {

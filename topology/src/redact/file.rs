@@ -70,7 +70,9 @@ pub fn redact_topology(text: &str) -> Option<String> {
 
 /// Returns the values in `text` that are hidden because of their field.
 pub(super) fn collect_secrets(text: &str) -> Vec<String> {
-    write_document(text, false).unwrap_or_default().secrets
+    // Treat the file as valid. Otherwise every value would count as a secret.
+    let has_errors = false;
+    write_document(text, has_errors).unwrap_or_default().secrets
 }
 
 fn write_document(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {

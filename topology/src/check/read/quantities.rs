@@ -33,7 +33,7 @@ const POLL_INTERVAL_RANGE: RangeInclusive<Duration> =
 const AGE_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 const REPLAY_WINDOW_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(2 * 3600);
 
-/// A size on disk, in bytes.
+/// Parses a `max_size` such as `4GiB` into bytes. Rejects a limit below [`MIN_SIZE_BYTES`] or above [`MAX_SIZE_BYTES`].
 pub(crate) fn parse_size(text: &str) -> ParseResult<u64> {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digit_count);
@@ -117,7 +117,7 @@ pub(crate) fn parse_rate(text: &str) -> ParseResult<u32> {
     }
 }
 
-/// Parses the age at which metrics expire.
+/// Parses how long a link keeps metrics: its `max_age`, or the `for` of its `hold`.
 pub(crate) fn parse_max_age(text: &str) -> ParseResult<Duration> {
     parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d")
 }

@@ -76,14 +76,15 @@ impl ErrorCollector {
         ReportedError(())
     }
 
-    /// Returns all errors, including those for values that YAML does not preserve as written. The YAML reader cannot
-    /// know whether the exact spelling matters: an alias may reuse the value as a header. Such an error is omitted if
-    /// the value already has another error, since one fix is enough.
-    pub(crate) fn into_errors(self, yaml_errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
+    /// Returns the recorded errors, followed by the `coercion_errors` of values that have no other error.
+    ///
+    /// A coercion error reports a number that YAML does not preserve as written, such as `1.10`, which becomes `1.1`.
+    /// If validation has also rejected that value, one error is enough.
+    pub(crate) fn into_errors(self, coercion_errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let mut errors = self.0.into_inner();
         let invalid_paths: HashSet<String> = errors.iter().map(|error| error.path.clone()).collect();
         errors.extend(
-            yaml_errors
+            coercion_errors
                 .into_iter()
                 .filter(|error| !invalid_paths.contains(&error.path)),
         );

@@ -4,6 +4,12 @@ use crate::check::read::agents::AgentDraft;
 use crate::check::read::value::{CheckResult, ConfigValue, borrow_result};
 use crate::model::{Endpoint, ListenProtocol, Machine};
 
+/// An agent's STOMP listener, as one client reaches it.
+pub(crate) struct AgentStompEndpoint {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) is_tls: bool,
+}
+
 /// The address of the STOMP listener of `agent`, and whether it uses TLS. The TLS listener is preferred. On the same
 /// machine the address may be loopback. From another machine it is the agent's `host`, or else the IP address that it
 /// listens on.
@@ -11,7 +17,7 @@ pub(crate) fn resolve_agent_endpoint(
     agent: &AgentDraft<'_>,
     client_host: Option<&str>,
     value: &ConfigValue<'_>,
-) -> CheckResult<(Endpoint, bool)> {
+) -> CheckResult<AgentStompEndpoint> {
     let name = agent.node.name;
     let listeners = borrow_result(&agent.node.listeners)?;
     let tls_listener = listeners.get(ListenProtocol::Stomp.tls_key())?;
@@ -32,7 +38,7 @@ pub(crate) fn resolve_agent_endpoint(
 
     if listener.is_loopback() {
         if is_same_machine {
-            return Ok((ip_endpoint, is_tls));
+            return Ok(AgentStompEndpoint { endpoint: ip_endpoint, is_tls });
         }
 
         let message =
@@ -44,14 +50,14 @@ pub(crate) fn resolve_agent_endpoint(
     if let Some(host) = host
         && (is_same_machine || machine != Machine::Unnamed)
     {
-        return Ok((Endpoint { host, port }, is_tls));
+        return Ok(AgentStompEndpoint { endpoint: Endpoint { host, port }, is_tls });
     }
 
     if listener.ip().is_unspecified() {
         let message = format!("the address of agent `{name}` is unknown");
         return Err(value.report_error(message, format!("give `{name}` a `host` that other nodes can reach")));
     }
-    Ok((ip_endpoint, is_tls))
+    Ok(AgentStompEndpoint { endpoint: ip_endpoint, is_tls })
 }
 
 #[cfg(test)]

@@ -228,7 +228,7 @@ pub enum BatchDecodeError {
 impl Batch {
     /// The lane in which the batch travels. A batch without an origin is fresh.
     pub fn lane(&self) -> Lane {
-        self.origin.as_ref().map_or(Lane::Fresh, |label| label.lane)
+        self.origin.as_ref().map_or(Lane::Fresh, |origin| origin.lane)
     }
 
     /// When the first and the last line were accepted.

@@ -51,18 +51,19 @@ impl TlsEndpoint {
         _ = timeout(REFRESH_TIMEOUT, self.probe_certificate()).await;
     }
 
-    async fn probe_certificate(&self) -> Option<()> {
-        let files = TlsClientCredentials::load(&self.client).await.ok()?;
+    /// Opens and closes a TLS session. The handshake records the certificate expiry.
+    async fn probe_certificate(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let credentials = TlsClientCredentials::load(&self.client).await?;
         let (stream, _) = match &self.proxy {
-            Some(proxy) => open_tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await.ok()?,
-            None => connect_with_path_watch(&self.endpoint, CONNECT_TIMEOUT).await.ok()?,
+            Some(proxy) => open_tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await?,
+            None => connect_with_path_watch(&self.endpoint, CONNECT_TIMEOUT).await?,
         };
 
-        let mut session = files.connect_and_record_expiry(stream, &self.endpoint).await.ok()?;
-        session.shutdown().await.ok()?;
+        let mut session = credentials.connect_and_record_expiry(stream, &self.endpoint).await?;
+        session.shutdown().await?;
 
         // Unread session tickets would turn the close into a reset, which the peer logs as an error.
-        tokio::io::copy(&mut session, &mut tokio::io::sink()).await.ok()?;
-        Some(())
+        tokio::io::copy(&mut session, &mut tokio::io::sink()).await?;
+        Ok(())
     }
 }

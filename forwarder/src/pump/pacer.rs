@@ -37,6 +37,10 @@ pub struct LinkPacer {
 }
 
 /// A link's `max_rate` and its usage, tracked by virtual scheduling. All queues of the link share it.
+///
+/// Each batch moves a timestamp forward by the time that its lines take at the allowed rate. At 1,000 lines per second,
+/// 500 backlog lines add 0.5 s to `busy_until`, and 5 s to `backlog_busy_until`. The backlog may send again at the
+/// earlier of the two times: when the link has spare rate, or when its guaranteed tenth is due.
 #[derive(Debug)]
 struct LinkRateLimit {
     /// Lines per second; `None` without a limit.

@@ -187,7 +187,8 @@ pub async fn consume_with_reconnect<O, C, S, F>(
 
         let end = match subscribe_result {
             Ok((source, driver)) => {
-                let mut poison_detector = PoisonDetector::new(false);
+                let is_ordered = false;
+                let mut poison_detector = PoisonDetector::new(is_ordered);
                 let stop_session = stop.child_token();
                 let pumping = sinks.pump_subscription(source, sink, &mut poison_detector, &stop_session);
                 let consuming = run_with_subscription_driver(pumping, driver, watch, &stop_session);

@@ -98,19 +98,22 @@ impl SeriesDecoder {
 
         let has_evicted = self.dictionary.sweep_if_due();
         if has_evicted {
-            self.compact_names().ok_or(SeriesDecodeError::DictionaryFull)?;
+            self.compact_names()?;
         }
         Ok(())
     }
 
     /// Compacts `names`, dropping the names of evicted series.
-    fn compact_names(&mut self) -> Option<()> {
+    fn compact_names(&mut self) -> Result<(), SeriesDecodeError> {
         let old_names = std::mem::take(&mut self.names);
         for (key, name_bytes) in self.dictionary.keys_mut() {
             old_names.read(key.first_span, name_bytes, &mut self.name_buffer);
-            key.first_span = self.names.add(&self.name_buffer)?;
+            key.first_span = self
+                .names
+                .add(&self.name_buffer)
+                .ok_or(SeriesDecodeError::DictionaryFull)?;
         }
-        Some(())
+        Ok(())
     }
 
     /// Adds the series with the last literal name. Returns its index, or `None` if the dictionary is full.

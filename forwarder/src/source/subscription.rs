@@ -5,7 +5,7 @@
 //! cause a disconnect.
 //!
 //! ```text
-//! socket --> driver, which checks each message --batches--> Subscription --Lease--> the pump
+//! socket --> driver, which checks each message --batches--> StompSubscription --Lease--> the pump
 //!              ^                                                |
 //!              +----------------outcome-------------------------+
 //! ```
@@ -109,8 +109,11 @@ struct SharedSubscriptionState {
     overrun: PrefetchOverrun,
     /// Set by the driver: why it stopped.
     driver_exit: OnceLock<SubscriptionExit>,
-    /// Set by the driver: the messages that were unfinished when it stopped. If the sink still writes them, their
-    /// redelivery must be skipped.
+    /// Set by the driver: the sequence numbers of the messages that were unfinished when it stopped.
+    ///
+    /// These messages can no longer be acknowledged, so the upstream will redeliver them. The sink may still finish
+    /// writing one. The subscription then passes its entry to [`DeliveryObserver::record_message`], so that the
+    /// redelivery is skipped as a duplicate.
     unfinished_records: OnceLock<HashMap<MessageKey, MessageRecord>>,
 }
 
@@ -237,13 +240,13 @@ impl StompSubscription {
         message: MessageKey,
         outcome: LeasedBatchOutcome,
     ) -> Result<(), SourceError> {
-        let orphans = self
+        let unfinished_messages = self
             .shared
             .unfinished_records
             .get()
             .ok_or_else(|| self.exit_error())?;
         if matches!(outcome, LeasedBatchOutcome::Accepted)
-            && let Some(record) = orphans.get(&message)
+            && let Some(record) = unfinished_messages.get(&message)
             && !self.batches.has_batches_of(message)
         {
             let pending_record = self.hooks.observer.record_message(record.clone());

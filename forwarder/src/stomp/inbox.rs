@@ -16,7 +16,7 @@ const MAX_COMMAND_BYTES: usize = 16;
 /// The size limits of one frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameLimits {
-    /// A longer head is shortened; see [`take_head::strip_unused_headers`].
+    /// A longer head is shortened; see [`head::strip_unused_headers`].
     pub(super) max_head_bytes: usize,
     /// A longer body is truncated.
     pub(super) max_body_bytes: usize,

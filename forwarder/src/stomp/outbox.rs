@@ -11,7 +11,7 @@ const MIN_ZERO_COPY_BYTES: usize = 4 * 1024;
 /// Bytes that are waiting to be written. [`Buf`] consumes them from the front.
 #[derive(Debug, Default)]
 pub(super) struct FrameOutbox {
-    /// The bytes before [`Self::tail_mut`]. No element is empty.
+    /// The bytes before `tail`. No element is empty.
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
 }

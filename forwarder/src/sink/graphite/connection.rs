@@ -52,6 +52,10 @@ pub(super) enum SocketEvent {
 }
 
 /// The current time. It records the earliest pending deadline that was checked, so the pool needs no timer list.
+///
+/// Each time the pool advances, it evaluates its rules with a new tracker, and then sleeps until `next_deadline`. A
+/// rule that must fire without a socket event therefore has to use [`Self::poll_due`]. Comparing a time with `now`
+/// schedules no wakeup.
 pub(super) struct DeadlineTracker {
     pub(super) now: Instant,
     pub(super) next_deadline: Cell<Option<Instant>>,

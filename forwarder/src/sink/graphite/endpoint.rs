@@ -29,6 +29,8 @@ const PROXY_SUSPICION_DURATION: Duration = Duration::from_secs(60);
 const SLOWNESS_MEMORY_DURATION: Duration = Duration::from_secs(600);
 /// Extra round trips that the window covers, to allow for connection setup and teardown.
 const EXTRA_ROUND_TRIPS: u32 = 10;
+/// The most that those round trips add to the target latency.
+const MAX_ROUND_TRIP_ALLOWANCE: Duration = MIN_TRUSTED_AGE;
 /// How long Graphite should take to read a window, without the round trips.
 const TARGET_READ_TIME: Duration = SLOW_RESPONSE_TIME;
 /// With strict ordering, Graphite is idle until each FIN is classified, so each connection carries more.
@@ -303,7 +305,7 @@ impl EndpointState {
         }
 
         let round_trips = self.session.min_latency.unwrap_or_default() * EXTRA_ROUND_TRIPS;
-        read_time + round_trips.min(MIN_TRUSTED_AGE)
+        read_time + round_trips.min(MAX_ROUND_TRIP_ALLOWANCE)
     }
 
     fn open_connection(&mut self, role: ConnectionRole, context: &mut PoolContext, now: Instant) {

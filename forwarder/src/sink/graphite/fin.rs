@@ -27,6 +27,10 @@ const TIMEOUT_STEP_SECONDS: u64 = 5;
 pub(super) const SLOW_RESPONSE_TIME: Duration = Duration::from_secs(1);
 /// A response that takes this long is late, and may have been caused by a timeout.
 pub(super) const LATE_RESPONSE_TIME: Duration = Duration::from_secs(10);
+/// Another connection rules out a peer timeout only if it has stayed open this much longer.
+pub(super) const TIMEOUT_PROOF_MARGIN: Duration = SLOW_RESPONSE_TIME;
+/// How long a carrier waits for more lines after its first write, before its half-close is due.
+pub(super) const MAX_CARRIER_FILL_TIME: Duration = MIN_TRUSTED_AGE;
 /// No timeout is expected to close a younger connection. The manual requires at least 30 s.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -117,7 +121,7 @@ impl ReceivedFin {
         } else {
             self.silence
         };
-        possible_timeout + SLOW_RESPONSE_TIME
+        possible_timeout + TIMEOUT_PROOF_MARGIN
     }
 
     /// Whether the FIN arrived at exactly the age at which HAProxy gives up.
@@ -186,7 +190,7 @@ pub(super) fn classify_fin(fin: ReceivedFin, evidence: FinEvidence) -> Result<()
     }
 
     // A half-close timeout also closes probes.
-    if !is_late || evidence.min_half_close_timeout >= fin.latency + SLOW_RESPONSE_TIME {
+    if !is_late || evidence.min_half_close_timeout >= fin.latency + TIMEOUT_PROOF_MARGIN {
         return Ok(());
     }
 

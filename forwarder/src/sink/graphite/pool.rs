@@ -12,7 +12,7 @@ use topology::model::{Endpoint, GraphiteConfirmMode, GraphiteUpstream, LinkPacin
 
 use super::connection::{DeadlineTracker, PoolConnectionId, SocketAction, SocketEvent};
 use super::endpoint::{EndpointSession, EndpointState, FailureReport, PoolContext, PoolSettings};
-use super::fin::MIN_TRUSTED_AGE;
+use super::fin::MAX_CARRIER_FILL_TIME;
 use super::hung::HungEndpoints;
 use super::queue::{LeaseQueue, LineCallback};
 use super::server_event::ServerEvent;
@@ -357,7 +357,7 @@ impl GraphitePool {
     /// Includes the delay before the half-close, because Graphite cannot respond until then.
     pub(super) fn usual_pause(&self) -> Duration {
         match self.settings.confirm {
-            GraphiteConfirmMode::HalfClose => self.usual_pause + MIN_TRUSTED_AGE,
+            GraphiteConfirmMode::HalfClose => self.usual_pause + MAX_CARRIER_FILL_TIME,
             GraphiteConfirmMode::Kernel => self.usual_pause,
         }
     }

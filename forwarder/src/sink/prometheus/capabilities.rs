@@ -35,7 +35,9 @@ pub(super) async fn detect_capabilities(client: &mut RemoteWriteClient) -> Resul
     }
     client.verify_rejects_invalid_body(1).await?;
 
-    let empty_request = RemoteWriteEncoder::new(&client.sender, RemoteWriteVersion::V2, false).finish();
+    let has_plain_names = false;
+    let empty_request =
+        RemoteWriteEncoder::new(&client.sender, RemoteWriteVersion::V2, has_plain_names).finish();
     let supports_version_2 = matches!(
         client.post_with_retries(RemoteWriteVersion::V2, empty_request).await,
         Ok(RemoteWriteOutcome::Accepted)

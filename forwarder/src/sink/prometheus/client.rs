@@ -175,6 +175,10 @@ impl RemoteWriteClient {
     /// Checks whether the database stored a request whose response was lost. If it did, it accepts the last sample of
     /// each series again and rejects earlier samples (the witnesses) as out of order. Every batch needs a witness,
     /// because the database may have received some batches earlier.
+    ///
+    /// For example, a request had samples of one series at 10, 20 and 30 s. If it was stored, the database rejects
+    /// those at 10 and 20 s and accepts the one at 30 s. If it was not, the database stores the sample at 10 s, and the
+    /// check ends there. The probes are therefore real writes.
     pub(super) async fn probe_whether_stored(
         &mut self,
         request: &[&OutgoingSample],

@@ -37,6 +37,7 @@ pub(super) struct RemoteWriteJob {
 }
 
 impl RemoteWriteJob {
+    /// `batches` must not be empty. Numbers their samples, so that each `id` is an index into the states of the search.
     pub(super) fn new(mut batches: Vec<SampleBatch>, client: &RemoteWriteClient) -> Self {
         let mut database = client.database.lock();
         let max_time_ms = match database.clock_skew_ms {

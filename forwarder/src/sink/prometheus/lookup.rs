@@ -65,7 +65,7 @@ pub(super) async fn look_up_samples(
         absent_labels: AbsentLabels::new(),
         findings: FindingsBySample::default(),
     };
-    if lookup.run(group_by_series(samples)).await.is_none() {
+    if lookup.run(group_by_series(samples)).await.is_err() {
         tracing::debug!("remote read failed; pausing lookups of rejected samples");
         client.database.lock().readable_at = Some(Instant::now() + LOOKUP_RETRY_DELAY);
         return None;
@@ -89,6 +89,9 @@ fn group_by_series<'a>(samples: &[&'a OutgoingSample]) -> Vec<Vec<&'a OutgoingSa
     groups
 }
 
+/// A remote read request could not be built or sent, or its response was unusable.
+struct RemoteReadError;
+
 /// The remote read requests that explain one rejection.
 struct SampleLookup {
     client: RemoteWriteClient,
@@ -98,11 +101,11 @@ struct SampleLookup {
 }
 
 impl SampleLookup {
-    /// Looks up the samples of each series. Returns `None` if a request fails.
-    async fn run(&mut self, mut series: Vec<Vec<&OutgoingSample>>) -> Option<()> {
+    /// Looks up the samples of each series, and adds the results to `findings`.
+    async fn run(&mut self, mut series: Vec<Vec<&OutgoingSample>>) -> Result<(), RemoteReadError> {
         self.query_in_chunks(&series, LOOK_AHEAD_MS).await?;
         if self.error != OutOfOrder {
-            return Some(());
+            return Ok(());
         }
 
         // For a recent sample, the first query has already covered every timestamp that the database accepts.
@@ -120,7 +123,7 @@ impl SampleLookup {
         &mut self,
         mut series: &[Vec<&OutgoingSample>],
         look_ahead_ms: i64,
-    ) -> Option<()> {
+    ) -> Result<(), RemoteReadError> {
         let mut chunk_len = SERIES_IN_FIRST_REQUEST;
         while !series.is_empty() {
             let (chunk, remainder) = series.split_at(chunk_len.min(series.len()));
@@ -142,34 +145,49 @@ impl SampleLookup {
             chunk_len = series_per_response.clamp(1, MAX_SERIES_PER_REQUEST);
         }
 
-        Some(())
+        Ok(())
     }
 
     /// Sends one request, and returns the size of the response.
-    async fn query_series(&mut self, series: &[Vec<&OutgoingSample>], look_ahead_ms: i64) -> Option<usize> {
+    async fn query_series(
+        &mut self,
+        series: &[Vec<&OutgoingSample>],
+        look_ahead_ms: i64,
+    ) -> Result<usize, RemoteReadError> {
         let has_plain_names = self.client.has_plain_names();
         let mut queries = Vec::new();
         let mut request = Vec::new();
         for samples in series {
             let start_ms = samples[0].time_ms;
-            let end_ms = samples.last()?.time_ms.saturating_add(look_ahead_ms);
-            let query = RemoteReadQuery::new(&samples[0].entry, has_plain_names, start_ms..=end_ms).ok()?;
+            let end_ms = samples
+                .last()
+                .ok_or(RemoteReadError)?
+                .time_ms
+                .saturating_add(look_ahead_ms);
+            let query = RemoteReadQuery::new(&samples[0].entry, has_plain_names, start_ms..=end_ms)
+                .map_err(|_| RemoteReadError)?;
             query.append_to_request(&self.absent_labels, &mut request);
             queries.push(query);
         }
 
-        let body = self.client.remote_read(snappy_compress(&request)).await?;
-        if snap::raw::decompress_len(&body).ok()? > MAX_RESPONSE_BYTES {
-            return None;
+        let body = self
+            .client
+            .remote_read(snappy_compress(&request))
+            .await
+            .ok_or(RemoteReadError)?;
+        if snap::raw::decompress_len(&body).map_err(|_| RemoteReadError)? > MAX_RESPONSE_BYTES {
+            return Err(RemoteReadError);
         }
-        let response = snap::raw::Decoder::new().decompress_vec(&body).ok()?;
+        let response = snap::raw::Decoder::new()
+            .decompress_vec(&body)
+            .map_err(|_| RemoteReadError)?;
 
         let mut results = ProtobufReader(&response);
         let mut extra_labels = AbsentLabels::new();
         for (query, samples) in queries.iter().zip(series) {
             let stored_series = query
                 .parse_result(&mut results, &self.absent_labels, &mut extra_labels)
-                .ok()?;
+                .map_err(|_| RemoteReadError)?;
             for sample in samples {
                 if let Some(finding) = compare_with_stored(sample, &stored_series, self.error) {
                     self.findings.insert(sample.id, finding);
@@ -178,7 +196,7 @@ impl SampleLookup {
         }
         self.absent_labels.append(&mut extra_labels);
 
-        Some(response.len())
+        Ok(response.len())
     }
 }
 

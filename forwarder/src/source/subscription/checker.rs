@@ -43,6 +43,16 @@ pub(super) enum MessageAction {
     AwaitUpgrade,
 }
 
+/// Who sent the lines of a message.
+enum LineSender<'a> {
+    /// An ordinary producer. The lines are the body of the message.
+    Producer,
+    /// A node of another mesh, with the decoded lines.
+    OtherMesh(&'a [u8]),
+    /// A node of this mesh, with the decoded content and its batch.
+    OwnMesh(&'a [u8], Batch),
+}
+
 /// Checks the messages of one session.
 pub(super) struct MessageChecker {
     pub(super) hooks: SubscriptionHooks,
@@ -77,8 +87,7 @@ impl MessageChecker {
 
         match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
             Ok(Some(decoded)) => self.check_node_batch(key, message, decoded),
-            // The message is from an ordinary producer.
-            Ok(None) => CheckedMessage::without_record(self.validate_lines(message, None, None)),
+            Ok(None) => CheckedMessage::without_record(self.validate_lines(message, LineSender::Producer)),
             Err(error @ WireError::UnsupportedVersion(_)) => {
                 self.warn_of_newer_version(message, &error);
                 CheckedMessage::without_record(MessageAction::AwaitUpgrade)
@@ -128,7 +137,7 @@ impl MessageChecker {
         if let Some(mesh) = &decoded.other_mesh {
             self.foreign_mesh_logger
                 .on_batch_received(mesh, &self.describe_message(message));
-            return self.validate_lines(message, Some(&decoded.content), None);
+            return self.validate_lines(message, LineSender::OtherMesh(&decoded.content));
         }
         if decoded.batch.parts.is_empty() {
             // Every part was a duplicate.
@@ -138,19 +147,19 @@ impl MessageChecker {
             return MessageAction::Accept(vec![decoded.into_batch()], None);
         }
 
-        self.validate_lines(message, Some(&decoded.content), Some(decoded.batch))
+        self.validate_lines(message, LineSender::OwnMesh(&decoded.content, decoded.batch))
     }
 
-    /// Validates the `decoded_lines` of a node's message, or else its body. If every line passes unchanged,
-    /// `node_batch` is forwarded as is. Otherwise only the valid lines are forwarded, as for an ordinary producer.
-    fn validate_lines(
-        &self,
-        message: &MessageFrame,
-        decoded_lines: Option<&[u8]>,
-        node_batch: Option<Batch>,
-    ) -> MessageAction {
-        let is_from_node = decoded_lines.is_some();
-        let lines = decoded_lines.unwrap_or(&message.body);
+    /// Validates the lines of a message. If every line passes unchanged, a batch from this mesh is forwarded as is.
+    /// Otherwise only the valid lines are forwarded, as for an ordinary producer.
+    fn validate_lines(&self, message: &MessageFrame, sender: LineSender<'_>) -> MessageAction {
+        let is_from_node = !matches!(sender, LineSender::Producer);
+        let (lines, node_batch) = match sender {
+            LineSender::Producer => (&message.body[..], None),
+            LineSender::OtherMesh(lines) => (lines, None),
+            LineSender::OwnMesh(lines, batch) => (lines, Some(batch)),
+        };
+
         let body = self
             .hooks
             .validator

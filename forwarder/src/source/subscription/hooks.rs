@@ -81,7 +81,7 @@ pub struct PendingDeadLetters {
     pub write: BoxFuture<'static, Result<(), SetAsideError>>,
 }
 
-/// The invalid lines could not be saved durably, so their message must not be acknowledged.
+/// Dead letters, or a batch to retry later, could not be saved on this node. Their message must not be acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SetAsideError(pub String);

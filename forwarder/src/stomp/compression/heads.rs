@@ -4,6 +4,9 @@
 //! A head is split into chunks after each newline and comma. The shape of a chunk is its text with each number replaced
 //! by `0`. Both ends cache recent shapes, each with its last numbers. A chunk is encoded as one tag byte,
 //! `shape_index << 1 | has_deltas`, followed by any deltas.
+//!
+//! For example, the line `receipt:41` has the shape `receipt:0` and the number 41. If the next head contains
+//! `receipt:42`, that line takes two bytes: the tag of the cached shape, and the delta 1.
 
 use std::io::Write as _;
 

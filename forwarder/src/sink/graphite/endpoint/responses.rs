@@ -15,7 +15,7 @@ use crate::sink::graphite::connection::{
 };
 use crate::sink::graphite::fin::{
     ConnectionFailure, FIN_SETTLE_DELAY, FinEvidence, LATE_RESPONSE_TIME, MIN_TRUSTED_AGE, ReceivedFin,
-    SLOW_RESPONSE_TIME, classify_fin,
+    SLOW_RESPONSE_TIME, TIMEOUT_PROOF_MARGIN, classify_fin,
 };
 use crate::sink::graphite::server_event::ServerEvent;
 use crate::window::AckSample;
@@ -30,6 +30,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(RESPONSE_TIMEOUT.as_secs() /
 const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A peer that closes a connection before this age may be a proxy without a backend. A later close is an idle timeout.
 const MAX_EARLY_CLOSE_AGE: Duration = Duration::from_secs(30);
+/// From this age, the peer may close a connection without lines, and that is not a failure.
+const MIN_IDLE_CLOSE_AGE: Duration = SLOW_RESPONSE_TIME;
+/// A connection is overtaken only by one that was half-closed at least this much later.
+const MIN_OVERTAKE_GAP: Duration = SLOW_RESPONSE_TIME;
+/// For this long, a probe response shows that Graphite is serving other connections.
+const MAX_PROBE_EVIDENCE_AGE: Duration = MIN_TRUSTED_AGE;
 /// A non-empty probe counts as evidence only if it completes within this time. Otherwise Graphite may have been stuck.
 const MAX_LINE_PROBE_LATENCY: Duration = Duration::from_secs(2);
 /// A pickle port closes the connection on receiving these bytes, while a plaintext port ignores them. Sending them on
@@ -183,8 +189,8 @@ impl EndpointState {
 
         // A timeout closes every probe after the same delay, so a late response counts only if another probe has waited
         // longer. A carrier cannot prove this, because a proxy resets its timer while it forwards data.
-        let may_be_timeout =
-            latency >= LATE_RESPONSE_TIME && latency + SLOW_RESPONSE_TIME > self.min_half_close_timeout(now);
+        let may_be_timeout = latency >= LATE_RESPONSE_TIME
+            && latency + TIMEOUT_PROOF_MARGIN > self.min_half_close_timeout(now);
 
         self.session.probed_at = Some(now);
         self.session.longest_probe_wait = self.session.longest_probe_wait.max(latency);
@@ -248,7 +254,7 @@ impl EndpointState {
         let is_overtaken = |connection: &GraphiteConnection| {
             connection
                 .awaiting_fin_since()
-                .is_some_and(|waiting_since| waiting_since + SLOW_RESPONSE_TIME <= half_closed_at)
+                .is_some_and(|waiting_since| waiting_since + MIN_OVERTAKE_GAP <= half_closed_at)
         };
 
         let has_overtaken_empty_probe = self.probes().any(|probe| probe.bytes == 0 && is_overtaken(probe));
@@ -362,8 +368,8 @@ impl EndpointState {
         }
 
         // Carbon can lose track of a connection that arrived just as its cache filled up, while serving all others.
-        let may_be_starved =
-            usual_pause >= SLOW_RESPONSE_TIME && is_recent(connection.probed_at, MIN_TRUSTED_AGE, timer.now);
+        let may_be_starved = usual_pause >= SLOW_RESPONSE_TIME
+            && is_recent(connection.probed_at, MAX_PROBE_EVIDENCE_AGE, timer.now);
         if may_be_starved && let Some(pause) = self.last_pause {
             let latency_allowance = 2 * self.last_latency.unwrap_or(RESPONSE_TIMEOUT);
             let timeout = STARVATION_TIMEOUT + latency_allowance;
@@ -430,7 +436,7 @@ impl EndpointState {
             is_running: witness_age.is_some() && !has_peer_closed_another,
             min_idle_timeout: witness_age
                 .unwrap_or_default()
-                .max(self.last_witness_lifetime.saturating_sub(SLOW_RESPONSE_TIME)),
+                .max(self.last_witness_lifetime.saturating_sub(TIMEOUT_PROOF_MARGIN)),
             min_half_close_timeout: self.min_half_close_timeout(now),
             is_slow: is_recent(self.slow_response_at, SLOWNESS_MEMORY_DURATION, now),
             is_proxy_suspected: self.is_dead_backend_suspected(now) || is_young_and_unwitnessed,
@@ -496,7 +502,7 @@ impl EndpointState {
 
         // Closing an idle connection is not a failure. If the peer is down, the next connection attempt will fail.
         let is_idle_close =
-            failure.is_closed_by_peer() && !connection.has_unconfirmed_lines() && age >= SLOW_RESPONSE_TIME;
+            failure.is_closed_by_peer() && !connection.has_unconfirmed_lines() && age >= MIN_IDLE_CLOSE_AGE;
         if is_idle_close || connection.role == ConnectionRole::Probe {
             return;
         }

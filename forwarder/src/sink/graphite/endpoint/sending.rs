@@ -12,8 +12,8 @@ use crate::sink::graphite::connection::{
     UnconfirmedWrite, is_recent,
 };
 use crate::sink::graphite::fin::{
-    FIN_SETTLE_DELAY, HAPROXY_CONNECT_TIMEOUT, LATE_RESPONSE_TIME, MAX_PROXY_BUFFER_BYTES, MAX_TIMER_LAG,
-    MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME,
+    FIN_SETTLE_DELAY, HAPROXY_CONNECT_TIMEOUT, LATE_RESPONSE_TIME, MAX_CARRIER_FILL_TIME,
+    MAX_PROXY_BUFFER_BYTES, MAX_TIMER_LAG, MIN_TRUSTED_AGE, SLOW_RESPONSE_TIME,
 };
 use crate::window::INITIAL_WINDOW_BYTES;
 
@@ -27,6 +27,16 @@ const LINE_PROBE_DELAY: Duration = Duration::from_secs(7);
 /// The minimum interval between half-closes once the source has stopped. Each receipt frees capacity for a few more
 /// lines, which would otherwise get their own connection.
 const MIN_HALF_CLOSE_INTERVAL: Duration = Duration::from_millis(10);
+/// Another probe may be opened once all outstanding probes are this old.
+const EXTRA_PROBE_DELAY: Duration = MIN_TRUSTED_AGE;
+/// The minimum time between a successful non-empty probe and the next one for the same carrier.
+const LINE_PROBE_INTERVAL: Duration = MIN_TRUSTED_AGE;
+/// An open probe is closed at this age if no lines are unconfirmed.
+const UNUSED_PROBE_TIMEOUT: Duration = SLOW_RESPONSE_TIME;
+/// A carrier that has had no lines is closed at this age.
+const UNUSED_CARRIER_TIMEOUT: Duration = LATE_RESPONSE_TIME;
+/// The delay between the end of one probe of a hung endpoint and the next probe.
+const HUNG_PROBE_INTERVAL: Duration = LATE_RESPONSE_TIME;
 /// Maximum number of outstanding probes.
 const MAX_PROBES: usize = 3;
 /// A pause is recent until the next probe has had time to complete.
@@ -313,10 +323,10 @@ impl EndpointState {
         match connection.role {
             // An idle timeout could fire on an old carrier just as it is half-closed.
             ConnectionRole::Carrier => {
-                connection.bytes == 0 && timer.poll_due(connection.opened_at + LATE_RESPONSE_TIME)
+                connection.bytes == 0 && timer.poll_due(connection.opened_at + UNUSED_CARRIER_TIMEOUT)
             }
             ConnectionRole::Probe => {
-                !self.has_unconfirmed_lines() && timer.poll_due(connection.opened_at + SLOW_RESPONSE_TIME)
+                !self.has_unconfirmed_lines() && timer.poll_due(connection.opened_at + UNUSED_PROBE_TIMEOUT)
             }
             ConnectionRole::Witness => false,
         }
@@ -347,7 +357,7 @@ impl EndpointState {
         // A single probe may be stuck, for example on one backend of a load balancer.
         let are_all_probes_old = self
             .probes()
-            .all(|probe| timer.poll_due(probe.opened_at + MIN_TRUSTED_AGE));
+            .all(|probe| timer.poll_due(probe.opened_at + EXTRA_PROBE_DELAY));
         if !are_all_probes_old || self.probes().count() >= MAX_PROBES {
             return false;
         }
@@ -360,7 +370,7 @@ impl EndpointState {
         }
 
         // A probe also detects the recovery of a hung endpoint.
-        self.is_hung(timer.now) && self.has_probe_interval_passed(LATE_RESPONSE_TIME, timer)
+        self.is_hung(timer.now) && self.has_probe_interval_passed(HUNG_PROBE_INTERVAL, timer)
     }
 
     /// Whether `carrier` needs evidence that Graphite is reading.
@@ -391,7 +401,7 @@ fn needs_line_probe(carrier: &GraphiteConnection, now: Instant) -> bool {
     let Some(waiting_since) = carrier.awaiting_fin_since() else {
         return false;
     };
-    now >= waiting_since + LINE_PROBE_DELAY && !is_recent(carrier.line_probed_at, MIN_TRUSTED_AGE, now)
+    now >= waiting_since + LINE_PROBE_DELAY && !is_recent(carrier.line_probed_at, LINE_PROBE_INTERVAL, now)
 }
 
 /// Whether `carrier` should stop waiting for more lines, and the response to a half-close could now be distinguished
@@ -405,7 +415,8 @@ fn is_receipt_due(
     let Some(oldest_write_at) = carrier.oldest_write_at() else {
         return false;
     };
-    let is_complete = carrier.is_full() || should_flush || timer.poll_due(oldest_write_at + MIN_TRUSTED_AGE);
+    let is_complete =
+        carrier.is_full() || should_flush || timer.poll_due(oldest_write_at + MAX_CARRIER_FILL_TIME);
 
     // Around this time, the FIN from a proxy that gives up could look like a prompt response.
     let proxy_timeout_at = carrier.opened_at + HAPROXY_CONNECT_TIMEOUT;

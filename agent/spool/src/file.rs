@@ -180,7 +180,7 @@ pub(super) struct SpoolDirectory {
     database: Option<File>,
     /// Open for as long as `database`.
     wal_files: Option<WalFiles>,
-    /// `MissingOrEmpty` if the disk was too full to create the spool.
+    /// `None` if the disk was too full to create the spool.
     lock: Option<File>,
 }
 

@@ -26,7 +26,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use forwarder::{Epoch, TimeRange, WallTime};
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction};
 
 use crate::file;
 use crate::ids::{BatchRowId, LinkRowId};
@@ -36,7 +36,7 @@ use crate::tables::bodies::BodyReader;
 use crate::tables::salvage::batch_row::SalvagedBatchRow;
 use crate::tables::salvage::progress::{self, SalvageTotals, UnfinishedSalvage};
 use crate::tables::tally::{self, TallyChanges};
-use batch::{CopiedBatch, CorruptRowError, SalvagedBatch, is_only_held, read_batch};
+use batch::{CopiedBatch, CorruptRowError, SalvageContext, SalvagedBatch, is_only_held, read_batch};
 use body::SalvageSeqAllocator;
 use cursor::SalvageCursor;
 use routing::LinkWithConfig;
@@ -124,7 +124,7 @@ impl SalvageJob {
     /// carry its queue. Call [`SalvageJob::on_slice_committed`] after the commit.
     pub(super) fn copy_slice(
         &mut self,
-        tx: &Connection,
+        tx: &Transaction<'_>,
         links: &[LinkWithConfig<'_>],
         now: WallTime,
     ) -> Result<SalvageSlice, rusqlite::Error> {
@@ -149,7 +149,9 @@ impl SalvageJob {
                 is_finished = true;
                 break;
             };
-            if is_only_held(corrupt_db, tx, id) {
+
+            let context = SalvageContext { corrupt_db, new_db: tx, links, salvage_epoch: self.epoch };
+            if is_only_held(context, id) {
                 continue;
             }
 
@@ -167,7 +169,7 @@ impl SalvageJob {
 
             match read_result {
                 Ok(Some(SalvagedBatch::Intact(row, body))) => {
-                    match row.copy_to_new_file(&body, corrupt_db, self.epoch, tx, links, &mut tallies) {
+                    match row.copy_to_new_file(&body, context, &mut tallies) {
                         Ok(batch) => {
                             totals.batches += 1;
                             totals.lines += batch.lines;
@@ -181,7 +183,7 @@ impl SalvageJob {
                 Ok(Some(SalvagedBatch::CorruptBody(row))) => {
                     totals.unreadable_batches += 1;
                     slice.bytes += row.stored_bytes();
-                    match row.record_loss(corrupt_db, self.epoch, tx, links, &mut tallies, now) {
+                    match row.record_loss(context, &mut tallies, now) {
                         Ok(lines) => totals.lost_lines += lines,
                         Err(error) if is_constraint_violation(&error) => totals.unreadable_batches += 1,
                         Err(error) => return Err(error),

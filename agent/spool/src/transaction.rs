@@ -264,7 +264,9 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Appends a sealed batch for its link set with this node's next sequence number, and stores its dead letters.
     pub fn append(&mut self, sealed: &SealedBatch) -> Result<(), rusqlite::Error> {
-        self.append_with_own_seq(sealed, None, None, Lane::Fresh)
+        let hops = None;
+        let original_id = None;
+        self.append_with_own_seq(sealed, hops, original_id, Lane::Fresh)
     }
 
     /// Appends a batch from another node, unless it is a duplicate. If only its sequence number was seen before, it is
@@ -275,10 +277,10 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Result<InsertOutcome, rusqlite::Error> {
         let PeerBatch { id: global_id, hops, checksum, accepted_at, .. } = peer_batch;
 
-        let (record, earlier) = peer_batch.dedup_record_names(&self.config.node);
+        let (record, alternate_record) = peer_batch.dedup_record_names(&self.config.node);
         let arrival = self.table_cache.seq_records.record_unless_duplicate(
             self.tx,
-            [&record, &earlier],
+            [&record, &alternate_record],
             global_id,
             *checksum,
             *accepted_at,
@@ -297,7 +299,7 @@ impl<'a> SpoolTransaction<'a> {
         let first_row = self.effects.next_id;
         match &peer_batch.stored_as {
             PeerBatchStorage::Unchanged(sealed) if arrival == DedupOutcome::New => {
-                let label = BatchIdentity {
+                let identity = BatchIdentity {
                     identity_id: NameTables::find_or_insert_identity(
                         self.tx,
                         &global_id.origin,
@@ -310,7 +312,7 @@ impl<'a> SpoolTransaction<'a> {
                     original_id: None,
                     lane: peer_batch.lane,
                 };
-                self.append_batch(sealed, label)?;
+                self.append_batch(sealed, identity)?;
             }
             _ => self.append_renumbered(peer_batch)?,
         }
@@ -351,19 +353,19 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Records a processed message: its send sequence number, and the batches that a consumer has written.
     pub(super) fn record_processed_message(&mut self, message: &MessageRecord) {
-        let MessageRecord { origin: label, parts, accepted_at, send_seq, .. } = message;
+        let MessageRecord { origin, parts, accepted_at, send_seq, .. } = message;
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.seq_records.add_with_accept_time(
-                SeqRecordKind::Origin(&label.node),
-                label.epoch,
+                SeqRecordKind::Origin(&origin.node),
+                origin.epoch,
                 seqs,
                 *accepted_at,
             );
             self.seq_records.written_batches.extend(parts);
         }
 
-        if let Some(sender) = label.hops.last()
+        if let Some(sender) = origin.hops.last()
             && let Some(send_seq) = send_seq
         {
             self.seq_records
@@ -393,8 +395,8 @@ impl<'a> SpoolTransaction<'a> {
         lane: Lane,
     ) -> Result<(), rusqlite::Error> {
         if sealed.lines > 0 {
-            let label = self.allocate_own_seq(sealed.link_set)?;
-            self.append_batch(sealed, BatchIdentity { hops, original_id, lane, ..label })?;
+            let identity = self.allocate_own_seq(sealed.link_set)?;
+            self.append_batch(sealed, BatchIdentity { hops, original_id, lane, ..identity })?;
         }
 
         for dead_letter in &sealed.dead_letters {
@@ -430,18 +432,18 @@ impl<'a> SpoolTransaction<'a> {
     fn append_batch(
         &mut self,
         sealed: &SealedBatch,
-        label: BatchIdentity<'_>,
+        identity: BatchIdentity<'_>,
     ) -> Result<(), rusqlite::Error> {
         let accepted = BatchTotals { lines: sealed.original_lines.into(), ..sealed.amount() };
         self.tallies
-            .add(LinkRowId::NODE, &label.origin, TallyAccount::Accepted, accepted);
+            .add(LinkRowId::NODE, &identity.origin, TallyAccount::Accepted, accepted);
 
         let links = &self.config.link_sets[sealed.link_set].links;
         for &link in links {
             *self.effects.ingested_bytes.entry(link).or_default() += accepted.estimated_file_bytes();
         }
 
-        self.append_for_links(links, sealed, label)
+        self.append_for_links(links, sealed, identity)
     }
 
     /// Appends a batch and queues it for `links`.
@@ -449,16 +451,16 @@ impl<'a> SpoolTransaction<'a> {
         &mut self,
         links: &[LinkIndex],
         sealed: &SealedBatch,
-        label: BatchIdentity<'_>,
+        identity: BatchIdentity<'_>,
     ) -> Result<(), rusqlite::Error> {
         let id = self.effects.next_id;
         let is_inline = self.fits_inline(id, sealed.body.len());
         let queue = self.table_cache.names.queue_ids[self.config.link_sets[sealed.link_set].queue];
-        batches::insert(self.tx, id, queue, &label, sealed, is_inline)?;
+        batches::insert(self.tx, id, queue, &identity, sealed, is_inline)?;
 
         tracing::debug!(
             batch = %id,
-            number = GlobalBatchId { origin: Arc::clone(&label.origin), epoch: label.epoch, seq: label.seq }.to_public_string(),
+            number = GlobalBatchId { origin: Arc::clone(&identity.origin), epoch: identity.epoch, seq: identity.seq }.to_public_string(),
             lines = sealed.lines,
             links = ?links.iter().map(|&link| &self.config.links[link].name).collect::<Vec<_>>(),
             "batch appended"
@@ -467,11 +469,14 @@ impl<'a> SpoolTransaction<'a> {
         let amount = sealed.amount();
         self.effects.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
-            self.add_to_backlog(self.links[link].id, id, &label.origin, amount)?;
+            self.add_to_backlog(self.links[link].id, id, &identity.origin, amount)?;
             self.effects.last_appended[link] = id;
 
             if self.config.links[link].is_ordered_per_site {
-                let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
+                let site = identity
+                    .hops
+                    .and_then(|hops| hops.split(',').next())
+                    .unwrap_or_default();
                 self.effects
                     .site_ordered_rows
                     .push(SiteOrderedRow { link, row: id, site: site.to_owned() });
@@ -482,7 +487,7 @@ impl<'a> SpoolTransaction<'a> {
             recent.push(RecentBatch {
                 id,
                 link_set: sealed.link_set,
-                batch: build_outgoing_batch(sealed, label),
+                batch: build_outgoing_batch(sealed, identity),
             });
         }
 
@@ -508,14 +513,15 @@ impl<'a> SpoolTransaction<'a> {
         origin: &Arc<str>,
         amount: BatchTotals,
     ) -> Result<(), rusqlite::Error> {
-        deliveries::insert(self.tx, link, Queued, id, None)?;
+        let set_aside_reason = None;
+        deliveries::insert(self.tx, link, Queued, id, set_aside_reason)?;
         self.tallies.add(link, origin, TallyAccount::Accepted, amount);
         self.tallies.add(link, origin, TallyAccount::Backlog, amount);
         Ok(())
     }
 
     /// Removes the held or unacknowledged delivery of batch `id`. Returns `None` if `link` does not have it in `state`.
-    /// The caller must then call [`Self::deletion`] or requeue the batch.
+    /// The caller must then call [`Self::delete_unreferenced`] or requeue the batch.
     fn remove_confirmed_delivery(
         &mut self,
         link: LinkRowId,
@@ -640,16 +646,16 @@ impl<'a> SpoolTransaction<'a> {
 }
 
 /// The batch to send for a row.
-fn build_outgoing_batch(sealed: &SealedBatch, row: BatchIdentity<'_>) -> Batch {
-    let label = BatchOrigin {
-        node: row.origin,
-        epoch: row.epoch,
-        hops: batches::parse_hops(row.hops),
-        lane: row.lane,
+fn build_outgoing_batch(sealed: &SealedBatch, identity: BatchIdentity<'_>) -> Batch {
+    let origin = BatchOrigin {
+        node: identity.origin,
+        epoch: identity.epoch,
+        hops: batches::parse_hops(identity.hops),
+        lane: identity.lane,
         is_unawaited: sealed.is_unawaited,
     };
     let part = BatchPart {
-        seq: row.seq,
+        seq: identity.seq,
         lines: sealed.lines,
         raw_bytes: sealed.raw_bytes,
         body: sealed.body.clone(),
@@ -657,7 +663,7 @@ fn build_outgoing_batch(sealed: &SealedBatch, row: BatchIdentity<'_>) -> Batch {
     };
 
     Batch {
-        origin: Some(label),
+        origin: Some(origin),
         encoding: sealed.encoding,
         parts: vec![part],
         accepted_ms: sealed.accepted_at.first.0..=sealed.accepted_at.last.0,

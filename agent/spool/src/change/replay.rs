@@ -265,8 +265,8 @@ impl Spool {
         }
 
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
-        let mut numbers = match replay.sequence {
-            Some(numbers) => numbers,
+        let mut sequence = match replay.sequence {
+            Some(sequence) => sequence,
             None => ReplaySequence::with_random_epoch(&self.db)?,
         };
         let pattern = replay.pattern.as_ref();
@@ -280,7 +280,7 @@ impl Spool {
                     delivery,
                     pattern,
                     is_by_spool_command,
-                    &mut numbers,
+                    &mut sequence,
                     now,
                 )?;
                 delivery.lines = outcome.lines;
@@ -291,7 +291,7 @@ impl Spool {
             Ok(())
         })?;
 
-        replay.sequence = Some(numbers);
+        replay.sequence = Some(sequence);
         self.links[link].leases.on_rows_replayed(&requeued_ids);
         Ok(SpaceGrant::Now)
     }

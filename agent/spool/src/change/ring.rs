@@ -74,12 +74,12 @@ impl Spool {
             .map(|delivery| (delivery.batch, delivery.accepted_at))
             .collect();
         // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
-        let mut numbers = ring.sequence;
+        let mut sequence = ring.sequence;
         self.transact(|transaction| {
-            transaction.move_into_ring(link, state, &batches, &ring.shards, &mut numbers, now)
+            transaction.move_into_ring(link, state, &batches, &ring.shards, &mut sequence, now)
         })?;
 
-        ring.sequence = numbers;
+        ring.sequence = sequence;
         self.budget.is_headroom_lent = true;
         Ok(SpaceGrant::Now)
     }

@@ -114,25 +114,25 @@ impl Spool {
 
         let span = self.links[link].leases.next_span(lane);
         // A released lease is removed from the table as a whole, so all its rows must be leased now.
-        let mut reply = LeaseResponse::new(if span.is_released_lease() {
+        let mut collector = LeaseResponse::new(if span.is_released_lease() {
             usize::MAX
         } else {
             max_bytes
         });
-        let was_cached = self
-            .in_memory
-            .batch_cache
-            .lease(link, &self.config.link_sets, &span, &mut reply);
+        let was_cached =
+            self.in_memory
+                .batch_cache
+                .lease(link, &self.config.link_sets, &span, &mut collector);
         if !was_cached {
-            self.read_queued_batches(link, &span, &mut reply)?;
+            self.read_queued_batches(link, &span, &mut collector)?;
         }
-        let mut batches = reply.into_batches();
+        let mut batches = collector.into_batches();
 
         // An ordered link sends all its batches as fresh.
         let wire_lane = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         for LeasedBatch { batch, .. } in &mut batches {
-            if let Some(label) = &mut batch.origin {
-                label.lane = wire_lane;
+            if let Some(origin) = &mut batch.origin {
+                origin.lane = wire_lane;
             }
         }
 
@@ -171,12 +171,12 @@ impl Spool {
         self.in_memory.batch_cache = RecentBatchCache::default();
     }
 
-    /// Reads the batches in `span` that are queued for `link` from the file into `reply`.
+    /// Reads the batches in `span` that are queued for `link` from the file into `collector`.
     fn read_queued_batches(
         &mut self,
         link: LinkIndex,
         span: &LeaseSpan,
-        reply: &mut LeaseResponse,
+        collector: &mut LeaseResponse,
     ) -> Result<(), SpoolError> {
         let link_id = self.links[link].id;
         let names = &mut self.table_cache.names;
@@ -192,7 +192,7 @@ impl Spool {
 
         // Returns whether to read on. A corrupt batch is `None`.
         let on_batch = |id, batch| match batch {
-            Some(batch) => reply.try_add(id, batch),
+            Some(batch) => collector.try_add(id, batch),
             None => {
                 self.in_memory.corrupt_batches.insert(id);
                 true

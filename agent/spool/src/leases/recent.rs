@@ -86,14 +86,14 @@ impl RecentBatchCache {
         span.is_open_ended() && *span.rows.start() >= self.first
     }
 
-    /// Adds the batches in `span` that are queued for `link` to `reply`. Returns false if some of them may no longer be
+    /// Adds the batches in `span` that are queued for `link` to `collector`. Returns false if some of them may no longer be
     /// cached.
     pub(crate) fn lease(
         &self,
         link: LinkIndex,
         link_sets: &[LinkSet],
         span: &LeaseSpan,
-        reply: &mut LeaseResponse,
+        collector: &mut LeaseResponse,
     ) -> bool {
         if !self.covers(span) {
             return false;
@@ -108,7 +108,7 @@ impl RecentBatchCache {
                 continue;
             }
 
-            let has_capacity = reply.try_add(entry.id, entry.batch.clone());
+            let has_capacity = collector.try_add(entry.id, entry.batch.clone());
             if !has_capacity {
                 break;
             }

@@ -22,6 +22,8 @@ use crate::{Spool, SpoolError};
 const MIB: u64 = 1024 * 1024;
 /// A batch is compacted after it has been queued for this many ticks.
 const COMPACTION_DELAY_TICKS: usize = 10;
+/// A block has stopped draining if none of its batches was deleted for more than this many ticks.
+const DRAIN_TIMEOUT_TICKS: usize = 10;
 /// Fixed overhead per batch, in bytes. The cost of compacting a batch is its content length plus this overhead.
 const BATCH_OVERHEAD_COST: u64 = 1024;
 /// The cost of scanning one batch row.
@@ -43,6 +45,8 @@ const MAX_BLOCK_BYTES: u64 = 8 * MIB;
 /// Maximum span of acceptance times from a block's first segment to its last, because corruption may destroy a whole
 /// block.
 const MAX_BLOCK_TIME_SPAN: Duration = Duration::from_secs(600);
+/// A block is closed after this many ticks without a new segment. There is one tick per second.
+const MAX_BLOCK_IDLE_TICKS: u64 = MAX_BLOCK_TIME_SPAN.as_secs();
 /// Memory budget for the series dictionaries of all open blocks. Compaction gets whatever the readers are not using.
 const MAX_TOTAL_DICTIONARY_BYTES: usize = 32 * 1024 * 1024;
 /// A body compresses to less than a quarter of its content size.
@@ -211,7 +215,7 @@ impl Compactor {
         for group in self.groups.values_mut() {
             let Some(block) = &mut group.block else { continue };
             block.idle_ticks += 1;
-            if block.idle_ticks >= MAX_BLOCK_TIME_SPAN.as_secs() {
+            if block.idle_ticks >= MAX_BLOCK_IDLE_TICKS {
                 group.block = None;
             }
         }
@@ -219,18 +223,28 @@ impl Compactor {
             .retain(|_, group| group.block.is_some() || !group.pending.is_empty());
     }
 
-    /// Memory still available for series dictionaries. Closes all growing blocks if `readers` need their memory.
-    fn enforce_dictionary_budget(&mut self, readers: &BodyReaderPool) -> usize {
+    /// Closes all growing blocks if their series dictionaries use memory that the `readers` need.
+    ///
+    /// Writing a block and reading one both keep its dictionary in memory. They share one budget, in which the readers
+    /// take precedence. Closing a block loses nothing: its segments are already in the file, and the next segment of
+    /// its group starts a new block.
+    fn close_blocks_if_memory_is_short(&mut self, readers: &BodyReaderPool) {
         let available_bytes = MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes());
-        let used_bytes: usize = self.groups.values().map(CompactionGroup::dictionary_bytes).sum();
-        if used_bytes <= available_bytes {
-            return available_bytes - used_bytes;
+        if self.dictionary_bytes() > available_bytes {
+            for group in self.groups.values_mut() {
+                group.block = None;
+            }
         }
+    }
 
-        for group in self.groups.values_mut() {
-            group.block = None;
-        }
-        available_bytes
+    /// Bytes by which the dictionaries of the growing blocks may still grow.
+    fn spare_dictionary_bytes(&self, readers: &BodyReaderPool) -> usize {
+        MAX_TOTAL_DICTIONARY_BYTES.saturating_sub(readers.dictionary_bytes() + self.dictionary_bytes())
+    }
+
+    /// Memory used by the dictionaries of all growing blocks.
+    fn dictionary_bytes(&self) -> usize {
+        self.groups.values().map(CompactionGroup::dictionary_bytes).sum()
     }
 
     /// Assigns the next batches to their groups.
@@ -367,7 +381,7 @@ impl Spool {
     /// Compacts a slice within the rate limit. Returns whether more work may be ready.
     pub(super) fn compact_within_rate_limit(&mut self) -> Result<bool, SpoolError> {
         let compactor = &mut self.table_cache.compactor;
-        compactor.enforce_dictionary_budget(&self.table_cache.body_readers);
+        compactor.close_blocks_if_memory_is_short(&self.table_cache.body_readers);
         if compactor.tick_budget == 0 || !compactor.has_work() {
             return Ok(false);
         }
@@ -402,7 +416,8 @@ impl Spool {
             return self.run_expansion_step(block, batches);
         }
 
-        let spare_bytes = compactor.enforce_dictionary_budget(&self.table_cache.body_readers);
+        compactor.close_blocks_if_memory_is_short(&self.table_cache.body_readers);
+        let spare_bytes = compactor.spare_dictionary_bytes(&self.table_cache.body_readers);
 
         // A limit drops the blocks of all groups together.
         let group_count = compactor.groups.len().max(1) as u64;
@@ -498,7 +513,7 @@ impl Spool {
         }
         if let Some((&block, _)) = draining_blocks
             .iter()
-            .find(|(_, ticks)| **ticks > COMPACTION_DELAY_TICKS)
+            .find(|(_, ticks)| **ticks > DRAIN_TIMEOUT_TICKS)
         {
             draining_blocks.remove(&block);
             return Ok(Some(block));

@@ -1,11 +1,23 @@
 //! Copies one batch from a corrupt file into the new one.
+//!
+//! A batch consists of a row, a body, and one delivery for each of its links. They usually lie on different pages, so
+//! one may be corrupt while the others are intact:
+//!
+//! | row | body | outcome |
+//! |---|---|---|
+//! | intact | intact | the batch is copied |
+//! | corrupt | intact | the row is reconstructed with a new sequence number, and the batch is copied |
+//! | intact | corrupt | the batch is recorded as lost |
+//! | corrupt | corrupt | its size is unknown, so `balance` derives the loss from the tallies at the end |
+//!
+//! Corrupt deliveries do not lose the batch, because `routing` chooses its links again.
 
 use std::sync::Arc;
 
 use forwarder::crc::crc32c;
 use forwarder::{Epoch, TimeRange, WallTime};
-use rusqlite::Connection;
 use rusqlite::types::Value;
+use rusqlite::{Connection, Transaction};
 
 use super::body::{BodyMetadata, SalvageSeqAllocator};
 use super::routing::{self, LinkWithConfig};
@@ -21,6 +33,19 @@ use crate::tables::salvage::corrupt_file::{self, DeliveryRow};
 use crate::tables::tally::{self, TallyAccount, TallyChanges};
 use crate::tables::{deliveries, encoding, links, seen, segments};
 use crate::{BatchTotals, DropReason};
+
+/// The two files of a salvage, and the settings that apply to all of its batches.
+#[derive(Clone, Copy)]
+pub(super) struct SalvageContext<'a> {
+    /// The file to copy from. It is only read, and any read may fail.
+    pub(super) corrupt_db: &'a Connection,
+    /// The open transaction on the new file. The links and the tallies have already been copied into that file.
+    pub(super) new_db: &'a Transaction<'a>,
+    /// The configured links, in the order of the topology.
+    pub(super) links: &'a [LinkWithConfig<'a>],
+    /// A random epoch, from which the replacements for unreadable epochs are derived.
+    pub(super) salvage_epoch: Epoch,
+}
 
 /// A batch in the corrupt file.
 pub(super) enum SalvagedBatch {
@@ -39,14 +64,26 @@ impl From<rusqlite::Error> for CorruptRowError {
     }
 }
 
-/// Whether batch `id` is held and no link still needs it. On a read error, the batch counts as needed.
-pub(super) fn is_only_held(corrupt_db: &Connection, tx: &Connection, id: BatchRowId) -> bool {
-    let Ok(links) = links::all_ids(tx) else { return false };
-    let is_held = corrupt_file::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
-    is_held
-        && links
-            .iter()
-            .all(|&link| matches!(corrupt_file::read_delivery(corrupt_db, link, id), Ok(None)))
+/// Whether batch `id` is kept only for replays, so that the salvage can skip it.
+///
+/// Each link has its own state for a batch: one may have delivered it and hold it, while another still has it queued.
+/// On a read error, the batch counts as undelivered.
+pub(super) fn is_only_held(context: SalvageContext<'_>, id: BatchRowId) -> bool {
+    let SalvageContext { corrupt_db, new_db, .. } = context;
+    let Ok(links) = links::all_ids(new_db) else {
+        return false;
+    };
+
+    let is_held_by_any_link = corrupt_file::has_delivery(corrupt_db, &links, Held, id).unwrap_or(false);
+    if !is_held_by_any_link {
+        return false;
+    }
+
+    links.iter().all(|&link| {
+        // A held delivery is finished, so this lookup does not return it.
+        let unfinished_delivery = corrupt_file::read_delivery(corrupt_db, link, id);
+        matches!(unfinished_delivery, Ok(None))
+    })
 }
 
 /// Reads batch `id`; `None` if there is none.
@@ -59,16 +96,21 @@ pub(super) fn read_batch(
         return Ok(None);
     };
 
+    // An uncompacted body is in the `body` table or, if it is small, inline in the row.
     let stored_body = corrupt_file::read_body(corrupt_db, id).or(inline);
     if let Some(body) = stored_body
         && crc32c(&body) == checksum
     {
+        // The batch has a body of its own, so its copy must not refer to a block.
         row.block = None;
         return Ok(Some(SalvagedBatch::Intact(row, body)));
     }
 
-    // The batch may have been compacted into a block.
-    match bodies.read_unverified(corrupt_db, id, row.block, None) {
+    // The batch may have been compacted into a block, which has its own checksums.
+    let Some(block) = row.block else {
+        return Ok(Some(SalvagedBatch::CorruptBody(row)));
+    };
+    match bodies.read_from_block(corrupt_db, id, block) {
         Ok(Some(body)) => Ok(Some(SalvagedBatch::Intact(row, Vec::from(body)))),
         Ok(None) | Err(_) => Ok(Some(SalvagedBatch::CorruptBody(row))),
     }
@@ -80,6 +122,7 @@ pub(super) struct CopiedBatch {
     pub(super) accepted_at: TimeRange,
     pub(super) bytes: u64,
     pub(super) queued_links: Vec<LinkRowId>,
+    /// The links that have set it aside, each with the reason.
     pub(super) set_aside: Vec<(LinkRowId, String)>,
 }
 
@@ -129,40 +172,44 @@ impl SalvagedBatchRow {
         Some(SalvagedBatch::Intact(row, body))
     }
 
-    /// Copies the batch with its `body` and deliveries in transaction `tx`. For a compacted batch, also copies its
-    /// block.
+    /// Copies the batch with its `body` and unfinished deliveries. For a compacted batch, copies its block instead of
+    /// the body.
     pub(super) fn copy_to_new_file(
         mut self,
         body: &[u8],
-        corrupt_db: &Connection,
-        salvage_epoch: Epoch,
-        tx: &Connection,
-        links: &[LinkWithConfig<'_>],
+        context: SalvageContext<'_>,
         tallies: &mut TallyChanges,
     ) -> Result<CopiedBatch, rusqlite::Error> {
-        let (origin, epoch) = self.resolve_identity(corrupt_db, salvage_epoch, tx)?;
-        let identity = NameTables::find_or_insert_identity(tx, &origin, epoch)?;
-        let deliveries = routing::recover_deliveries(corrupt_db, tx, links, self.id, self.queue, Some(body))?;
+        let SalvageContext { corrupt_db, new_db, .. } = context;
+        let (origin, epoch) = self.resolve_identity(context)?;
+        let identity_id = NameTables::find_or_insert_identity(new_db, &origin, epoch)?;
+        let deliveries = routing::recover_deliveries(context, self.id, self.queue, Some(body))?;
+
+        // A reconstructed row has no queue yet.
         if self.queue.is_none()
             && let Some(delivery) = deliveries.first()
         {
-            self.set_queue_from_link(tx, delivery.link)?;
+            self.set_queue_from_link(new_db, delivery.link)?;
         }
 
-        self.insert(tx, identity)?;
+        self.insert(new_db, identity_id)?;
         match self.block {
-            Some(block) => segments::salvage_block(corrupt_db, tx, block)?,
-            None => bodies::insert_body(tx, self.id, body)?,
+            Some(block) => segments::salvage_block(corrupt_db, new_db, block)?,
+            None => bodies::insert_body(new_db, self.id, body)?,
         }
 
         let mut queued_links = Vec::new();
         let mut set_aside = Vec::new();
         for DeliveryRow { link, state, reason } in deliveries {
-            deliveries::insert(tx, link, state, self.id, reason.as_deref())?;
+            deliveries::insert(new_db, link, state, self.id, reason.as_deref())?;
+
+            // The replay time exempts a replayed batch from `max_age`.
             if let Some(time) = corrupt_file::replayed_at(corrupt_db, link, self.id) {
                 let history = ReplayHistory { replayed_at: Some(time), ..ReplayHistory::default() };
-                held::set_replay_history(tx, link, self.id, history)?;
+                held::set_replay_history(new_db, link, self.id, history)?;
             }
+
+            // The salvage account counts only the batches that are not copied yet.
             tallies.transfer(
                 link,
                 &origin,
@@ -187,22 +234,22 @@ impl SalvagedBatchRow {
         })
     }
 
-    /// Records the batch as lost in transaction `tx`, and exempts its sequence number from deduplication so that a
+    /// Records the batch as lost in the new file, and exempts its sequence number from deduplication so that a
     /// resend is accepted. Returns the lost lines, summed over all links.
     pub(super) fn record_loss(
         &self,
-        corrupt_db: &Connection,
-        salvage_epoch: Epoch,
-        tx: &Connection,
-        links: &[LinkWithConfig<'_>],
+        context: SalvageContext<'_>,
         tallies: &mut TallyChanges,
         now: WallTime,
     ) -> Result<i64, rusqlite::Error> {
-        let (origin, epoch) = self.resolve_identity(corrupt_db, salvage_epoch, tx)?;
-        let (epoch, seq) = self.original_epoch_and_seq().unwrap_or((epoch, self.seq));
-        seen::mark_batch_lost(tx, epoch, seq)?;
+        let (origin, stored_epoch) = self.resolve_identity(context)?;
 
-        let deliveries = routing::recover_deliveries(corrupt_db, tx, links, self.id, self.queue, None)?;
+        // A resend would have the number under which the batch first arrived.
+        let (epoch, seq) = self.original_epoch_and_seq().unwrap_or((stored_epoch, self.seq));
+        seen::mark_batch_lost(context.new_db, epoch, seq)?;
+
+        let intact_body = None;
+        let deliveries = routing::recover_deliveries(context, self.id, self.queue, intact_body)?;
         let loss = DroppedMetrics {
             origin,
             reason: DropReason::Corrupt,
@@ -218,7 +265,7 @@ impl SalvagedBatchRow {
                 TallyAccount::Dropped(loss.reason),
                 loss.amount,
             );
-            losses::record_drop(tx, link, &loss)?;
+            losses::record_drop(context.new_db, link, &loss)?;
         }
 
         Ok(self.lines * i64::try_from(deliveries.len()).unwrap_or(i64::MAX))
@@ -226,6 +273,7 @@ impl SalvagedBatchRow {
 
     /// The epoch and sequence number under which the batch arrived, if this node renumbered it.
     fn original_epoch_and_seq(&self) -> Option<(Epoch, u64)> {
+        // The format is `ORIGIN:EPOCH:SEQ`.
         let (origin_and_epoch, seq) = self.original_id.as_deref()?.rsplit_once(':')?;
         let (_origin, epoch) = origin_and_epoch.rsplit_once(':')?;
         Some((Epoch::parse(epoch)?, seq.parse().ok()?))
@@ -242,24 +290,24 @@ impl SalvagedBatchRow {
     /// The batch's origin and epoch. If they are unreadable, the batch gets an epoch derived from `salvage_epoch`, so
     /// that it is never mistaken for another node's batch. Its origin is then the only origin in the tallies, or
     /// `unknown` if there is not exactly one.
-    fn resolve_identity(
-        &self,
-        corrupt_db: &Connection,
-        salvage_epoch: Epoch,
-        tx: &Connection,
-    ) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
+    fn resolve_identity(&self, context: SalvageContext<'_>) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
+        let SalvageContext { corrupt_db, new_db, salvage_epoch, .. } = context;
         let epoch = match self.identity {
             BatchIdentitySource::New(epoch) => epoch,
-            BatchIdentitySource::Stored(id) => {
-                if let Ok(identity) = corrupt_file::read_identity(corrupt_db, id) {
+            BatchIdentitySource::Stored(identity_id) => {
+                if let Ok(identity) = corrupt_file::read_identity(corrupt_db, identity_id) {
                     return Ok(identity);
                 }
-                let epoch_bits = u128::from_be_bytes(salvage_epoch.0) ^ u128::from(id.unsigned_abs());
+
+                // The batch keeps its sequence number, which is unique only within its identity. Each unreadable
+                // identity therefore gets a different epoch.
+                let epoch_bits =
+                    u128::from_be_bytes(salvage_epoch.0) ^ u128::from(identity_id.unsigned_abs());
                 Epoch(epoch_bits.to_be_bytes())
             }
         };
 
-        let origin = tally::only_origin_or(tx, UNKNOWN_ORIGIN)?;
+        let origin = tally::only_origin_or(new_db, UNKNOWN_ORIGIN)?;
         Ok((origin, epoch))
     }
 }

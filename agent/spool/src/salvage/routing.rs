@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use rusqlite::Connection;
 use topology::model::{LinkFilter, RingShard, RoutableLink, RoutingTable, Rule};
 
+use super::batch::SalvageContext;
 use super::body;
 use crate::LinkConfig;
 use crate::ids::BatchDeliveryState::Queued;
@@ -52,18 +53,19 @@ impl<'c> CandidateLink<'c> {
     }
 }
 
-/// The deliveries of batch `id` in `corrupt_db`. `links` are in the order of the topology.
+/// The unfinished deliveries of batch `id` in the corrupt file. If some may be missing, the batch is also queued for
+/// the links that its `queue` and `body` are routed to. Either is `None` if it is unreadable.
 pub(super) fn recover_deliveries(
-    corrupt_db: &Connection,
-    tx: &Connection,
-    links: &[LinkWithConfig<'_>],
+    context: SalvageContext<'_>,
     id: BatchRowId,
     queue: Option<i64>,
     body: Option<&[u8]>,
 ) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
+    let SalvageContext { corrupt_db, new_db, links, .. } = context;
+
     let mut deliveries = Vec::new();
     let mut is_corrupt = false;
-    for link in links::all_ids(tx)? {
+    for link in links::all_ids(new_db)? {
         match corrupt_file::read_delivery(corrupt_db, link, id) {
             Ok(Some(delivery)) => deliveries.push(delivery),
             Ok(None) => {}
@@ -76,7 +78,7 @@ pub(super) fn recover_deliveries(
         return Ok(deliveries);
     }
 
-    let mut routed_links = route_batch(&candidate_links(tx, links, queue)?, body);
+    let mut routed_links = route_batch(&candidate_links(new_db, links, queue)?, body);
     if routed_links.is_empty() {
         routed_links.extend(links.iter().map(|(link, _)| link));
     }

@@ -136,6 +136,9 @@ impl SpaceBudget {
 
     /// Applies the `limit` of a link whose backlog has just grown by `new_bytes`. The link drops at most twice that
     /// much, so that it keeps the batches that an operator retries or moves to it.
+    ///
+    /// For example, a move leaves 100 MB on a link with a limit of 10 MB. When 1 MB of new metrics arrives, the target
+    /// becomes 99 MB, so the link drops 2 MB instead of 91 MB.
     pub(super) fn limit_backlog(&mut self, link: LinkIndex, limit: u64, backlog_bytes: u64, new_bytes: u64) {
         let previous_bytes = backlog_bytes.saturating_sub(new_bytes);
         let target = self

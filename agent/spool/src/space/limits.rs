@@ -1,4 +1,13 @@
 //! The thresholds that follow from `max_size`, and how a usage compares with them. Pure: the caller passes the sizes.
+//!
+//! For example, with a `max_size` of 1024 MiB:
+//!
+//! | threshold | size | above it |
+//! |---|---|---|
+//! | soft limit | 884 MiB | the spool compacts everything and evicts held batches |
+//! | `full_at_bytes` | 1012 MiB | it stops accepting metrics, or drops the oldest |
+//!
+//! The last 12 MiB are headroom for the WAL and for batches that are not committed yet.
 
 use topology::model::{DEFAULT_SPOOL_BYTES, OverflowPolicy};
 

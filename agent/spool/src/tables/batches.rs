@@ -36,7 +36,7 @@ pub(crate) fn insert(
     tx: &Connection,
     id: BatchRowId,
     queue: i64,
-    key: &BatchIdentity<'_>,
+    identity: &BatchIdentity<'_>,
     batch: &SealedBatch,
     is_inline: bool,
 ) -> Result<(), rusqlite::Error> {
@@ -48,8 +48,8 @@ pub(crate) fn insert(
     tx.prepare_cached(sql)?.execute(params![
         id,
         queue,
-        key.identity_id,
-        key.seq,
+        identity.identity_id,
+        identity.seq,
         batch.lines,
         batch.raw_bytes,
         batch.body.len(),
@@ -59,8 +59,8 @@ pub(crate) fn insert(
         batch.accepted_at.last.0,
         batch.timestamps.earliest,
         batch.timestamps.latest,
-        key.hops,
-        key.original_id,
+        identity.hops,
+        identity.original_id,
         inline_body,
     ])?;
 

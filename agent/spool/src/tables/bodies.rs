@@ -54,7 +54,7 @@ impl BatchBody {
         Some(content)
     }
 
-    /// Appends the decoded content to `out`.
+    /// Appends the decoded content to `out`. Returns `None` if decoding fails.
     pub(crate) fn append_content(&self, out: &mut Vec<u8>) -> Option<()> {
         out.reserve(encoding::MAX_CONTENT_BYTES.min(self.raw_bytes as usize));
         match self.encoding.zstd_frame(&self.bytes) {
@@ -227,7 +227,16 @@ impl BodyReader {
             return Ok(Some(Bytes::copy_from_slice(bytes)));
         }
         let Some(block) = block else { return Ok(None) };
+        self.read_from_block(db, id, block)
+    }
 
+    /// Decodes the body of the compacted batch `id`. `None` if `block` is corrupt or does not contain it.
+    pub(crate) fn read_from_block(
+        &mut self,
+        db: &Connection,
+        id: BatchRowId,
+        block: BatchRowId,
+    ) -> Result<Option<Bytes>, rusqlite::Error> {
         let body = match self.cache.remove(&id) {
             Some(cached_body) => Some(cached_body.bytes),
             None => self.decode_up_to(db, block, id, usize::MAX)?.body(id).cloned(),

@@ -291,13 +291,13 @@ impl SpoolTransaction<'_> {
         self.effects.batches_to_cache = None;
 
         let id = self.effects.next_id;
-        let label = BatchIdentity {
+        let identity = BatchIdentity {
             hops: hops.as_deref(),
             original_id: Some(&original_id),
             lane: Lane::Backlog,
             ..self.allocate_own_seq(remainder.link_set)?
         };
-        self.append_for_links(&[link], &remainder, label)?;
+        self.append_for_links(&[link], &remainder, identity)?;
 
         // A set-aside batch must not overtake the backlog.
         self.effects.site_ordered_rows.retain(|entry| entry.row != id);

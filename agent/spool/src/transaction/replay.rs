@@ -38,7 +38,7 @@ impl ReplaySequence {
 }
 
 impl SpoolTransaction<'_> {
-    /// Requeues `delivery` for `link`, with the next sequence number from `numbers`. With a `pattern`, only the matching
+    /// Requeues `delivery` for `link`, with the next sequence number from `sequence`. With a `pattern`, only the matching
     /// lines are copied and the original stays. If another link shares the batch, all lines are copied. A corrupt batch
     /// is lost as a whole.
     pub(crate) fn replay_delivery(
@@ -47,7 +47,7 @@ impl SpoolTransaction<'_> {
         delivery: &DeliveryDetails,
         pattern: Option<&NamePattern>,
         is_by_spool_command: bool,
-        numbers: &mut ReplaySequence,
+        sequence: &mut ReplaySequence,
         now: WallTime,
     ) -> Result<ReplayedBatch, rusqlite::Error> {
         let &DeliveryDetails { link: link_id, state, batch: id, .. } = delivery;
@@ -83,7 +83,7 @@ impl SpoolTransaction<'_> {
                 Some(pattern),
                 TimeRange::from_instant(now),
                 history,
-                numbers,
+                sequence,
             )?;
             if lines > 0 {
                 held::add_matched_pattern(self.tx, delivery, pattern)?;
@@ -101,7 +101,7 @@ impl SpoolTransaction<'_> {
         history.sent_at = Some(delivery.delivered_at.first);
 
         if held::is_used_by_other_link(self.tx, link_id, id)? {
-            let lines = self.copy_lines(link, delivery, None, accepted_at, history, numbers)?;
+            let lines = self.copy_lines(link, delivery, None, accepted_at, history, sequence)?;
             if lines > 0 {
                 self.remove_confirmed_delivery(link_id, state, id)?;
             }
@@ -112,7 +112,7 @@ impl SpoolTransaction<'_> {
             return Ok(ReplayedBatch { lines: 0, is_in_place: false });
         };
 
-        let BatchIdentity { origin, identity_id, seq, .. } = self.allocate_replay_seq(numbers)?;
+        let BatchIdentity { origin, identity_id, seq, .. } = self.allocate_replay_seq(sequence)?;
         batches::renumber(self.tx, id, identity_id, seq, accepted_at)?;
         self.add_to_backlog(link_id, id, &origin, amount)?;
         held::set_replay_history(self.tx, link_id, id, history)?;
@@ -120,7 +120,7 @@ impl SpoolTransaction<'_> {
         tracing::debug!(
             batch = %id,
             link = self.config.links[link].name,
-            number = GlobalBatchId { origin, epoch: numbers.epoch, seq }.to_public_string(),
+            number = GlobalBatchId { origin, epoch: sequence.epoch, seq }.to_public_string(),
             "batch replayed"
         );
         Ok(ReplayedBatch { lines: amount.lines.unsigned_abs(), is_in_place: true })
@@ -151,7 +151,7 @@ impl SpoolTransaction<'_> {
         pattern: Option<&NamePattern>,
         accepted_at: TimeRange,
         history: ReplayHistory,
-        numbers: &mut ReplaySequence,
+        sequence: &mut ReplaySequence,
     ) -> Result<u64, rusqlite::Error> {
         let CachedTableState { names, body_readers, .. } = &mut *self.table_cache;
         let lines = HeldLines::read(self.tx, names, &mut body_readers.general, delivery, pattern)?;
@@ -160,42 +160,42 @@ impl SpoolTransaction<'_> {
         };
         let sealed = RawBatch { accepted_at, ..batch }.seal(self.config.link_set_index(link));
 
-        let label = self.allocate_replay_seq(numbers)?;
+        let identity = self.allocate_replay_seq(sequence)?;
         let original_id = global_id.to_string();
-        let label = BatchIdentity {
+        let identity = BatchIdentity {
             hops: hops.as_deref(),
             original_id: Some(&original_id),
-            ..label
+            ..identity
         };
 
         let copy = self.effects.next_id;
         self.effects.late_rows.push(copy..=copy);
-        self.append_for_links(&[link], &sealed, label)?;
+        self.append_for_links(&[link], &sealed, identity)?;
         held::set_replay_history(self.tx, delivery.link, copy, history)?;
         tracing::debug!(batch = %delivery.batch, link = self.config.links[link].name, %copy, "batch replayed");
         Ok(sealed.lines.into())
     }
 
-    /// Allocates the next sequence number from `numbers`, for a batch of this node in the backlog lane.
+    /// Allocates the next sequence number from `sequence`, for a batch of this node in the backlog lane.
     pub(super) fn allocate_replay_seq(
         &mut self,
-        numbers: &mut ReplaySequence,
+        sequence: &mut ReplaySequence,
     ) -> Result<BatchIdentity<'static>, rusqlite::Error> {
         let OriginEpoch { origin, .. } = self
             .table_cache
             .names
             .look_up_identity(self.tx, self.table_cache.names.own_identity_ids[0])?;
-        let identity_id = NameTables::find_or_insert_identity(self.tx, &origin, numbers.epoch)?;
+        let identity_id = NameTables::find_or_insert_identity(self.tx, &origin, sequence.epoch)?;
 
-        let seq = numbers.next_seq;
-        numbers.next_seq += 1;
+        let seq = sequence.next_seq;
+        sequence.next_seq += 1;
         self.seq_records
-            .add(SeqRecordKind::NumberedBy(&origin), numbers.epoch, [seq]);
+            .add(SeqRecordKind::NumberedBy(&origin), sequence.epoch, [seq]);
 
         Ok(BatchIdentity {
             identity_id,
             origin,
-            epoch: numbers.epoch,
+            epoch: sequence.epoch,
             seq,
             hops: None,
             original_id: None,

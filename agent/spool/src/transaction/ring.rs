@@ -56,7 +56,10 @@ impl SpoolTransaction<'_> {
 
         for (link_set, ShardBatches(batches)) in std::mem::take(&mut self.pending_shard_lines.by_link_set) {
             for batch in batches {
-                self.append_with_own_seq(&batch.seal(link_set), None, None, lane)?;
+                // The lines may come from several batches, so they have no common provenance.
+                let hops = None;
+                let original_id = None;
+                self.append_with_own_seq(&batch.seal(link_set), hops, original_id, lane)?;
             }
         }
 
@@ -74,7 +77,7 @@ impl SpoolTransaction<'_> {
         state: BatchDeliveryState,
         batches: &[(BatchRowId, TimeRange)],
         shards: &[LinkIndex],
-        numbers: &mut ReplaySequence,
+        sequence: &mut ReplaySequence,
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
@@ -109,11 +112,11 @@ impl SpoolTransaction<'_> {
         for (&link, ShardBatches(batches)) in shards.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
                 let sealed = RawBatch::from_content(raw, accepted_at).seal(config.link_set_index(link));
-                let label = self.allocate_replay_seq(numbers)?;
+                let identity = self.allocate_replay_seq(sequence)?;
 
                 let id = self.effects.next_id;
                 self.effects.late_rows.push(id..=id);
-                self.append_for_links(&[link], &sealed, label)?;
+                self.append_for_links(&[link], &sealed, identity)?;
             }
         }
         Ok(())

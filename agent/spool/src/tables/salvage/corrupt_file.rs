@@ -69,8 +69,8 @@ pub(crate) struct DeliveryRow {
     pub(crate) reason: Option<String>,
 }
 
-/// The delivery of batch `id` over `link`, if it is undelivered. An unacknowledged batch is returned as waiting, so that
-/// it is sent again.
+/// The delivery of batch `id` over `link`, if it is unfinished. A held batch is already delivered, so it yields `None`.
+/// An unacknowledged batch is returned as queued, so that it is sent again.
 pub(crate) fn read_delivery(
     corrupt_db: &Connection,
     link: LinkRowId,
@@ -82,7 +82,8 @@ pub(crate) fn read_delivery(
         let result = statement.query_row(params![link, state, id], |row| row.get::<_, Option<String>>(0));
         let Some(reason) = result.optional()? else { continue };
 
-        // A file of format 4 cannot be recognized once its first page has been restored.
+        // Format 4 stores an unacknowledged batch as held, with a `sent:` marker. Look for it in every file, because
+        // the format cannot be recognized once the first page has been restored.
         let is_unacknowledged_in_format_4 = reason.as_ref().is_some_and(|text| text.starts_with("sent:"));
         return Ok(match state {
             SetAside => Some(DeliveryRow { link, state: SetAside, reason }),

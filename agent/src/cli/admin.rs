@@ -207,19 +207,18 @@ impl AgentArguments {
 }
 
 fn has_taken_effect(command: &AdminCommand, status: &NodeStatus) -> bool {
-    let all_links_match = |name: &str, is_paused| {
-        let mut links = status
+    let links_named = |name| {
+        status
             .links
             .iter()
-            .filter(|link| is_same_or_parent_link(name, &link.name));
-        links.all(|link| (link.state == LinkState::Paused) == is_paused)
+            .filter(move |link| is_same_or_parent_link(name, &link.name))
     };
 
     match command {
         AdminCommand::Drain => status.draining_since_ms.is_some(),
         AdminCommand::CancelDrain => status.draining_since_ms.is_none(),
-        AdminCommand::Pause(name) => all_links_match(name, true),
-        AdminCommand::Resume(name) => all_links_match(name, false),
+        AdminCommand::Pause(name) => links_named(name).all(|link| link.state == LinkState::Paused),
+        AdminCommand::Resume(name) => links_named(name).all(|link| link.state != LinkState::Paused),
     }
 }
 

@@ -142,13 +142,13 @@ impl AuditReport {
             writeln!(out, "{agent}: cannot be reached: {error}")?;
         }
 
-        for gap in &self.unverified {
-            let reason = gap.describe();
-            let range = format_unverified_range(gap, "");
+        for range in &self.unverified {
+            let reason = range.describe();
+            let period = format_unverified_range(range, "");
             writeln!(
                 out,
-                "{}: UNVERIFIED: {reason}, so metrics accepted {range} UTC may be missing",
-                EscapedLine(&gap.node)
+                "{}: UNVERIFIED: {reason}, so metrics accepted {period} UTC may be missing",
+                EscapedLine(&range.node)
             )?;
         }
 

@@ -54,7 +54,8 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     if !may_be_running(&dir) {
         return Err(anyhow!("no node is running with the directory {}; start it first", dir.display()).into());
     }
-    warn_if_old(period.first, now, false)?;
+    let is_dry_run = false;
+    warn_if_old(period.first, now, is_dry_run)?;
 
     let request = ControlRequest::Replay {
         first_ms: period.first,

@@ -33,6 +33,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for request headers. It is also the idle timeout between requests, and is long enough for a client that
 /// sends one request per minute to keep its connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
+/// The interval between pings on an idle HTTP/2 connection.
+const HTTP2_KEEP_ALIVE_INTERVAL: Duration = HEADER_TIMEOUT;
 /// A client has this long to read what is written to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The grace period for in-flight requests at shutdown.
@@ -175,7 +177,7 @@ async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .keep_alive_interval(HEADER_TIMEOUT)
+            .keep_alive_interval(HTTP2_KEEP_ALIVE_INTERVAL)
             .max_concurrent_streams(MAX_HTTP2_STREAMS)
             .initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .max_header_list_size(MAX_HTTP2_HEADER_BYTES);

@@ -13,8 +13,12 @@ const MAX_HISTORY_POINTS: usize = 12 * 60;
 /// The points of the graphs.
 #[derive(Debug, Default)]
 pub(super) struct GraphHistory {
-    /// The names of the backlogs, in the order of [`HistoryPoint::backlogs`].
+    /// The link names, in the order of [`HistoryPoint::backlogs`].
+    ///
+    /// Points refer to links by position, so they stay valid only while new links are appended. A point from before a
+    /// link was added has no entry for that link.
     links: Vec<String>,
+    /// Oldest first, with at most one point per minute.
     points: VecDeque<HistoryPoint>,
 }
 
@@ -26,19 +30,29 @@ struct HistoryPoint {
     received_metrics: i64,
     /// Total metrics confirmed by next hops.
     confirmed_metrics: i64,
+    /// The size of the spool: its used pages plus its write-ahead log.
     used_bytes: u64,
     /// Each link's backlog, in metrics.
     backlogs: Vec<i64>,
 }
 
 impl GraphHistory {
-    /// The content of `/history.json`. A point is a flat list of numbers, because there are many points.
+    /// The content of `/history.json`. A point is a flat list of numbers, because there are many points:
+    ///
+    /// ```text
+    /// { "links": ["eu", "us"],
+    ///   "points": [[unix_ms, received_metrics, confirmed_metrics, used_bytes, eu_backlog, us_backlog], ...] }
+    /// ```
     pub(super) fn to_json(&self, now: ClockReading) -> Value {
         let mut rows = Vec::new();
         for point in &self.points {
-            let time = now.to_wall(point.sampled_at);
-            let mut row =
-                vec![time.0, point.received_metrics, point.confirmed_metrics, point.used_bytes.cast_signed()];
+            let unix_ms = now.to_wall(point.sampled_at).0;
+            let mut row = vec![
+                unix_ms,
+                point.received_metrics,
+                point.confirmed_metrics,
+                point.used_bytes.cast_signed(),
+            ];
             row.extend(&point.backlogs);
             rows.push(row);
         }
@@ -46,8 +60,9 @@ impl GraphHistory {
         json!({ "links": self.links, "points": rows })
     }
 
-    /// Records the sample at `now`, replacing earlier samples from the same minute. `received_metrics` and `confirmed_metrics` are
-    /// cumulative counts with an arbitrary starting point.
+    /// Records the sample at `now`, replacing an earlier sample from the same minute.
+    ///
+    /// `received_metrics` and `confirmed_metrics` are cumulative counts with an arbitrary starting point.
     pub(super) fn record_sample(
         &mut self,
         report: &SpoolReport,
@@ -56,12 +71,15 @@ impl GraphHistory {
         now: SteadyTime,
     ) {
         let links: Vec<String> = report.links.iter().map(|link| link.name.clone()).collect();
-        if !links.starts_with(&self.links) {
+        let are_positions_unchanged = links.starts_with(&self.links);
+        if !are_positions_unchanged {
             // A corrupt spool file was replaced, and the new file has different links.
             self.points.clear();
         }
         self.links = links;
 
+        // Remove the point of the current minute. If time has gone backwards, also remove the later points, so that the
+        // points stay in order.
         while self
             .points
             .back()
@@ -69,6 +87,7 @@ impl GraphHistory {
         {
             self.points.pop_back();
         }
+
         if self.points.len() == MAX_HISTORY_POINTS {
             self.points.pop_front();
         }

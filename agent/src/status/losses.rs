@@ -127,10 +127,10 @@ pub(crate) fn format_time_range(first: WallTime, last: WallTime, today: &str) ->
 }
 
 /// Formats an unverified range, whose beginning may be unknown.
-pub(crate) fn format_unverified_range(gap: &UnverifiedRange, today: &str) -> String {
-    match gap.first_ms {
-        WallTime::EPOCH => format!("before {}", format_time_range(gap.last_ms, gap.last_ms, today)),
-        first => format_time_range(first, gap.last_ms, today),
+pub(crate) fn format_unverified_range(range: &UnverifiedRange, today: &str) -> String {
+    match range.first_ms {
+        WallTime::EPOCH => format!("before {}", format_time_range(range.last_ms, range.last_ms, today)),
+        first => format_time_range(first, range.last_ms, today),
     }
 }
 

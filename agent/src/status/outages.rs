@@ -203,7 +203,10 @@ impl OutageTracker {
         }
     }
 
-    /// Ends the outages that match `key`. `oldest` is when the oldest metric in the backlog was accepted.
+    /// Ends the outages that match `key`.
+    ///
+    /// An ended outage stays open until its backlog has drained: until `oldest`, the time at which the oldest queued
+    /// metric was accepted, is after its end. With `None` there is no backlog to wait for, so it has drained at once.
     fn end_outages(
         &mut self,
         key: &OutageKey,

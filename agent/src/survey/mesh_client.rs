@@ -194,12 +194,17 @@ impl MeshClient {
         match &self.vantage_point {
             VantagePoint::Command { urls, prefers_tls } => match urls.get(&member.name) {
                 Some(url) => Ok(NodeAddress { url: url.clone(), is_loopback: false }),
-                None => select_address(member, *prefers_tls, false).ok_or_else(no_listener),
+                None => {
+                    // A command may run on any machine.
+                    let is_same_machine = false;
+                    select_address(member, *prefers_tls, is_same_machine).ok_or_else(no_listener)
+                }
             },
             VantagePoint::Node { machine: own_machine, has_certificate } => {
                 let member_machine = member.machine_name();
                 let is_same_machine = member_machine == *own_machine;
-                let address = select_address(member, false, is_same_machine).ok_or_else(no_listener)?;
+                let prefers_tls = false;
+                let address = select_address(member, prefers_tls, is_same_machine).ok_or_else(no_listener)?;
 
                 let is_remote = member_machine.is_some() && !is_same_machine;
                 if address.is_loopback && is_remote {

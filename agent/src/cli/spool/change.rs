@@ -1,5 +1,8 @@
 //! `packetboat spool move`, `retry`, `discard` and `downgrade`: commands that modify a spool. A running agent applies
 //! the change itself. If the agent is stopped, the command opens the spool directly.
+//!
+//! `move`, `retry` and `discard` each build a [`SpoolChange`] and submit it in two steps: first as a dry run, to print
+//! which batches it affects, and then for real. `downgrade` works only on a stopped agent.
 
 use std::fs;
 use std::io::{self, Write};
@@ -30,6 +33,13 @@ use crate::status::losses::format_time_range;
 
 /// Retry interval for a move that is waiting for free space.
 const FREE_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whether the dry run of a change selected any batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpoolChangeMatch {
+    NoBatches,
+    SomeBatches,
+}
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MoveArguments {
@@ -88,11 +98,11 @@ impl MoveArguments {
             set_aside: true,
             ..BatchSelection::default()
         };
-        let outcome = format!("to be moved to link {}", self.to);
+        let preview_suffix = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
         let change = SpoolChange { selection, action, is_dry_run: self.dry_run };
 
-        run_change(&self.spool, &change, &outcome)?;
+        run_change(&self.spool, &change, &preview_suffix)?;
         Ok(ensure_none_evicted(&self.spool.dir, Some(&self.from))?)
     }
 }
@@ -100,16 +110,28 @@ impl MoveArguments {
 impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), CliError> {
         if self.unacknowledged {
-            let selection = BatchSelection { link: self.link.clone(), ..BatchSelection::default() };
-            let change = SpoolChange {
-                selection,
-                action: ChangeAction::Requeue,
-                is_dry_run: self.dry_run,
-            };
-            run_change(&self.spool, &change, "to be queued again")?;
-            return Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?);
+            self.requeue_unacknowledged()
+        } else {
+            self.retry_set_aside()
         }
+    }
 
+    /// Sends the batches again that a broker has confirmed, but that no consumer has acknowledged.
+    fn requeue_unacknowledged(&self) -> Result<(), CliError> {
+        // This action applies only to unacknowledged batches, so the selection needs no state.
+        let selection = BatchSelection { link: self.link.clone(), ..BatchSelection::default() };
+        let change = SpoolChange {
+            selection,
+            action: ChangeAction::Requeue,
+            is_dry_run: self.dry_run,
+        };
+
+        run_change(&self.spool, &change, "to be queued again")?;
+        Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?)
+    }
+
+    /// Sends the batches again that were set aside because the next hop rejected them.
+    fn retry_set_aside(&self) -> Result<(), CliError> {
         let selection = BatchSelection {
             link: self.link.clone(),
             set_aside: true,
@@ -164,7 +186,8 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
     }
     ensure_same_user(dir)?;
 
-    if let Err(warning) = ensure_none_evicted(dir, None) {
+    let any_link = None;
+    if let Err(warning) = ensure_none_evicted(dir, any_link) {
         writeln!(io::stderr(), "warning: {warning}. They stay listed as unverified")?;
     }
 
@@ -180,33 +203,40 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn run_change(spool: &SpoolArguments, change: &SpoolChange, outcome: &str) -> Result<(), CliError> {
-    let has_matches = preview_and_apply(spool, change, outcome)?;
-    if !has_matches {
+/// Previews and applies `change`, or prints that it affects no batches.
+fn run_change(spool: &SpoolArguments, change: &SpoolChange, preview_suffix: &str) -> Result<(), CliError> {
+    let change_match = preview_and_apply(spool, change, preview_suffix)?;
+    if change_match == SpoolChangeMatch::NoBatches {
         writeln!(io::stdout(), "there is nothing to change")?;
     }
     Ok(())
 }
 
-/// Prints which batches `change` affects, then runs it unless this is a dry run. Returns false if it affects none.
-pub(super) fn preview_and_apply(spool: &SpoolArguments, change: &SpoolChange, outcome: &str) -> Result<bool> {
+/// Prints which batches `change` affects, then applies it unless this is a dry run.
+///
+/// The preview has one line per link. Each ends with `preview_suffix`, such as "to be discarded".
+pub(super) fn preview_and_apply(
+    spool: &SpoolArguments,
+    change: &SpoolChange,
+    preview_suffix: &str,
+) -> Result<SpoolChangeMatch> {
     let plan = submit_change(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
     let mut out = io::stdout().lock();
     if plan.is_empty() {
-        return Ok(false);
+        return Ok(SpoolChangeMatch::NoBatches);
     }
 
     for affected in &plan {
-        writeln!(out, "{} {outcome}", describe_batches(affected))?;
+        writeln!(out, "{} {preview_suffix}", describe_batches(affected))?;
     }
     out.flush()?;
     if change.is_dry_run {
-        return Ok(true);
+        return Ok(SpoolChangeMatch::SomeBatches);
     }
 
     let lines = apply_until_complete(&spool.dir, change, &mut out)?;
     let planned_lines: u64 = plan.iter().map(|affected| affected.lines).sum();
-    // The other changes select from a backlog, which may drain in the meantime.
+    // Only a replay must match its preview. The other changes select from a backlog, which may drain in the meantime.
     if matches!(change.action, ChangeAction::Replay { .. }) && lines < planned_lines {
         bail!(
             "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
@@ -217,7 +247,7 @@ pub(super) fn preview_and_apply(spool: &SpoolArguments, change: &SpoolChange, ou
     }
 
     writeln!(out, "done: {} metrics", format_thousands(lines))?;
-    Ok(true)
+    Ok(SpoolChangeMatch::SomeBatches)
 }
 
 /// Repeats `change` until it is complete. Returns the number of lines affected.
@@ -252,6 +282,7 @@ fn describe_batches(affected: &AffectedBatches) -> String {
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
 
+/// Sends `change` to the running agent, or applies it directly if the agent is stopped.
 pub(super) fn submit_change(dir: &Path, change: &SpoolChange) -> Result<Vec<AffectedBatches>> {
     match query_agent(dir, &ControlRequest::Change(change.clone()))? {
         Some(affected) => Ok(affected),
@@ -297,9 +328,14 @@ fn apply_offline(dir: &Path, change: SpoolChange) -> Result<Vec<AffectedBatches>
     let (spool, worker) = SpoolHandle::new(spool, Arc::new(NodeMetrics::new()?), clock.clone());
     let worker_exit = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let result = spool.apply_change(change, clock.now()).await;
+        let change_result = spool.apply_change(change, clock.now()).await;
+
+        // Dropping the only handle stops the spool thread. Wait for it even if the change has failed.
         drop(spool);
-        worker_exit.await??;
-        Ok(result?)
+        let worker_result = worker_exit.await?;
+
+        // An error of the spool thread takes precedence over an error of the change.
+        worker_result?;
+        Ok(change_result?)
     })
 }

@@ -12,12 +12,19 @@ use topology::model::NamePattern;
 use crate::cli::CliError;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
 use crate::cli::spool::SpoolArguments;
-use crate::cli::spool::change::{preview_and_apply, submit_change};
+use crate::cli::spool::change::{SpoolChangeMatch, preview_and_apply, submit_change};
 use crate::status::losses::{format_date_time, format_time_range};
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
 const REMOVED_LINK_REMEDY: &str =
     " (no longer in the topology: add a link with that name and `hold`, reload, then replay)";
+
+/// Which batches of the time range a replay sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReplayBatchScope {
+    All,
+    NotYetReplayed,
+}
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SpoolReplayArguments {
@@ -45,40 +52,44 @@ impl SpoolReplayArguments {
         let TimeRange { first: from, last: to } = self.range.to_period(now)?;
         warn_if_old(from, now, self.dry_run)?;
 
-        let replay_change = |only_once, is_dry_run| SpoolChange {
+        let replay_change = |scope: ReplayBatchScope| SpoolChange {
             selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
             action: ChangeAction::Replay {
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
-                only_once,
+                only_once: scope == ReplayBatchScope::NotYetReplayed,
                 until_now: to >= now,
             },
-            is_dry_run,
+            is_dry_run: self.dry_run,
         };
         let horizons = ReadOnlySpool::open(&self.spool.dir)?.replay_horizons()?;
 
         let mut skipped_lines = 0;
         if !self.again {
-            let all_lines = self.count_lines(&replay_change(false, true))?;
-            let unreplayed_lines = self.count_lines(&replay_change(true, true))?;
+            let all_lines = self.count_lines(replay_change(ReplayBatchScope::All))?;
+            let unreplayed_lines = self.count_lines(replay_change(ReplayBatchScope::NotYetReplayed))?;
             skipped_lines = all_lines.saturating_sub(unreplayed_lines);
         }
 
-        let has_matches =
-            preview_and_apply(&self.spool, &replay_change(!self.again, self.dry_run), "to be replayed")?;
+        let scope = if self.again {
+            ReplayBatchScope::All
+        } else {
+            ReplayBatchScope::NotYetReplayed
+        };
+        let change_match = preview_and_apply(&self.spool, &replay_change(scope), "to be replayed")?;
         if skipped_lines > 0 {
             let reason = "they were already replayed; use --again to include them";
             writeln!(io::stdout(), "skipped {} metrics because {reason}", format_thousands(skipped_lines))?;
-        } else if !has_matches {
+        } else if change_match == SpoolChangeMatch::NoBatches {
             self.explain_empty_replay()?;
         }
 
         Ok(self.ensure_range_covered(horizons, from)?)
     }
 
-    /// Returns the number of lines that `dry_run` selects.
-    fn count_lines(&self, dry_run: &SpoolChange) -> Result<u64> {
-        let links = submit_change(&self.spool.dir, dry_run)?;
+    /// Returns the number of lines that `change` selects, without applying it.
+    fn count_lines(&self, change: SpoolChange) -> Result<u64> {
+        let links = submit_change(&self.spool.dir, &SpoolChange { is_dry_run: true, ..change })?;
         Ok(links.iter().map(|link| link.lines).sum())
     }
 

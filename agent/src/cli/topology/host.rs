@@ -238,7 +238,8 @@ async fn check_reply_queue(
             reply::subscribe_to_replies(&mut connection, &queue, &upstream.send_headers)
         }
         ReplyDirection::Send => {
-            AckReply::default().send(&mut connection, &queue, true, Clock::system().now())
+            let wants_receipt = true;
+            AckReply::default().send(&mut connection, &queue, wants_receipt, Clock::system().now());
         }
     }
 

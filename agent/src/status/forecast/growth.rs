@@ -2,74 +2,100 @@
 //!
 //! Cron jobs and Munin send in bursts every one to five minutes, and compaction shrinks each burst seconds later. A
 //! one-minute moving average would follow that sawtooth.
+//!
+//! A line fitted through up to 30 minutes of samples evens out the bursts, but follows a real surge only slowly. So a
+//! second line is fitted through the last six minutes. Its slope is divided by [`BURST_FACTOR`], and the higher of the
+//! two rates is the estimate. For example, with a long-term rate of 10 kB/s, a recent rate of 20 kB/s counts as a burst
+//! and the estimate stays at 10 kB/s. A recent rate of 100 kB/s raises it to 40 kB/s.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use forwarder::SteadyTime;
 
+/// The window without a backlog. It grows by the age of the backlog, up to [`MAX_REGRESSION_WINDOW`].
 const MIN_REGRESSION_WINDOW: Duration = Duration::from_secs(60);
 const MAX_REGRESSION_WINDOW: Duration = Duration::from_secs(30 * 60);
-/// This covers the longest common sending interval.
+/// The window of the recent rate. It covers the longest common sending interval.
 const RECENT_WINDOW: Duration = Duration::from_secs(6 * 60);
 /// Bursts alone keep the recent rate below this multiple of the average. A higher rate is a real change.
 const BURST_FACTOR: f64 = 2.5;
 
-/// The recent sizes of a spool, oldest first.
+/// Estimates the growth rate of a spool from samples of its size.
 #[derive(Debug, Clone, Default)]
-pub(super) struct GrowthEstimator(VecDeque<SpoolSizeSample>);
+pub(super) struct GrowthEstimator {
+    /// Oldest first. No two samples have the same time.
+    samples: VecDeque<SpoolSizeSample>,
+}
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SpoolSizeSample {
     pub(super) sampled_at: SteadyTime,
+    /// The bytes that the spool cannot free by eviction.
     pub(super) bytes: u64,
+    /// Shows whether the backlog is draining. `bytes` does not, because compaction lowers it too.
     pub(super) undelivered_lines: i64,
 }
 
 impl GrowthEstimator {
-    /// Adds the current `size`, and drops the sizes from before the backlog began.
-    pub(super) fn record(&mut self, size: SpoolSizeSample, backlog_age: Duration) {
-        let window = MAX_REGRESSION_WINDOW.min(backlog_age.saturating_add(MIN_REGRESSION_WINDOW));
-        self.0
-            .retain(|sample| (size.sampled_at - window..size.sampled_at).contains(&sample.sampled_at));
-        self.0.push_back(size);
+    /// Adds the `latest` sample, and drops the samples that are outside the regression window.
+    pub(super) fn record(&mut self, latest: SpoolSizeSample, backlog_age: Duration) {
+        // The spool did not grow before the backlog began, so samples from long before that would flatten the slope.
+        let window_length = backlog_age
+            .saturating_add(MIN_REGRESSION_WINDOW)
+            .min(MAX_REGRESSION_WINDOW);
+        let window = latest.sampled_at - window_length..latest.sampled_at;
+
+        self.samples.retain(|sample| window.contains(&sample.sampled_at));
+        self.samples.push_back(latest);
     }
 
-    /// Shifts the earlier sizes, so that the step from the last one to `size` does not count as growth.
-    pub(super) fn ignore_step_to(&mut self, size: SpoolSizeSample) {
-        let Some(&last) = self.0.back() else { return };
-        for sample in &mut self.0 {
-            sample.bytes += size.bytes.saturating_sub(last.bytes);
-            sample.undelivered_lines += size.undelivered_lines - last.undelivered_lines;
+    /// Keeps the jump from the last sample to `next` from counting as growth. Call this before recording `next`.
+    ///
+    /// A replay returns held metrics to the backlog all at once, which says nothing about future growth. All samples
+    /// are therefore raised by the jump, which preserves their slope: if sizes of 10, 11 and 12 MB are followed by
+    /// 50 MB, they become 48, 49 and 50 MB.
+    pub(super) fn ignore_step_to(&mut self, next: SpoolSizeSample) {
+        let Some(&last) = self.samples.back() else { return };
+        let jump_bytes = next.bytes.saturating_sub(last.bytes);
+        let jump_lines = next.undelivered_lines - last.undelivered_lines;
+
+        for sample in &mut self.samples {
+            sample.bytes += jump_bytes;
+            sample.undelivered_lines += jump_lines;
         }
     }
 
     /// Zero or less if the spool does not grow.
     pub(super) fn bytes_per_second(&self) -> f64 {
-        let Some(last) = self.0.back() else { return 0.0 };
+        let Some(last) = self.samples.back() else { return 0.0 };
+        // The last sample is always recent, so this index is valid.
         let first_recent = self
-            .0
-            .partition_point(|size| last.sampled_at.since(size.sampled_at) > RECENT_WINDOW);
+            .samples
+            .partition_point(|sample| last.sampled_at.since(sample.sampled_at) > RECENT_WINDOW);
 
-        let is_draining = last.undelivered_lines < self.0[first_recent].undelivered_lines;
+        // The long-term rate stays positive for a while after the backlog has started to drain.
+        let is_draining = last.undelivered_lines < self.samples[first_recent].undelivered_lines;
         if is_draining {
             return 0.0;
         }
 
-        let average_rate = self.slope(0);
+        let long_term_rate = self.slope(0);
         let recent_rate = self.slope(first_recent);
-        average_rate.max(recent_rate / BURST_FACTOR)
+        long_term_rate.max(recent_rate / BURST_FACTOR)
     }
 
-    /// The least-squares slope of the sizes from index `first` on.
-    fn slope(&self, first: usize) -> f64 {
-        let start = self.0[first];
-        let points = self.0.range(first..).map(|size| {
-            let seconds = size.sampled_at.since(start.sampled_at).as_secs_f64();
-            let bytes = size.bytes as f64 - start.bytes as f64;
+    /// The least-squares slope of the samples from `first_index` on, in bytes per second. Zero for a single sample.
+    fn slope(&self, first_index: usize) -> f64 {
+        let start = self.samples[first_index];
+        let points = self.samples.range(first_index..).map(|sample| {
+            let seconds = sample.sampled_at.since(start.sampled_at).as_secs_f64();
+            let bytes = sample.bytes as f64 - start.bytes as f64;
             (seconds, bytes)
         });
 
+        // Neither sum is divided by the sample count, which cancels out. The covariance needs no mean of the bytes,
+        // because the deviations from `mean_seconds` add up to zero.
         let mean_seconds = points.clone().map(|(seconds, _)| seconds).sum::<f64>() / points.len() as f64;
         let variance: f64 = points
             .clone()

@@ -74,11 +74,11 @@ impl ScrapeSnapshot<'_> {
         )?;
 
         // Go from oldest to newest, so that each series ends up with its latest time.
-        for gap in self.unverified.iter().rev() {
-            let values = [self.mesh_name, &gap.node, gap.reason.into()];
+        for range in self.unverified.iter().rev() {
+            let values = [self.mesh_name, &range.node, range.reason.into()];
             detection_times
                 .with_label_values(&values)
-                .set(unix_seconds(gap.detected_ms));
+                .set(unix_seconds(range.detected_ms));
         }
         for restart in self.database_restarts.iter().rev() {
             if restart.state == RestartState::Unverified && restart.expects_replay {

@@ -14,6 +14,13 @@ use crate::status::{NodeKind, NodeStatus, losses};
 /// The backlog of a link is late once its oldest metric has waited for this long.
 const LATE_BACKLOG_THRESHOLD: Duration = Duration::from_secs(10);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MonitorTickKind {
+    Periodic,
+    /// Logs losses without a rate limit, and records no outages.
+    BeforeShutdown,
+}
+
 impl NodeMonitor {
     /// Updates the forecasts, reports the backlog downstream, and logs losses and stalled links. Called about once per
     /// second.
@@ -26,15 +33,16 @@ impl NodeMonitor {
             self.lock_state().last_rejected_at = Some(now.steady());
         }
 
-        self.update(false).await
+        self.update(MonitorTickKind::Periodic).await
     }
 
     /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
     pub(crate) async fn tick_before_shutdown(&self) -> Result<(), SpoolClosedError> {
-        self.update(true).await
+        self.update(MonitorTickKind::BeforeShutdown).await
     }
 
-    async fn update(&self, is_last: bool) -> Result<(), SpoolClosedError> {
+    /// Reads a spool report, and updates everything that is derived from it.
+    async fn update(&self, tick: MonitorTickKind) -> Result<(), SpoolClosedError> {
         let since = self.0.clock.now() - losses::WARNING_LOOKBACK;
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
@@ -57,6 +65,7 @@ impl NodeMonitor {
         self.tick_links(&report, now.wall);
         self.record_sample(&report, now);
 
+        let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self
             .lock_state()
             .loss_warnings

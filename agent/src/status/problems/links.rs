@@ -13,9 +13,14 @@ use crate::status::{LinkView, NodeKind, NodeStatus};
 
 /// A shorter failure may be a simple reconnect, and needs no action yet.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A link that delivers nothing for this long is critical. After it recovers, its backlog gets the same grace period to
-/// start shrinking.
+/// A link that delivers nothing for this long is critical.
 const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
+/// After a link recovers, its backlog has this long to start shrinking.
+const CATCH_UP_GRACE_PERIOD: Duration = CRITICAL_OUTAGE_THRESHOLD;
+/// Subscribers are not keeping up if their backlog is this old and is not shrinking.
+const SLOW_SUBSCRIBER_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
+/// A backlog is not being consumed if no subscriber has confirmed any of it for this long.
+const UNCONSUMED_BACKLOG_THRESHOLD: Duration = CRITICAL_OUTAGE_THRESHOLD;
 /// A link is behind once its oldest metric is this old.
 const OLD_BACKLOG_THRESHOLD: Duration = Duration::from_secs(60);
 /// A batch that is in flight for longer than this shows that the next hop is slow.
@@ -205,7 +210,7 @@ fn diagnose_local_backlog(status: &NodeStatus, link: &LinkView, report: &LinkRep
     }
 
     let drain_seconds = status.forecast.drain_seconds.get(&link.name);
-    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
+    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CATCH_UP_GRACE_PERIOD;
     if drain_seconds.is_none() && is_old && is_grace_period_over {
         let text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
         let remedy = if is_paced {
@@ -272,7 +277,7 @@ fn diagnose_subscriber_backlog(status: &NodeStatus, report: &LinkReport) -> Opti
 /// An old backlog that is not shrinking although subscribers are consuming it.
 fn diagnose_slow_subscribers(status: &NodeStatus, report: &LinkReport) -> Option<Problem> {
     let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= CRITICAL_OUTAGE_THRESHOLD;
+    let is_old = status.now_ms.since(oldest) >= SLOW_SUBSCRIBER_THRESHOLD;
     let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
     if !is_old || is_shrinking {
         return None;
@@ -292,7 +297,7 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &LinkReport) -> Opti
         Some(confirmed_at) => confirmed_at.max(oldest),
         None => oldest,
     };
-    if status.now_ms.since(idle_since) < CRITICAL_OUTAGE_THRESHOLD {
+    if status.now_ms.since(idle_since) < UNCONSUMED_BACKLOG_THRESHOLD {
         return None;
     }
 

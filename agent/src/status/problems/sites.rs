@@ -157,18 +157,22 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
 /// The unverified ranges that were detected within the last day.
 pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for gap in &status.unverified {
-        if status.now_ms.since(gap.detected_ms) >= LOSS_DISPLAY_DURATION {
+    for range in &status.unverified {
+        if status.now_ms.since(range.detected_ms) >= LOSS_DISPLAY_DURATION {
             continue;
         }
 
-        let subject = ProblemSubject::Other(format!("agent {}", gap.node));
-        let period = format_unverified_range(gap, &format_date(status.now_ms));
-        let text = format!("{}; metrics accepted {period} UTC are unverified", gap.describe());
-        let remedy = unverified_remedy(gap.reason).to_owned();
+        let subject = ProblemSubject::Other(format!("agent {}", range.node));
+        let period = format_unverified_range(range, &format_date(status.now_ms));
+        let text = format!("{}; metrics accepted {period} UTC are unverified", range.describe());
+        let remedy = unverified_remedy(range.reason).to_owned();
 
         let problem = Problem::new(Severity::Warning, subject, text, remedy);
-        problems.push(problem.with_start_time(gap.detected_ms).with_phase(ImpactPhase::Past));
+        problems.push(
+            problem
+                .with_start_time(range.detected_ms)
+                .with_phase(ImpactPhase::Past),
+        );
     }
     problems
 }

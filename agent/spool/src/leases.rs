@@ -35,6 +35,7 @@ use self::unacked_summary::UnackedSummary;
 use crate::LeasedBatch;
 use crate::ids::{BatchRowId, LinkIndex};
 
+#[cfg(test)]
 pub(super) use self::table::lease_key;
 
 /// The link index used for leases that no longer belong to a link.

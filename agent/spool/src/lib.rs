@@ -155,7 +155,7 @@ pub use tables::leased_batch::LeasedBatch;
 pub use tables::links::ReplayHorizon;
 pub use tables::losses::{DropReason, LossEntry, UnverifiedMetrics};
 use tables::names::NameTables;
-pub use tables::outages::MAX_OUTAGES as OUTAGES_MAX;
+pub use tables::outages::MAX_OUTAGES;
 pub use tables::outages::Outage;
 pub use tables::rejections::RejectionSummary;
 pub use tables::seen::SeqChunks;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{ClockReading, LinkState, SteadyTime, WallTime};
-use spool::{LossEntry, OUTAGES_MAX, Outage, SpoolReport};
+use spool::{LossEntry, MAX_OUTAGES, Outage, SpoolReport};
 
 use crate::status::LinkView;
 
@@ -92,7 +92,7 @@ impl OutageTracker {
         self.record_ingest_state(spool, is_draining, now);
         self.end_outages_of_removed_links(links, now.steady());
 
-        let excess = self.open.len().saturating_sub(OUTAGES_MAX);
+        let excess = self.open.len().saturating_sub(MAX_OUTAGES);
         self.open.drain(..excess);
 
         if !self.open.iter().any(|entry| entry.needs_persisting(now)) {

@@ -77,7 +77,7 @@ impl ScrapeSnapshot<'_> {
         let stopped_producers = self
             .anomalous_producers
             .iter()
-            .filter(|producer| producer.ahead_seconds.is_none());
+            .filter(|producer| producer.has_stopped());
         registry.export_labeled_gauge(
             "packetboat_client_stopped_seconds",
             "Time since the last metric from a regular client that has stopped sending.",

@@ -228,7 +228,7 @@ impl NodeMonitor {
         let mut producers = self.0.intake.producers().anomalous_producers(now);
         if self.has_rejected_recently(now) {
             // Only skewed timestamps are still unexplained.
-            producers.retain(|producer| producer.ahead_seconds.is_some());
+            producers.retain(|producer| !producer.has_stopped());
         }
         producers
     }

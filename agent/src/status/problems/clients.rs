@@ -207,7 +207,7 @@ fn quiet_input_problem(status: &NodeStatus, input: &InputView) -> Option<Problem
     let stopped_clients: Vec<_> = status
         .anomalous_producers
         .iter()
-        .filter(|producer| producer.ahead_seconds.is_none() && producer.input == input.name)
+        .filter(|producer| producer.has_stopped() && producer.input == input.name)
         .map(|producer| producer.client.as_str())
         .collect();
 

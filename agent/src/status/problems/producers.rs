@@ -177,7 +177,7 @@ fn diagnose_skewed_timestamps(status: &NodeStatus, is_ahead: bool) -> Option<Pro
 fn diagnose_stopped_producers(status: &NodeStatus) -> impl Iterator<Item = Problem> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for producer in &status.anomalous_producers {
-        let has_stopped = producer.ahead_seconds.is_none();
+        let has_stopped = producer.has_stopped();
         // An entirely quiet input is reported separately.
         let is_input_quiet = status
             .inputs

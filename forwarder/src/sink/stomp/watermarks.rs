@@ -9,7 +9,9 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use super::{ANYCAST_HEADER, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers, priority_header};
+use super::{
+    ANYCAST_HEADER, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers, priority_header,
+};
 use crate::batch::Lane;
 use crate::wire::{self, MessageEnvelope};
 
@@ -33,7 +35,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Sends the latest watermarks unless the connection is congested. Unless they are heartbeats, they have backlog
     /// priority at a broker, so that they never overtake a batch.
     pub(super) fn send_watermarks(&mut self, trigger: WatermarkTrigger) {
-let is_new = trigger == WatermarkTrigger::NewWatermark;
+        let is_new = trigger == WatermarkTrigger::NewWatermark;
         let settings = &self.settings;
         if settings.acks.is_some() {
             self.heartbeat_at = Some(Instant::now() + HEARTBEAT_CHECK_INTERVAL);

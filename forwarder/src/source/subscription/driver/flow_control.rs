@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::SubscriptionDriver;
-use crate::source::subscription::{MessageKey, SubscriptionSettings};
 use crate::source::subscription::prefetch::{MAX_PREFETCH_BYTES, SubscribeWindow};
+use crate::source::subscription::{MessageKey, SubscriptionSettings};
 use crate::window::MAX_UNCONFIRMED_BYTES;
 use crate::wire::{PREFETCH_BYTES_HEADER, WIRE_VERSION};
 

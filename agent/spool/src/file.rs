@@ -505,11 +505,13 @@ fn fsync_path(path: &Path) -> Result<(), SpoolOpenError> {
 /// An upper bound for the ids of batches at `now`, for a file whose ids cannot be read. Each batch takes
 /// more than a microsecond to commit, so there are fewer batches than microseconds since the Unix epoch.
 pub(super) fn batch_id_upper_bound(now: WallTime) -> BatchRowId {
-    const IDS_PER_MS_LOG2: u32 = 20;
+    const IDS_PER_MS: i64 = 1000;
     /// Applies if the clock is not set.
     const MIN_BOUND: i64 = 1 << 40;
+    /// Leaves room for segment ids, which are 1024 times as high as batch ids.
+    const MAX_BOUND: i64 = 1 << 52;
 
-    BatchRowId((now.0 << IDS_PER_MS_LOG2).max(MIN_BOUND))
+    BatchRowId(now.0.saturating_mul(IDS_PER_MS).clamp(MIN_BOUND, MAX_BOUND))
 }
 
 /// The path of the database in `dir`.

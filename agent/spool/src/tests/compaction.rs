@@ -672,3 +672,25 @@ fn an_export_continues_while_batches_are_compacted_and_delivered() {
 
     assert!(exported_lines == expected_text(0..100).as_bytes());
 }
+
+#[test]
+fn batches_are_compacted_after_a_salvage_without_readable_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    for table in ["batch", "body", "delivery"] {
+        faults::corrupt_table(&spool, dir.path(), table);
+    }
+    drop(spool);
+
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(1_800_000_000_000)).unwrap();
+    assert!(spool.table_cache.next_id > BatchRowId(1 << 40));
+    // Skip the probing for ids, which takes thousands of slices in tests.
+    fs::remove_file(spool.table_cache.salvages[0].path()).unwrap();
+    finish_salvage(&mut spool);
+
+    for round in 0..2 {
+        append_batches(&mut spool, round * BATCHES_PER_ROUND..(round + 1) * BATCHES_PER_ROUND);
+        spool.compact_all();
+    }
+    assert_eq!((count_blocks(&spool), count_rows(&spool, "segment")), (1, 2));
+}

@@ -114,3 +114,17 @@ fn a_batch_expires_although_it_was_read_ahead() {
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 10);
     assert!(take_ready_rows(&spool).is_empty());
 }
+
+#[test]
+fn batches_from_before_a_clock_jump_do_not_expire_after_a_salvage() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = one_link_config(dir.path());
+    config.links[0].max_age = Some(Duration::from_secs(60));
+    let mut spool = Spool::open(config, WallTime(0)).unwrap();
+    append_many(&mut spool, 0..5, 0);
+    tables::owner::record_clock_jump(&spool.db, BatchRowId(3)).unwrap();
+
+    replace_and_salvage(&mut spool);
+    spool.drop_expired(clock_at(2 * MINUTE_MS)).unwrap();
+    assert_eq!(spool.report().unwrap().links[0].backlog.batches, 3);
+}

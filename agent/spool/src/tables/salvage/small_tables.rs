@@ -10,7 +10,7 @@ use crate::sqlite::{is_constraint_violation, query_all_rows};
 use crate::tables::salvage::UNKNOWN_ORIGIN;
 use crate::tables::seen::SeqRecordStore;
 use crate::tables::sql::sql;
-use crate::tables::{links, losses, migration};
+use crate::tables::{links, losses, migration, owner};
 
 /// Limit on the dead letters to copy, newest first, so that they do not delay the metrics.
 const MAX_DEAD_LETTER_BYTES: usize = 8 * 1024 * 1024;
@@ -45,6 +45,9 @@ pub(crate) fn copy_readable_rows(
     }
     for table in ["identity", "lost", "outage", "salvage"] {
         copy_whole_table(corrupt_db, tx, table)?;
+    }
+    if let Ok(last) = owner::clock_jump_marker(corrupt_db) {
+        owner::record_clock_jump(tx, last)?;
     }
 
     let has_all_records = copy_seq_records(corrupt_db, tx)?;

@@ -238,10 +238,19 @@ impl Spool {
         };
 
         // Each batch is requeued once. If it is rejected again, it stays set aside.
-        if let Some(after) = self.return_to_backlog(&requeue)? {
-            self.maintenance
+        match self.return_to_backlog(&requeue) {
+            Ok(Some(after)) => self
+                .maintenance
                 .pending_requeues
-                .push(SetAsideRequeue { after, ..requeue });
+                .push(SetAsideRequeue { after, ..requeue }),
+            Ok(None) => {}
+            Err(error) => {
+                // Schedule another probe. Retrying on every tick would block the maintenance that frees space.
+                self.links[requeue.link]
+                    .retries
+                    .on_rejection(&requeue.reason, Instant::now());
+                return Err(error);
+            }
         }
         Ok(())
     }

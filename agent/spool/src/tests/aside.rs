@@ -317,3 +317,21 @@ async fn only_the_lines_that_the_next_hop_did_not_accept_are_set_aside() {
     }
     assert_eq!(batch_counts(&spool), (0, 0, 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn set_aside_batches_are_retried_after_a_failed_requeue() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    append_and_set_aside(&mut spool, "a 1 1\n", "loop");
+    append_and_set_aside(&mut spool, "b 1 1\n", "loop");
+    advance(MINUTE * 10).await;
+    let probe = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
+    respond_to_lease(&mut spool, &probe, &DeliveryOutcome::Delivered);
+
+    spool.db.pragma_update(None, "query_only", true).unwrap();
+    spool.tick_set_aside().unwrap_err();
+    spool.db.pragma_update(None, "query_only", false).unwrap();
+
+    advance(MINUTE * 10).await;
+    assert_eq!(spool.lease(LINK, Lane::Backlog, 1).unwrap().len(), 1);
+}

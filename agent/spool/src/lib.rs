@@ -611,6 +611,11 @@ impl Spool {
                 true
             });
 
+        let has_removed_link = old_ids.iter().any(|&id| SpoolLink::index_of(&links, id).is_none());
+        if has_removed_link {
+            self.in_memory.retention.on_link_removed();
+        }
+
         table_cache.dead_letters.evicted_count += self.table_cache.dead_letters.evicted_count;
         // Never reuse an id: the cursors of the running links are past all earlier rows, including deleted ones.
         self.table_cache = CachedTableState {

@@ -129,6 +129,11 @@ impl RetentionTracker {
         self.reloaded_at = Some(Instant::now());
     }
 
+    /// Starts the wait for the last acknowledgements of a link that a reload has removed.
+    pub(crate) fn on_link_removed(&mut self) {
+        self.reloaded_at = Some(Instant::now());
+    }
+
     /// When the broker confirmed the oldest unacknowledged message of `link`.
     pub(crate) fn oldest_confirmation(&self, link: LinkRowId) -> Option<WallTime> {
         self.ledgers.get(&link)?.oldest_confirmation()

@@ -365,6 +365,8 @@ async fn a_removed_link_waits_for_its_last_acknowledgements() {
     let mut spool = spool_with_sent_messages(with_second_link(new_config.clone()), 3);
     deliver_all(&mut spool, 1, Lane::Backlog, 0);
 
+    // The wait begins at the reload, not at startup.
+    tokio::time::advance(Duration::from_secs(60)).await;
     new_config.links[0].name = "copy".to_owned();
     spool.reconfigure(new_config, &[]).unwrap();
     receive_replies(&mut spool, &Acknowledgement::default(), 5).await;

@@ -398,7 +398,10 @@ impl LinkWatch {
         if self.lane == Lane::Backlog {
             return;
         }
-        self.set_state(&mut self.lock_data(), LinkState::Down);
+
+        let mut data = self.lock_data();
+        data.has_session = false;
+        self.set_state(&mut data, LinkState::Down);
     }
 
     /// Records that these parts were omitted from a confirmed batch.

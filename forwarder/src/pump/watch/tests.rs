@@ -329,3 +329,15 @@ async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() 
         assert_eq!(rig.state().0, LinkState::Up, "the old silence no longer counts");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_link_stays_down_while_it_is_idle() {
+    let rig = new_fixture();
+    rig.watch.on_connected(false);
+    rig.watch.tick(0);
+    rig.watch.on_stopped();
+
+    tokio::time::advance(IDLE_RESET_TIMEOUT).await;
+    rig.watch.tick(0);
+    assert_eq!(rig.state().0, LinkState::Down);
+}

@@ -190,13 +190,21 @@ impl FeedState {
         let is_planned = |origin: &String| self.config.origins.binary_search(origin).is_ok();
 
         // Only the latest watermark determines which former origins still have metrics on this route.
-        if !is_latest_send_time(sent_at, checkpoint.effective_sent_at, now) {
-            watermarks.retain(|origin, _| is_planned(origin));
-        } else if sent_at != checkpoint.effective_sent_at {
-            // The parts of a split watermark share one send time, so they do not remove each other's origins.
-            checkpoint
-                .watermarks
-                .retain(|origin, _| is_planned(origin) || watermarks.contains_key(origin));
+        let is_latest = is_latest_send_time(sent_at, checkpoint.effective_sent_at, now);
+        let is_new = sent_at != checkpoint.effective_sent_at;
+        // A restored checkpoint has all origins, even if only some parts of its last watermark had arrived.
+        let is_first = checkpoint.effective_sent_at.is_none();
+        watermarks.retain(|origin, _| is_planned(origin) || is_first || (is_latest && claim.covers(origin)));
+
+        // A part removes only the origins that it covers. Releases before 0.4.0 send no spans, so only their first part
+        // removes origins.
+        if is_latest && (is_new || !claim.spans.is_empty()) {
+            checkpoint.watermarks.retain(|origin, _| {
+                is_planned(origin) || watermarks.contains_key(origin) || !claim.covers(origin)
+            });
+            if !is_new {
+                claim.add_spans(std::mem::take(&mut checkpoint.effective_claim.spans));
+            }
             checkpoint.effective_sent_at = sent_at;
             checkpoint.effective_claim = claim;
         }

@@ -1,6 +1,6 @@
 //! The wire format of a watermark: JSON in a frame header.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,9 +14,11 @@ use crate::delivery::replay::message::ReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
-const MAX_TIMESTAMP_BYTES_PER_MESSAGE: usize = 3500;
+const MAX_TIMESTAMP_BYTES_PER_MESSAGE: usize = 3000;
 /// The JSON size of one timestamp entry, excluding the origin name.
 const TIMESTAMP_ENTRY_BYTES: usize = 18;
+/// Bounds the memory per watermark. That many parts hold thousands of origins.
+const MAX_SPANS: usize = 256;
 
 /// A timestamp at least this far in the future indicates a clock step. Smaller differences occur when two tasks use
 /// their clock readings out of order.
@@ -37,9 +39,40 @@ pub(super) struct DeliveryClaim {
     /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lines: Option<u64>,
+    /// The ranges of origin names that these parts of a split watermark cover. Empty if it is not split.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) spans: BTreeSet<OriginNameSpan>,
+}
+
+/// The origin names, in sort order, for which one part of a split watermark is responsible.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct OriginNameSpan {
+    start: String,
+    /// Exclusive. `None` in the last part.
+    end: Option<String>,
+}
+
+impl OriginNameSpan {
+    fn contains(&self, origin: &str) -> bool {
+        self.start.as_str() <= origin && self.end.as_deref().is_none_or(|end| origin < end)
+    }
 }
 
 impl DeliveryClaim {
+    /// Whether this claim would list `origin` if the sender had a watermark for it.
+    pub(super) fn covers(&self, origin: &str) -> bool {
+        self.spans.is_empty() || self.spans.iter().any(|span| span.contains(origin))
+    }
+
+    /// Adds the spans of other parts of the same watermark.
+    pub(super) fn add_spans(&mut self, spans: BTreeSet<OriginNameSpan>) {
+        for span in spans {
+            if self.spans.len() < MAX_SPANS {
+                self.spans.insert(span);
+            }
+        }
+    }
+
     /// Estimates the lines in those `messages` that were sent between the `previous` claim and this one. Without line
     /// counts, each message is assumed to have `average_lines`.
     pub(super) fn estimate_lines(&self, messages: &SeqRangeSet, previous: &Self, average_lines: u64) -> u64 {
@@ -97,7 +130,16 @@ impl WatermarkMessage {
         }
 
         let mut messages = Vec::new();
-        for part in parts.into_values() {
+        let is_split = parts.len() > 1;
+        let mut parts = parts.into_values().peekable();
+        let mut start = String::new();
+        while let Some(part) = parts.next() {
+            if is_split {
+                let end = parts.peek().and_then(|next| next.keys().next().cloned());
+                self.claim.spans = [OriginNameSpan { start, end: end.clone() }].into();
+                start = end.unwrap_or_default();
+            }
+
             self.claim.times = part;
             if let Ok(json) = serde_json::to_vec(&self) {
                 messages.push(Bytes::from(json));

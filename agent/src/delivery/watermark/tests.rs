@@ -207,7 +207,12 @@ fn many_origins_need_several_watermarks() {
         TimeRange::from_instant(now),
         now,
     ));
-    let claim = DeliveryClaim { times: times.clone(), send_seqs, lines: Some(u64::MAX) };
+    let claim = DeliveryClaim {
+        times: times.clone(),
+        send_seqs,
+        lines: Some(u64::MAX),
+        ..DeliveryClaim::default()
+    };
     let watermarks = WatermarkMessage {
         started_ms: None,
         replays: None,
@@ -579,10 +584,39 @@ fn the_gaps_of_many_outages_use_no_memory() {
         let claim = message::DeliveryClaim {
             times: [("us".to_owned(), now)].into(),
             send_seqs,
-            lines: None,
+            ..DeliveryClaim::default()
         };
         feed.on_watermark(WatermarkMessage { sent_at: now, claim, ..WatermarkMessage::default() }, now);
 
         assert_eq!(feed.effective_watermark("us"), Some(now));
+    }
+}
+
+#[test]
+fn only_the_part_that_covers_a_former_origin_removes_it() {
+    let config = WatermarkTestNode::new(BROKER_TOPOLOGY, "c1")
+        .watermark_tracker
+        .plan()
+        .feeds[0]
+        .clone();
+    let mut feed = FeedState::new(config, FeedCheckpoint::default(), MIN_RANGES_PER_FEED);
+    let name = |number: usize| format!("{number:0>60}");
+
+    // Only the second of the two parts can list the last origin.
+    for (second, origin_count, expected) in
+        [(10, 60, [false, true]), (20, 60, [true, true]), (30, 59, [true, false])]
+    {
+        let now = at_second(second);
+        let times = (0..origin_count).map(|number| (name(number), at_second(5))).collect();
+        let claim = DeliveryClaim { times, ..DeliveryClaim::default() };
+        let parts = WatermarkMessage { sent_at: now, claim, ..WatermarkMessage::default() }.encode();
+        assert_eq!(parts.len(), 2);
+        let first_part: serde_json::Value = serde_json::from_slice(&parts[0]).unwrap();
+        assert_eq!(first_part["spans"], serde_json::json!([{ "start": "", "end": name(38) }]));
+
+        for (part, is_known) in parts.iter().zip(expected) {
+            feed.on_watermark(WatermarkMessage::decode(part).unwrap(), now);
+            assert_eq!(feed.effective_watermark(&name(59)).is_some(), is_known);
+        }
     }
 }

@@ -70,6 +70,7 @@ impl FeedState {
     pub(crate) fn add_pending(&mut self, sent_at: WallTime, claim: DeliveryClaim) {
         let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
         advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
+        pending_claim.add_spans(claim.spans);
         if let Some(lines) = claim.lines {
             pending_claim.lines = Some(lines.max(pending_claim.lines.unwrap_or(0)));
         }

@@ -15,6 +15,7 @@ mod log;
 mod node;
 mod outages;
 mod passcode;
+mod pipe;
 mod query;
 mod replay;
 mod replay_range;
@@ -40,6 +41,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::ignore_broken_pipe;
 use crate::cli::status::check::{NagiosResult, NagiosState};
 use crate::status::RELEASE;
 
@@ -235,7 +237,7 @@ pub fn main() -> ExitCode {
         CliCommand::Consumer(arguments) => node::run_consumer(&arguments),
         CliCommand::Emit(arguments) => return emit::run(&arguments),
         CliCommand::Topology(command) => ignore_broken_pipe(topology::run(&command)),
-        CliCommand::Spool(command) => ignore_broken_pipe(spool::run(&command)),
+        CliCommand::Spool(command) => spool::run(&command),
         // A broken pipe must not be mistaken for a completed drain.
         CliCommand::Drain(arguments) => admin::drain(&arguments),
         CliCommand::Replay(arguments) => replay::run(&arguments),
@@ -248,7 +250,7 @@ pub fn main() -> ExitCode {
         CliCommand::Support(arguments) => support::run(&arguments),
         CliCommand::Status(arguments) => ignore_broken_pipe(status::run(&arguments)),
         CliCommand::Outages(arguments) => ignore_broken_pipe(outages::run(&arguments)),
-        CliCommand::Audit(arguments) => ignore_broken_pipe(audit::run(&arguments)),
+        CliCommand::Audit(arguments) => audit::run(&arguments),
         CliCommand::Sink(arguments) => ignore_broken_pipe(sink::run(&arguments)),
         CliCommand::Passcode => passcode::run(),
         CliCommand::Completions(arguments) => ignore_broken_pipe(completions::run(&arguments)),
@@ -269,20 +271,6 @@ fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If a sandbox forbids this, continue with the current limit.
     _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-}
-
-/// Treats a closed pipe as success. A reader such as `head` closes the pipe once it has read enough.
-fn ignore_broken_pipe(result: Result<(), CliError>) -> Result<(), CliError> {
-    match result {
-        Err(CliError::Other(error)) if error.chain().any(is_broken_pipe) => Ok(()),
-        other => other,
-    }
-}
-
-fn is_broken_pipe(error: &(dyn std::error::Error + 'static)) -> bool {
-    error
-        .downcast_ref::<io::Error>()
-        .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 
 /// Prints why a command failed, and returns its exit code.

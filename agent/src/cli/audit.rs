@@ -14,6 +14,7 @@ use serde::Serialize;
 use spool::SeqRangeSet;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
@@ -113,7 +114,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), CliError> {
         unverified,
     };
 
-    let mut out = io::BufWriter::new(io::stdout().lock());
+    let mut out = io::BufWriter::new(PipeTolerantWriter(io::stdout().lock()));
     if arguments.json {
         serde_json::to_writer_pretty(&mut out, &audit)?;
         writeln!(out)?;

@@ -8,6 +8,7 @@ use clap::Args;
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
 use tokio::time::sleep;
 
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::delivery::replay::MAX_REPLAY_AGE;
 use crate::status::losses::{format_date, format_date_time};
@@ -46,7 +47,7 @@ pub(super) fn warn_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Re
         return Ok(());
     }
 
-    let mut out = io::stderr();
+    let mut out = PipeTolerantWriter(io::stderr());
     writeln!(
         out,
         "warning: this replay goes back {}. In Graphite, points that are older than the finest archive overwrite correct \
@@ -54,7 +55,7 @@ pub(super) fn warn_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Re
         RoundedDuration(now.since(from))
     )?;
 
-    if out.is_terminal() && !is_dry_run {
+    if io::stderr().is_terminal() && !is_dry_run {
         writeln!(out, "starting in {}; press Ctrl-C to cancel", RoundedDuration(OLD_REPLAY_START_DELAY))?;
         block_on(async { sleep(OLD_REPLAY_START_DELAY).await })?;
     }

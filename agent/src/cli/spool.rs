@@ -16,6 +16,7 @@ use spool::{BatchFilter, BatchInBackoff, ChangeError, DeadLetter, ReadOnlySpool,
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::node::control::ControlRequest;
@@ -88,22 +89,25 @@ pub(super) fn run(command: &SpoolCommand) -> Result<(), CliError> {
     match command {
         SpoolCommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.dir)?),
         SpoolCommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.dir)?),
+        // An export rescues data, so it fails if its reader closes the pipe early.
         SpoolCommand::Export(arguments) => export(arguments),
         SpoolCommand::Retry(arguments) => arguments.run(),
         SpoolCommand::Replay(arguments) => arguments.run(),
         SpoolCommand::Move(arguments) => arguments.run(),
         SpoolCommand::Discard(arguments) => arguments.run(),
         SpoolCommand::Downgrade(spool) => Ok(change::downgrade_spool(&spool.dir)?),
-        SpoolCommand::DeadLetters { spool, since, json } => {
-            print_dead_letters(&ReadOnlySpool::open(&spool.dir)?, since.unwrap_or(Duration::MAX), *json)
-        }
+        SpoolCommand::DeadLetters { spool, since, json } => ignore_broken_pipe(print_dead_letters(
+            &ReadOnlySpool::open(&spool.dir)?,
+            since.unwrap_or(Duration::MAX),
+            *json,
+        )),
     }
 }
 
 fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
     let format_count = |count: i64| format_thousands(count.unsigned_abs());
 
-    let mut out = io::stdout().lock();
+    let mut out = PipeTolerantWriter(io::stdout().lock());
     writeln!(
         out,
         "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
@@ -129,17 +133,14 @@ fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
 
 fn verify(spool: &ReadOnlySpool) -> Result<(), CliError> {
     let errors = spool.verify()?;
-    let mut out = io::stdout().lock();
+    let mut out = PipeTolerantWriter(io::stdout().lock());
     if errors.is_empty() {
         writeln!(out, "no errors: the counters match the rows, and every batch matches its checksum")?;
         return Ok(());
     }
 
     for error in &errors {
-        // A closed standard output does not change the exit code.
-        if writeln!(out, "{error}").is_err() {
-            break;
-        }
+        writeln!(out, "{error}")?;
     }
     Err(anyhow!("found {} errors in the spool", errors.len()).into())
 }

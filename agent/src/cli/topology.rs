@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use ::topology::Mesh;
 use clap::{Args, Subcommand};
 
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 
 #[derive(Debug, Subcommand)]
@@ -107,7 +108,7 @@ fn check_topology(
     let agents = mesh.agents.len();
     let consumers = mesh.consumers.len();
     writeln!(
-        io::stdout(),
+        PipeTolerantWriter(io::stdout()),
         "{}: mesh {} is valid: {brokers} brokers, {agents} agents, {consumers} consumers",
         file.display(),
         mesh.name
@@ -115,7 +116,7 @@ fn check_topology(
 
     for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.hints())] {
         for remark in remarks {
-            writeln!(io::stdout(), "{}: {kind}: {remark}", file.display())?;
+            writeln!(PipeTolerantWriter(io::stdout()), "{}: {kind}: {remark}", file.display())?;
         }
     }
 

@@ -25,6 +25,7 @@ use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::spool::SpoolArguments;
 use crate::metrics::NodeMetrics;
@@ -188,14 +189,14 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 
     let any_link = None;
     if let Err(warning) = ensure_none_evicted(dir, any_link) {
-        writeln!(io::stderr(), "warning: {warning}. They stay listed as unverified")?;
+        writeln!(PipeTolerantWriter(io::stderr()), "warning: {warning}. They stay listed as unverified")?;
     }
 
     let config = ReadOnlySpool::open(dir)?.config()?;
     let now = Clock::system().now();
     let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
     writeln!(
-        io::stdout(),
+        PipeTolerantWriter(io::stdout()),
         "the spool has format 4, and {} unacknowledged metrics are queued again; install the older release before you \
          start the node",
         format_thousands(requeued_lines)
@@ -207,7 +208,7 @@ pub(super) fn downgrade_spool(dir: &Path) -> Result<()> {
 fn run_change(spool: &SpoolArguments, change: &SpoolChange, preview_suffix: &str) -> Result<(), CliError> {
     let change_match = preview_and_apply(spool, change, preview_suffix)?;
     if change_match == SpoolChangeMatch::NoBatches {
-        writeln!(io::stdout(), "there is nothing to change")?;
+        writeln!(PipeTolerantWriter(io::stdout()), "there is nothing to change")?;
     }
     Ok(())
 }
@@ -221,7 +222,7 @@ pub(super) fn preview_and_apply(
     preview_suffix: &str,
 ) -> Result<SpoolChangeMatch> {
     let plan = submit_change(&spool.dir, &SpoolChange { is_dry_run: true, ..change.clone() })?;
-    let mut out = io::stdout().lock();
+    let mut out = PipeTolerantWriter(io::stdout().lock());
     if plan.is_empty() {
         return Ok(SpoolChangeMatch::NoBatches);
     }

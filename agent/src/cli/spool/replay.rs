@@ -10,6 +10,7 @@ use spool::{BatchSelection, ChangeAction, ReadOnlySpool, ReplayHorizon, SpoolCha
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::replay_range::{ReplayRangeArguments, warn_if_old};
 use crate::cli::spool::SpoolArguments;
 use crate::cli::spool::change::{SpoolChangeMatch, preview_and_apply, submit_change};
@@ -79,7 +80,11 @@ impl SpoolReplayArguments {
         let change_match = preview_and_apply(&self.spool, &replay_change(scope), "to be replayed")?;
         if skipped_lines > 0 {
             let reason = "they were already replayed; use --again to include them";
-            writeln!(io::stdout(), "skipped {} metrics because {reason}", format_thousands(skipped_lines))?;
+            writeln!(
+                PipeTolerantWriter(io::stdout()),
+                "skipped {} metrics because {reason}",
+                format_thousands(skipped_lines)
+            )?;
         } else if change_match == SpoolChangeMatch::NoBatches {
             self.explain_empty_replay()?;
         }
@@ -102,7 +107,9 @@ impl SpoolReplayArguments {
             };
             match &self.link {
                 Some(selected) if *selected != link => {}
-                None if !keeps_batches => writeln!(io::stdout(), "skipped link {link}, which has no `hold`")?,
+                None if !keeps_batches => {
+                    writeln!(PipeTolerantWriter(io::stdout()), "skipped link {link}, which has no `hold`")?
+                }
                 _ => shortfalls.push(format!(
                     "link {link} no longer has all metrics that it delivered until {} UTC",
                     format_date_time(purged_until)

@@ -12,6 +12,7 @@ use anyhow::{Context, Error, Result, ensure};
 use clap::Args;
 
 use super::init;
+use crate::cli::pipe::PipeTolerantWriter;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ConvertArguments {
@@ -53,7 +54,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     };
     let conversion = convert_relay_config(file, &LocalHostEnvironment, choices).map_err(Error::msg)?;
     for note in &conversion.notes {
-        writeln!(io::stderr(), "{note}")?;
+        writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
     }
 
     let relay = conversion.relay_name;
@@ -65,7 +66,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
             init::ensure_replaceable(&output, *force, None::<&mut init::InitPrompter<io::Empty, io::Sink>>)?;
         init::save_with_backup(&output, text, old_contents.as_deref())?;
     } else if verify.is_none() {
-        io::stdout().write_all(text.as_bytes())?;
+        PipeTolerantWriter(io::stdout()).write_all(text.as_bytes())?;
     }
 
     match (verify, against) {
@@ -97,10 +98,10 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
         .verify(mesh, &String::from_utf8_lossy(&bytes))
         .map_err(Error::msg)?;
     for line in report.differences.iter().chain(&report.summary) {
-        writeln!(io::stdout(), "{line}")?;
+        writeln!(PipeTolerantWriter(io::stdout()), "{line}")?;
     }
     for note in &report.notes {
-        writeln!(io::stderr(), "{note}")?;
+        writeln!(PipeTolerantWriter(io::stderr()), "{note}")?;
     }
 
     match report.failure {

@@ -28,6 +28,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::{CliError, STATE_ROOT_DIR};
 use crate::clients::bind;
@@ -69,7 +70,7 @@ pub(super) fn run_preflight_checks(mesh: &Mesh, node: NodeRef<'_>) -> Result<(),
     let mut results = block_on(join_all(tasks))?;
     results.sort_by_key(|(.., result)| result.is_err());
 
-    let mut out = io::stdout().lock();
+    let mut out = PipeTolerantWriter(io::stdout().lock());
     for (kind, subject, result) in &results {
         let (label, text) = match result {
             Ok(text) => ("ok", EscapedLine(text).to_string()),

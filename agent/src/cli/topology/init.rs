@@ -18,6 +18,7 @@ use rustix::process::geteuid;
 use self::next_steps::InitNextSteps;
 pub(super) use self::prompter::InitPrompter;
 use super::file;
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::{DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
 
 /// The example topology installed by the package. It is safe to overwrite if unmodified.
@@ -123,7 +124,7 @@ pub(super) fn save_with_backup(file: &Path, text: &str, old_contents: Option<&[u
     }
 
     file::replace_atomically(file, text).with_context(|| format_write_error(file))?;
-    writeln!(io::stdout(), "Wrote {}.{backup_note}", file.display())?;
+    writeln!(PipeTolerantWriter(io::stdout()), "Wrote {}.{backup_note}", file.display())?;
     Ok(())
 }
 

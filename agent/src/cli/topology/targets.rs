@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
 
+use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::topology::{TopologyFileArguments, file};
 use crate::cli::{CliError, load_topology, query};
 
@@ -88,7 +89,11 @@ fn build_target_groups<'m>(
                 Ok(url) => urls.push(url),
                 Err(reason) => {
                     let reporting_peer = reporting_peers.get(target.name).copied();
-                    writeln!(io::stderr(), "{}", format_skipped_node(target.name, *reason, reporting_peer))?;
+                    writeln!(
+                        PipeTolerantWriter(io::stderr()),
+                        "{}",
+                        format_skipped_node(target.name, *reason, reporting_peer)
+                    )?;
                 }
             }
         }

@@ -529,3 +529,30 @@ fn paths_that_take_only_the_default_route_verify_nothing() {
     );
     assert_eq!(failure("/mnt/whisper/web/a.wsp"), None);
 }
+
+#[test]
+fn a_later_agent_does_not_clear_a_verification_failure() {
+    let settings = "[relay]
+LINE_RECEIVER_PORT = 8013
+PICKLE_RECEIVER_PORT = 8014
+RELAY_METHOD = rules
+DESTINATION_PROTOCOL = line
+DESTINATIONS = 127.0.0.1:8003:a, 127.0.0.1:8005:b
+[relay:b]
+LINE_RECEIVER_PORT = 8023
+PICKLE_RECEIVER_PORT = 8024
+RELAY_METHOD = consistent-hashing";
+    let rules = "[web]
+pattern = ^web
+destinations = 127.0.0.1:8003:a
+[default]
+default = true
+destinations = 127.0.0.1:8005:b";
+    let conversion = convert_files(&[("carbon.conf", settings), ("relay-rules.conf", rules)]).unwrap();
+    let mesh = Topology::parse(conversion.topology_yaml.as_ref().unwrap()).unwrap();
+
+    let report = conversion.verify(&mesh, "/mnt/whisper/data/web/a.wsp").unwrap();
+
+    assert_eq!(report.summary.len(), 2);
+    assert!(report.failure.unwrap().contains("wrong directory"));
+}

@@ -125,10 +125,9 @@ impl RelayConversion {
             let (relay_results, source) = match self.query_installed_relay(relay, agent, chunk) {
                 Ok(response) => response,
                 Err(reason) => {
-                    report.failure = self
-                        .first_routing_difference
-                        .as_ref()
-                        .map(|location| cannot_simulate_message(location, &reason));
+                    if let Some(location) = &self.first_routing_difference {
+                        report.failure = Some(cannot_simulate_message(location, &reason));
+                    }
                     let mut patterns = PatternCache::default();
                     let results = chunk
                         .iter()

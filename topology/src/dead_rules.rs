@@ -74,7 +74,8 @@ fn are_prefixes_disjoint(prefix: &str, other_prefix: &str) -> bool {
 
 impl<'m> DeadRuleAnalysis<'m> {
     fn check_agent(&mut self, agent: &'m Agent) {
-        let mut shadows = self.check_rules(&format!("agents.{}.rules", agent.name), &agent.rules);
+        let section = if agent.is_consumer { "consumers" } else { "agents" };
+        let mut shadows = self.check_rules(&format!("{section}.{}.rules", agent.name), &agent.rules);
 
         // A kept name skips the other rules and reaches the links.
         for rule in agent.rules.iter().filter(|rule| rule.action == RuleAction::Keep) {

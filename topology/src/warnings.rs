@@ -129,7 +129,11 @@ fn graphite_writers(mesh: &Mesh) -> Vec<GraphiteWriter<'_>> {
     for agent in &mesh.agents {
         for link in &agent.forward {
             if let Some(Database::Graphite(graphite)) = link.upstream.database() {
-                let path = format!("agents.{}.forward", agent.name);
+                let path = if agent.is_consumer {
+                    format!("consumers.{}", agent.name)
+                } else {
+                    format!("agents.{}.forward", agent.name)
+                };
                 writers.push(GraphiteWriter { path, graphite, pacing: link.pacing });
             }
         }
@@ -444,5 +448,15 @@ consumers: {{ db: {{ from: eu, graphite: 'db:2003' }} }}"
             matches!(&*messages, [only] if only.starts_with("agents.a.forward: c2:2004 is usually")),
             "{messages:?}"
         );
+    }
+
+    #[test]
+    fn warnings_about_a_ring_consumer_name_its_key() {
+        let text = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }
+consumers: { c: { from: mq, graphite: { ring: [x:2004] }, rules: [{ drop: a.* }, { drop: a.b }] } }";
+        let warnings = Topology::parse(text).unwrap().warnings();
+
+        let paths: Vec<_> = warnings.into_iter().map(|warning| warning.path).collect();
+        assert_eq!(paths, ["consumers.c", "consumers.c.rules"]);
     }
 }

@@ -261,7 +261,7 @@ fn parse_shard(text: &str) -> ParseResult<Shard> {
 /// Splits `HOST:PORT:INSTANCE` into the address and the optional instance.
 fn split_instance(text: &str) -> (&str, Option<&str>) {
     // Skip the colons of a scheme or an IPv6 address.
-    let search_start = match text.find("://").or(text.find(']')) {
+    let search_start = match text.find(']').or(text.find("://")) {
         Some(index) => index + 1,
         None => 0,
     };
@@ -354,5 +354,14 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
             "line 3: agents.a.forward.graphite: must be a map with a `ring`; use `to: graphite://HOST:PORT` for a \
              single server, or `graphite: { ring: [a:2003, b:2003] }` for a cluster",
         );
+    }
+
+    #[test]
+    fn a_shard_can_have_a_scheme_and_an_ipv6_address() {
+        let forward = "{ graphite: { ring: ['graphite://[::1]:2003', 'graphite://[::1]:2103:b'] } }";
+        let mesh = Topology::parse(&forward_yaml(forward)).unwrap();
+
+        let names: Vec<&str> = mesh.agents[0].forward.iter().map(|link| &*link.name).collect();
+        assert_eq!(names, ["graphite:[::1]:2003", "graphite:[::1]:2103:b"]);
     }
 }

@@ -20,9 +20,9 @@ const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_999);
 const UNKNOWN: &str = "unknown";
 const DATE_BYTES: usize = "2026-12-17".len();
 
-/// Rate-limits loss warnings to one per minute for each link and reason.
+/// Rate-limits loss warnings to one per minute for each link, reason and site.
 #[derive(Debug, Default)]
-pub(crate) struct LossWarningLimiter(HashMap<(String, String), LastLossWarning>);
+pub(crate) struct LossWarningLimiter(HashMap<(String, String, Option<String>), LastLossWarning>);
 
 /// The last warning about a loss.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,7 @@ impl LossWarningLimiter {
         let mut due_losses = Vec::new();
 
         for loss in losses {
-            let key = (loss.link.clone(), loss.reason.clone());
+            let key = (loss.link.clone(), loss.reason.clone(), loss.site.clone());
             if let Some(warning) = previous_warnings.remove(&key) {
                 let is_rate_limited =
                     !is_last && (warning.logged_at..warning.logged_at + WARNING_INTERVAL).contains(&now);
@@ -305,5 +305,18 @@ mod tests {
         assert_eq!(range(seven - day, seven), "2026-12-16 07:02 to 2026-12-17 07:02");
         assert_eq!(range(seven - day, seven - day), "2026-12-16 07:02");
         assert_eq!(range(i64::MIN, i64::MAX), "1970-01-01 00:00 to 9999-12-31 23:59");
+    }
+
+    #[test]
+    fn the_loss_of_each_site_is_logged_once() {
+        let losses = ["a", "b"].map(|site| LossEntry { site: Some(site.to_owned()), ..loss("eu", 1) });
+        let mut warnings = LossWarningLimiter::default();
+
+        assert_eq!(warnings.take_due_losses(&losses, SteadyTime(0), false).len(), 2);
+        assert!(
+            warnings
+                .take_due_losses(&losses, SteadyTime(SECOND_MS), false)
+                .is_empty()
+        );
     }
 }
